@@ -283,7 +283,7 @@ async def test_a_queue_that_cannot_be_made_binds_nothing(queues, queue):
     answer = await admin.send("$admin/queue/create", json.dumps(wanted))
     assert answer.reason.is_failure
     await queues.copy_to_queues(admin, Publish(f"{queue}/kitchen", b"21.5", qos=1))
-    assert await queues._catalog.binding(f"{queue}/kitchen") == ()
+    assert await queues._catalog.queue_topics_bound_to(f"{queue}/kitchen") == ()
 
 
 async def test_a_job_that_may_be_lost_is_not_acknowledged(queues, queue, connection, monkeypatch):
@@ -310,14 +310,14 @@ async def test_without_reason_codes_a_job_for_a_missing_queue_is_not_acknowledge
 
 async def test_jobs_stay_in_order_while_their_queue_is_made(queues, queue, monkeypatch):
     sensor, maker = Device(queues, "sensor"), queues._maker
-    make, is_made, may_go_on = maker.make, asyncio.Event(), asyncio.Event()
+    make, is_made, may_go_on = maker.create_on_first_use, asyncio.Event(), asyncio.Event()
 
     async def make_slowly(topic: str) -> None:
         await make(topic)
         is_made.set()
         await may_go_on.wait()
 
-    monkeypatch.setattr(maker, "make", make_slowly)
+    monkeypatch.setattr(maker, "create_on_first_use", make_slowly)
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(sensor.ok(f"$queue/{queue}", "first", partition_key="k"))
         await is_made.wait()

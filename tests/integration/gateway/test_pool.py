@@ -37,12 +37,12 @@ async def test_a_second_credential_gets_a_hub_only_when_the_first_is_idle(secure
         Connect(client_id="c", user_name="any", password=each.encode()) for each in tokens
     )
     async with Hubs(partial(Cluster, secured.bootstrap, 5.0), WorkQueues, Options()) as hubs:
-        async with hubs.of(first) as old:
+        async with hubs.use_hub(first) as old:
             with pytest.raises(BrokerNotReady, match="too many credentials"):
-                async with hubs.of(second):
+                async with hubs.use_hub(second):
                     pass
-        async with hubs.of(third) as new:
-            assert [await runner.hub() for runner in hubs] == [new]
+        async with hubs.use_hub(third) as new:
+            assert [await runner.wait_for_hub() for runner in hubs] == [new]
         await old.cluster.stopping.wait()
 
 
@@ -73,7 +73,7 @@ async def test_a_hub_is_not_replaced_before_the_will_of_its_last_client_is_store
         await begun.wait()
         try:
             with pytest.raises(BrokerNotReady, match="too many credentials"):
-                async with hubs.of(other):
+                async with hubs.use_hub(other):
                     pass
         finally:
             allowed.set()

@@ -77,4 +77,4 @@ def test_retries_that_make_no_sense_are_refused(retries) -> None:
 
 
 def test_a_queue_of_the_mqtt_gateway_takes_a_count_of_retries() -> None:
-    assert msgspec.json.decode(b'{"retries": 2}', type=Settings).delays() == [5, 10]
+    assert msgspec.json.decode(b'{"retries": 2}', type=Settings).retry_delays() == [5, 10]

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Coroutine
 from typing import TYPE_CHECKING, Any, Final
 
 from millpond.errors import MillpondError, Unauthenticated
-from millpond_gateway.mqtt.errors import is_refusal, refused_by_cluster
+from millpond_gateway.mqtt.errors import answer_for_error, is_permanent_refusal
 from millpond_gateway.mqtt.messages import Message
 from millpond_gateway.mqtt.packets import (
     NO_PROPERTIES,
@@ -65,9 +65,9 @@ PUBREC: Final = b"\x50\x02"
 """The first bytes of a successful PUBACK and PUBREC. The packet id follows."""
 STALLED_SECONDS: Final = 60.0
 """How long a client may leave the gateway's packets unread."""
-TOGETHER: Final = 100
+YIELD_PACKETS: Final = 100
 """Other tasks run after this many packets of one client, since each may fan out to many subscribers."""
-RETAINED_TOGETHER: Final = 50
+YIELD_RETAINED_MESSAGES: Final = 50
 """Retained messages are flushed, and other tasks run, after this many."""
 WRITTEN_BYTES_MAX: Final = 1 << 20
 """With more than this unsent, a client gets no messages with QoS 0."""
@@ -76,12 +76,12 @@ _log: Final = logging.getLogger("millpond")
 
 
 class Connection:
-    """The state of one connection. It gets a session with its CONNECT. Its link calls `received` and
-    `lost`.
+    """One MQTT client's connection: decodes its packets, answers them, and sends it messages. Its link calls
+    `received` and `lost`.
     """
 
     session: Session
-    """Set with the CONNACK."""
+    """The client's session. It is set while the CONNECT is handled, before the CONNACK."""
 
     def __init__(self, link: Link, hubs: Hubs) -> None:
         self._link = link
@@ -101,7 +101,7 @@ class Connection:
         self._storing_bytes = 0
         self._is_storing = False
         self._has_lost = False
-        """Whether the log already says that this client's messages are not stored."""
+        """Whether a warning has been logged that this client's messages are not stored."""
         self._unsaved: list[bytes] = []
         """Packets to send once the session is stored, so that a QoS 2 exchange survives the gateway."""
         self._is_saving = False
@@ -115,7 +115,7 @@ class Connection:
         self._is_read = True
         self._unsent: list[bytes] = []
         self._room: list[asyncio.Future[None]] = []
-        self._late = self._loop.call_later(CONNECT_SECONDS, self._too_late)
+        self._late = self._loop.call_later(CONNECT_SECONDS, self._on_connect_timeout)
 
     # --- what others see ----------------------------------------------------------------------------------
 
@@ -140,7 +140,7 @@ class Connection:
         return self.hub.cluster
 
     @property
-    def _name(self) -> str:
+    def _requested_client_id(self) -> str:
         return "" if self._connect is None else self._connect.client_id
 
     @property
@@ -152,7 +152,7 @@ class Connection:
     # --- bytes --------------------------------------------------------------------------------------------
 
     @property
-    def has_begun(self) -> bool:
+    def has_received_data(self) -> bool:
         """Whether the client has sent anything."""
         return self._has_begun
 
@@ -166,15 +166,15 @@ class Connection:
             for index, packet in enumerate(self._reader.feed(data)):
                 if self._backlog is not None:
                     self._backlog.append(packet)
-                elif index >= TOGETHER or not self._take(packet):
-                    self._wait(packet)
+                elif index >= YIELD_PACKETS or not self._try_handle_now(packet):
+                    self._start_backlog(packet)
                 if self.is_ended:
                     return
         except Malformed as error:
             if self._backlog is not None:
                 self._backlog.append(error)
             else:
-                self._refuse(error)
+                self._end_as_malformed(error)
         self._pause_or_resume_reading()
 
     def _pause_or_resume_reading(self) -> None:
@@ -189,48 +189,49 @@ class Connection:
             self._is_read = not is_busy
             self._link.set_reading(is_wanted=self._is_read)
 
-    def _wait(self, packet: Packet) -> None:
+    def _start_backlog(self, packet: Packet) -> None:
+        """Start a backlog with this packet, and a task that handles the backlog in order."""
         self._backlog = deque((packet,))
-        self.begin(self._work(self._backlog), "mqtt-client")
+        self.start_task(self._drain_backlog(self._backlog), "mqtt-client")
 
-    def begin(self, work: Coroutine[Any, Any, None], name: str) -> None:
+    def start_task(self, work: Coroutine[Any, Any, None], name: str) -> None:
         """Start a task for this client. Cleanup after a disconnect waits for it."""
         task = self._hubs.background.start(work, name)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
 
-    async def _work(self, backlog: deque[Packet | Malformed]) -> None:
+    async def _drain_backlog(self, backlog: deque[Packet | Malformed]) -> None:
         """Handle a packet that has to wait for the cluster, and those queued behind it."""
         count = 0
         while backlog and not self.is_ended:
             count += 1
-            if count % TOGETHER == 0:
+            if count % YIELD_PACKETS == 0:
                 await asyncio.sleep(0)
             packet = backlog.popleft()
             try:
                 if isinstance(packet, Malformed):
                     raise packet
-                if not self._take(packet):
+                if not self._try_handle_now(packet):
                     await self._handle_with_cluster(packet)
             except Malformed as error:
-                self._refuse(error)
+                self._end_as_malformed(error)
             except Unavailable as error:
                 self.end(Answer(ReasonCode.SERVER_BUSY, str(error)))
             except MillpondError as error:
-                self.end(refused_by_cluster(error))
+                self.end(answer_for_error(error))
             except Exception:  # a fault of ours, which must not leave the client without an answer for ever
-                _log.exception("a packet of MQTT client %r could not be handled", self._name)
+                _log.exception("a packet of MQTT client %r could not be handled", self._requested_client_id)
                 self.end(Answer(ReasonCode.UNSPECIFIED_ERROR))
         self._backlog = None
         if not self.is_ended:
             self._pause_or_resume_reading()
 
     def send(self, packet: Packet) -> None:
-        """Send a packet."""
-        self._write(self.session.writer.packet(packet))
+        """Encode a packet, and queue it for the next flush."""
+        self._write(self.session.writer.encode_packet(packet))
 
     def _write(self, data: bytes) -> None:
-        """Send bytes, together with what else is sent in this turn of the loop."""
+        """Buffer bytes, to be flushed with all others of this iteration of the event loop."""
         if not self._unsent:
             self._loop.call_soon(self._flush)
         self._unsent.append(data)
@@ -240,17 +241,17 @@ class Connection:
         if unsent:
             self._link.write(unsent[0] if len(unsent) == 1 else b"".join(unsent))
 
-    def stalled(self, *, is_stalled: bool) -> None:
+    def set_stalled(self, *, is_stalled: bool) -> None:
         """Record that the client has stopped reading, or has resumed."""
         self._is_stalled, self._stalled_at = is_stalled, self._loop.time()
-        self._wake()
+        self._wake_senders()
         if not self.is_ended and self._hub is not None:
-            self.pump()
+            self.send_queued()
             self._pause_or_resume_reading()
 
     # --- the end ------------------------------------------------------------------------------------------
 
-    def check(self, now: float) -> None:
+    def enforce_timeouts(self, now: float) -> None:
         """End the connection if its keep-alive has run out, or the client has been stalled for too long."""
         if self._is_stalled:
             if now > self._stalled_at + STALLED_SECONDS:
@@ -261,15 +262,17 @@ class Connection:
         elif self.session.is_silent(self.heard_at, now):
             self.end(Answer(ReasonCode.KEEP_ALIVE_TIMEOUT))  # [MQTT-3.1.2-22]
 
-    def _too_late(self) -> None:
+    def _on_connect_timeout(self) -> None:
         if self._hub is None:
             self._close()
 
-    def _refuse(self, error: Malformed) -> None:
+    def _end_as_malformed(self, error: Malformed) -> None:
         self.end(Answer(error.reason, str(error)), error)
 
     def end(self, answer: Answer, error: Malformed | None = None) -> None:
-        """Tell the client why, as far as its version can, and close."""
+        """Close the connection, after a DISCONNECT or CONNACK with the reason if the client's version allows
+        one.
+        """
         if self.is_ended:
             return
         properties = Properties(reason_string=answer.text) if answer.text else NO_PROPERTIES
@@ -279,10 +282,10 @@ class Connection:
         elif isinstance(error, UnsupportedVersion):
             self._write(encode(Connack(answer.reason), error.answers_in))
         elif self._connect is not None and answer.reason is not ReasonCode.SESSION_TAKEN_OVER:
-            self._write(Writer(self._connect).packet(Connack(answer.reason, False, properties)))
+            self._write(Writer(self._connect).encode_packet(Connack(answer.reason, False, properties)))
         self._close()  # [MQTT-3.2.2-7]
 
-    def taken_over(self) -> None:
+    def end_as_taken_over(self) -> None:
         """End this connection because the client has opened a newer one. [MQTT-3.1.4-3]."""
         self.end(Answer(ReasonCode.SESSION_TAKEN_OVER))
 
@@ -297,32 +300,32 @@ class Connection:
             return
         self.is_ended = True
         self._late.cancel()
-        self._wake()
+        self._wake_senders()
         if self._hub is not None:
-            self._hub.left(self, is_clean=self._is_clean)
+            self._hub.on_client_left(self, is_clean=self._is_clean)
 
     # --- packets ------------------------------------------------------------------------------------------
 
-    def _take(self, packet: Packet) -> bool:
+    def _try_handle_now(self, packet: Packet) -> bool:
         """Handle a packet at once, or return False if it has to wait for the cluster. Raises Malformed."""
         kind = type(packet)
         if kind is Publish and self._hub is not None:
-            self._publish(packet)  # type: ignore[arg-type]  # it is one
+            self._handle_publish(packet)  # type: ignore[arg-type]  # it is one
             return True
         match packet:
             case Puback() | Pubrec() | Pubcomp() if self._hub is not None:
                 answer = self.session.acknowledge(packet)
                 if answer is not None:
-                    self._second_half(answer)
+                    self._send_pubrel_or_pubcomp(answer)
                 if self._room:
-                    self._wake()
-                self.pump()
+                    self._wake_senders()
+                self.send_queued()
             case Pubrel() if self._hub is not None:
-                self._second_half(self.session.release(packet.packet_id))
+                self._send_pubrel_or_pubcomp(self.session.release(packet.packet_id))
             case Pingreq():
                 self.send(Pingresp())  # [MQTT-3.12.4-1]
             case Disconnect():
-                self._disconnect(packet)
+                self._handle_disconnect(packet)
             case Connect() if self._connect is None:
                 return False
             case Subscribe() | Unsubscribe():
@@ -337,15 +340,15 @@ class Connection:
         """Handle a packet that has to wait for the cluster."""
         match packet:
             case Connect():
-                await self._open(packet)
+                await self._handle_connect(packet)
             case Subscribe():
-                await self._subscribe(packet)
+                await self._handle_subscribe(packet)
             case Unsubscribe():
                 reasons = await self.hub.unsubscribe(self, packet.filters)
                 self.send(Unsuback(packet.packet_id, tuple(reasons)))  # [MQTT-3.10.4-4] and -5
 
-    def _disconnect(self, packet: Disconnect) -> None:
-        self.session.changed_expiry(packet.properties.session_expiry_s)
+    def _handle_disconnect(self, packet: Disconnect) -> None:
+        self.session.change_expiry(packet.properties.session_expiry_s)
         if packet.reason is not ReasonCode.DISCONNECT_WITH_WILL:
             self.will = None  # [MQTT-3.14.4-3]
         self._is_clean = True
@@ -353,13 +356,14 @@ class Connection:
 
     # --- CONNECT ------------------------------------------------------------------------------------------
 
-    async def _open(self, connect: Connect) -> None:
+    async def _handle_connect(self, connect: Connect) -> None:
+        """Handle CONNECT: authenticate the client, open its session, and send the CONNACK."""
         self._connect = connect
         check_connect(connect)
         client_id = connect.client_id or f"mqtt-{secrets.token_hex(10)}"  # [MQTT-3.1.3-6]
         will = connect.will
         try:
-            async with asyncio.timeout(CONNECT_SECONDS), self._hubs.of(connect) as hub:
+            async with asyncio.timeout(CONNECT_SECONDS), self._hubs.use_hub(connect) as hub:
                 self.will = None if will is None else Message.of(will, client_id, now_ms())
                 is_present = await hub.sessions.open(self, client_id, connect)
         except Unauthenticated as error:
@@ -371,12 +375,12 @@ class Connection:
         self._hub = hub
         self._late.cancel()
         if self.is_ended:  # the client left while its session was opened
-            hub.left(self, is_clean=False)
+            hub.on_client_left(self, is_clean=False)
             return
         self.send(Connack(ReasonCode.SUCCESS, is_present, self._connack_properties(connect, client_id)))
-        for data in self.session.resumed():
+        for data in self.session.pubrels_to_resend():
             self._write(data)
-        hub.joined(self)
+        hub.on_client_joined(self)
 
     def _connack_properties(self, connect: Connect, client_id: str) -> Properties:
         """Return the CONNACK's properties: this server's limits, and an assigned client id."""
@@ -396,7 +400,7 @@ class Connection:
 
     # --- SUBSCRIBE ----------------------------------------------------------------------------------------
 
-    async def _subscribe(self, packet: Subscribe) -> None:
+    async def _handle_subscribe(self, packet: Subscribe) -> None:
         hub = self.hub
         answers = await hub.subscribe(self, packet)
         text = "; ".join(answer.text for answer in answers if answer.text)
@@ -405,14 +409,18 @@ class Connection:
         self.send(Suback(packet.packet_id, reasons, properties))  # [MQTT-3.8.4-1], -2, -5 and -6
         if self.session.owes_retained and not self._is_sending_retained:
             self._is_sending_retained = True
-            hub.start(self._send_retained(), "mqtt-retained")
+            hub.start_task(self._send_retained(), "mqtt-retained")
 
     async def _send_retained(self) -> None:
         """Send retained messages as fast as the client takes them, for one subscription after the other."""
-        dues = (due for held in self.session.owed_retained() for due in self.hub.retained(self, held))
+        dues = (
+            due
+            for held in self.session.take_owed_retained()
+            for due in self.hub.retained_messages_for(self, held)
+        )
         try:
             for index, due in enumerate(dues):
-                if index % RETAINED_TOGETHER == RETAINED_TOGETHER - 1:
+                if index % YIELD_RETAINED_MESSAGES == YIELD_RETAINED_MESSAGES - 1:
                     self._flush()
                     await asyncio.sleep(0)
                 while not self.is_ended and (self.session.outgoing.is_full or self._is_stalled):
@@ -420,13 +428,13 @@ class Connection:
                 if self.is_ended:
                     return
                 self.send_message(due)
-                self.pump()
+                self.send_queued()
         finally:
             self._is_sending_retained = False
 
     # --- messages of the client ---------------------------------------------------------------------------
 
-    def _publish(self, packet: Publish) -> None:
+    def _handle_publish(self, packet: Publish) -> None:
         """Store a message, or forward one with QoS 0."""
         publish = self.session.incoming.accept(packet)
         if publish is None:
@@ -440,13 +448,13 @@ class Connection:
         self._storing_bytes += len(publish.payload)
         if not self._is_storing:
             self._is_storing = True
-            self._hubs.background.start(self._acknowledge(), "mqtt-acknowledge")
+            self._hubs.background.start(self._acknowledge_in_order(), "mqtt-acknowledge")
 
-    async def _acknowledge(self) -> None:
+    async def _acknowledge_in_order(self) -> None:
         """Acknowledge messages in the order in which they came. [MQTT-4.3.2-4], [MQTT-4.3.3-8]."""
         while self._storing:
             publish, stored = self._storing[0]
-            answer = await self._answer(publish, stored)
+            answer = await self._wait_for_store_answer(publish, stored)
             self._storing.popleft()
             self._storing_bytes -= len(publish.payload)
             if len(self._storing) == RECEIVE_MAX // 2:
@@ -464,7 +472,7 @@ class Connection:
         if not self.is_ended:
             self._pause_or_resume_reading()
 
-    async def _answer(self, publish: Publish, stored: Awaitable[object]) -> Answer:
+    async def _wait_for_store_answer(self, publish: Publish, stored: Awaitable[object]) -> Answer:
         """Wait until a message is stored, and return the answer. After a transient error the connection ends
         without an acknowledgement, so that the client sends the message again.
         """
@@ -475,7 +483,7 @@ class Connection:
         except Unavailable as error:
             answer, is_final = Answer(ReasonCode.SERVER_BUSY, str(error)), False
         except MillpondError as error:
-            answer, is_final = refused_by_cluster(error), is_refusal(error, is_v5=self.is_v5)
+            answer, is_final = answer_for_error(error), is_permanent_refusal(error, is_v5=self.is_v5)
         except Exception:  # a fault of ours, which must not leave the client without an answer for ever
             _log.exception("a message of MQTT client %r could not be stored", self.id)
             answer, is_final = Answer(ReasonCode.UNSPECIFIED_ERROR), False
@@ -491,12 +499,12 @@ class Connection:
     # --- messages for the client --------------------------------------------------------------------------
 
     def offer(self, message: Message, wanted: Route[Any]) -> None:
-        """Offer a message that matches the client's subscriptions."""
+        """Send or queue a message that matches the client's subscriptions."""
         due = self.session.offer(message, wanted)
         if due is not None:
             self.send_message(due)
         else:
-            self.pump()
+            self.send_queued()
 
     @property
     def has_room(self) -> bool:
@@ -509,28 +517,34 @@ class Connection:
         if due.qos:
             self.session.outgoing.add(due)
         else:
-            data = self.session.writer.message(due, now_ms())
+            data = self.session.writer.encode_message(due, now_ms())
             if data is not None:
                 self.write_message(data)
 
     def write_message(self, data: bytes) -> None:
-        """Send a PUBLISH with QoS 0, unless the client does not read."""
+        """Send an encoded PUBLISH with QoS 0. It is dropped if the client is stalled with too many unsent
+        bytes.
+        """
         if not self._is_stalled or self._link.unsent_bytes < WRITTEN_BYTES_MAX:
             self._write(data)
 
-    def pump(self) -> None:
-        """Send the messages with QoS 1 and 2 for which there is room."""
+    def send_queued(self) -> None:
+        """Send queued messages with QoS 1 and 2 while the client has room, and request a replay if it is
+        behind.
+        """
         if self.is_ended or self._is_stalled:
             return
         session = self.session
         if session.outgoing.waiting and session.outgoing.has_credit:
-            for due, data in session.take(now_ms()):
-                self._write_due(due, data)
+            for due, data in session.take_sendable(now_ms()):
+                self._write_publish(due, data)
         if session.behind and session.outgoing.is_drained:
             self.hub.catching_up.add(self)
 
     async def deliver(self, delivery: Delivery) -> None:
-        """Send a message of a queue, once there is room for it."""
+        """Send a message of a queue or shared subscription, once the client has room. Raises Gone and
+        TooLarge.
+        """
         publish = delivery.publish
         message = Message.of(publish, "", now_ms())
         due = OutgoingMessage(
@@ -542,17 +556,17 @@ class Connection:
         if self.is_ended:
             raise Gone
         if due.qos:
-            session.outgoing.begin(due)
-        data = session.writer.message(due, now_ms())
+            session.outgoing.put_in_flight(due)
+        data = session.writer.encode_message(due, now_ms())
         if data is None:
-            session.outgoing.dropped(due)
+            session.outgoing.discard_unsent(due)
             raise TooLarge
-        self._write_due(due, data)
+        self._write_publish(due, data)
 
-    def _write_due(self, due: OutgoingMessage, data: bytes) -> None:
+    def _write_publish(self, due: OutgoingMessage, data: bytes) -> None:
         """Send a PUBLISH. With QoS 2 the session is stored first, as the client remembers the packet id."""
-        if due.qos == 2 and self.session.is_kept:
-            self._after_saving(data)
+        if due.qos == 2 and self.session.is_persistent:
+            self._send_after_saving(data)
         else:
             self._write(data)
 
@@ -562,7 +576,7 @@ class Connection:
         self._room.append(room)
         await room
 
-    def _wake(self) -> None:
+    def _wake_senders(self) -> None:
         """Wake the tasks that are waiting for room to send."""
         waiting, self._room = self._room, []
         for room in waiting:
@@ -571,26 +585,27 @@ class Connection:
 
     # --- QoS 2 --------------------------------------------------------------------------------------------
 
-    def _second_half(self, answer: Packet) -> None:
+    def _send_pubrel_or_pubcomp(self, answer: Packet) -> None:
         """Send a PUBREL or PUBCOMP. A persistent session is stored first, for the next gateway."""
-        if self.session.is_kept:
-            self._after_saving(self.session.writer.packet(answer))
+        if self.session.is_persistent:
+            self._send_after_saving(self.session.writer.encode_packet(answer))
         else:
             self.send(answer)
 
-    def _after_saving(self, data: bytes) -> None:
+    def _send_after_saving(self, data: bytes) -> None:
+        """Send these bytes once the session has been stored."""
         self._unsaved.append(data)
         if not self._is_saving:
             self._is_saving = True
-            self._hubs.background.start(self._save(), "mqtt-save")
+            self._hubs.background.start(self._save_session_and_send(), "mqtt-save")
 
-    async def _save(self) -> None:
+    async def _save_session_and_send(self) -> None:
         while self._unsaved and not self.is_ended:
             unsaved, self._unsaved = self._unsaved, []
             try:
                 await self.hub.sessions.save(self)
             except MillpondError as error:
-                self.end(refused_by_cluster(error))
+                self.end(answer_for_error(error))
                 return
             if not self.is_ended:
                 for data in unsaved:

@@ -20,7 +20,7 @@ def is_transient(error: MillpondError) -> bool:
     return error.retriable or isinstance(error, TimeoutError)
 
 
-def is_refusal(error: MillpondError, *, is_v5: bool) -> bool:
+def is_permanent_refusal(error: MillpondError, *, is_v5: bool) -> bool:
     """Whether a message is rejected for good, and should be acknowledged so that it is not sent again. After
     any other error the client has to resend it, as it may have the only copy.
 
@@ -32,7 +32,7 @@ def is_refusal(error: MillpondError, *, is_v5: bool) -> bool:
     return isinstance(error, Forbidden | InvalidRecord | RecordTooLarge)
 
 
-def refused_by_cluster(error: MillpondError) -> Answer:
+def answer_for_error(error: MillpondError) -> Answer:
     """Return the closest reason code for an error, for PUBACK, PUBREC, SUBACK or DISCONNECT."""
     match error:
         case Forbidden() | Unauthenticated():

@@ -38,13 +38,13 @@ class MqttLink(Link):
         del self._connection  # breaks the cycle, so that its buffers are freed now
 
     def pause_writing(self) -> None:
-        self._connection.stalled(is_stalled=True)
+        self._connection.set_stalled(is_stalled=True)
 
     def resume_writing(self) -> None:
-        self._connection.stalled(is_stalled=False)
+        self._connection.set_stalled(is_stalled=False)
 
     def received(self, data: bytes) -> None:
-        if self._websocket is None and not self._connection.has_begun and data.startswith(b"G"):
+        if self._websocket is None and not self._connection.has_received_data and data.startswith(b"G"):
             self._websocket = WebSocket(self._origins)
         if self._websocket is None:
             self._connection.received(data)
@@ -61,9 +61,9 @@ class MqttLink(Link):
         if self._websocket is None:
             super().write(data)
         elif self.is_open:
-            super().write(self._websocket.framed(data))
+            super().write(self._websocket.encode_frame(data))
 
     def close(self) -> None:
         if self._websocket is not None and self.is_open:
-            super().write(self._websocket.closing())
+            super().write(self._websocket.encode_close_frame())
         super().close()

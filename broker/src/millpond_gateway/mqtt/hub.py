@@ -27,16 +27,16 @@ from millpond_gateway.mqtt.packets import (
     Subscription,
 )
 from millpond_gateway.mqtt.packets.fields import Malformed
-from millpond_gateway.mqtt.peers import BEAT_SECONDS, BEATS_MAX, Peers, value_of
+from millpond_gateway.mqtt.peers import BEAT_SECONDS, BEATS_MAX, Peers, encode_heartbeat
 from millpond_gateway.mqtt.queue_port import Answer, Delivery, Gone, Queues, Unavailable
 from millpond_gateway.mqtt.routing.catching_up import CatchingUp
-from millpond_gateway.mqtt.routing.filters import SHARE, is_filter, shared_of
-from millpond_gateway.mqtt.routing.live import LIVE, Live
+from millpond_gateway.mqtt.routing.filters import SHARE, is_filter, parse_shared_filter
+from millpond_gateway.mqtt.routing.live import LIVE, LiveForwarder
 from millpond_gateway.mqtt.routing.live import PARTITIONS as LIVE_PARTITIONS
 from millpond_gateway.mqtt.routing.log import MESSAGES, PARTITIONS, Batch, Log, messages_of
-from millpond_gateway.mqtt.routing.retained import RETAINED, Retained
+from millpond_gateway.mqtt.routing.retained import RETAINED, RetainedMessages
 from millpond_gateway.mqtt.routing.routes import Route, Routes
-from millpond_gateway.mqtt.routing.shares import Share, Shares, needle_of
+from millpond_gateway.mqtt.routing.shares import Share, Shares, stored_filter_bytes
 from millpond_gateway.mqtt.sessions.keeper import SessionKeeper
 from millpond_gateway.mqtt.sessions.outgoing import OutgoingMessage
 from millpond_gateway.mqtt.sessions.stored import HeldSubscription
@@ -74,7 +74,7 @@ class Hub:
         self._own = secrets.token_hex(6)
         self._peers = Peers(self._own)
         self._routes: Routes[Any] = Routes()
-        self._retained = Retained()
+        self._retained = RetainedMessages()
         self._leaving: set[asyncio.Task[None]] = set()
         self._waiting_for_room = 0
         self._has_others = False
@@ -92,30 +92,32 @@ class Hub:
         for name, (partitions, config) in TOPICS.items():
             await client.admin.create_topic(name, partitions=partitions, config=config, exist_ok=True)
         self._messages = (await self.cluster.producer()).topic(MESSAGES)
-        self._log = Log(client, self._dispatch)
-        self._live = Live(client, self._own, self._dispatch_live)
+        self._log = Log(client, self._dispatch_batch)
+        self._live = LiveForwarder(client, self._own, self._dispatch_live)
         self.catching_up = CatchingUp(self._log, self._routes)
-        self._shares = Shares(client, self._background, self._has_share, self._say_soon)
+        self._shares = Shares(
+            client, self._background, self._is_share_used_elsewhere, self._send_heartbeat_soon
+        )
         table: Any = client.table(SESSIONS, on_change=self._on_session_changed)
-        retained: Any = client.table(RETAINED, on_change=self._retained.changed)
+        retained: Any = client.table(RETAINED, on_change=self._retained.on_table_changed)
         try:
             await table
             await retained
-            await self._retained.read(retained)
+            await self._retained.load(retained)
             self.sessions = Sessions(table, self._peers, self._log, self.publish_will, self._background)
             self._keeper = SessionKeeper(self.sessions, self._peers)
             for key, value in table.items():
                 if key.startswith(HUB):
-                    self._peers.read(key.removeprefix(HUB).decode(), value)
+                    self._peers.record_existing(key.removeprefix(HUB).decode(), value)
             self._is_open = True
-            await self._keeper.read()
+            await self._keeper.load()
             await self._log.open()
             await self._live.open()
-            await self._beat()
+            await self._send_heartbeat()
             try:
                 await self._serve(opened)
             finally:
-                await self._end()
+                await self._shut_down()
         finally:
             for each in (table, retained):
                 with suppress(MillpondError):  # the hub is ending anyway
@@ -130,8 +132,8 @@ class Hub:
                     ("live", self._live.follow()),
                     ("catching-up", self.catching_up.run()),
                     ("keeper", self._keeper.run()),
-                    ("beats", self._beats_on()),
-                    ("silent", self._look_for_silent()),
+                    ("beats", self._heartbeat_loop()),
+                    ("silent", self._enforce_client_timeouts()),
                 )
             ]
             opened()
@@ -148,9 +150,9 @@ class Hub:
         """End all connections, and store their sessions."""
         self._stopping.set()
 
-    async def _end(self) -> None:
-        """Leave the sessions to other gateways. Wills are held back, since the clients may reconnect
-        there.
+    async def _shut_down(self) -> None:
+        """Disconnect all clients, and store their sessions for other gateways. Wills are held back, since the
+        clients may reconnect there.
         """
         self._is_ending = self.sessions.is_over = True
         left = list(self.sessions.connected.values())
@@ -168,70 +170,72 @@ class Hub:
                 await self.sessions.table.delete(HUB + self._own.encode())
         self.sessions.connected.clear()
 
-    def start(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+    def start_task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Start a background task. Its errors are logged."""
         return self._background.start(work, name)
 
-    def _has_share(self, name: str) -> bool:
+    def _is_share_used_elsewhere(self, name: str) -> bool:
         """Whether another hub, or an offline client, has this shared subscription."""
-        needle = needle_of(name)
-        return bool(self._peers.has_share(name)) or any(
+        needle = stored_filter_bytes(name)
+        return bool(self._peers.hubs_with_share(name)) or any(
             needle in value for value in self.sessions.table.values()
         )
 
-    def _say_soon(self) -> None:
-        self.start(self._beat(), "mqtt-beat")
+    def _send_heartbeat_soon(self) -> None:
+        self.start_task(self._send_heartbeat(), "mqtt-beat")
 
     # --- what other hubs say ------------------------------------------------------------------------------
 
     def _on_session_changed(self, key: bytes, value: bytes | None) -> None:
-        """Handle a change in the table of sessions. Sessions that change before the hub opens are read
-        then.
+        """Handle a change in the table of sessions. Before the hub is open only heartbeats count, since `run`
+        then reads all sessions.
         """
         if not self._is_open:
             if key.startswith(HUB):
-                self._peers.changed(key.removeprefix(HUB).decode(), value, self._loop.time())
+                self._peers.record_heartbeat(key.removeprefix(HUB).decode(), value, self._loop.time())
             return
         kind, name = key[:2], key[2:].decode(errors="replace")
         if kind == CLIENT:
-            self.sessions.changed(name, value)
-            self._keeper.changed(name, value)
+            self.sessions.on_session_changed(name, value)
+            self._keeper.reschedule(name, value)
         elif kind == TAKE:
-            self.sessions.wanted(name, value)
-        elif kind == HUB and self._peers.changed(name, value, self._loop.time()):
+            self.sessions.on_takeover_request(name, value)
+        elif kind == HUB and self._peers.record_heartbeat(name, value, self._loop.time()):
             self._has_others = True
             self._said = b""
-            self._say_soon()
+            self._send_heartbeat_soon()
 
-    async def _look_for_silent(self) -> None:
+    async def _enforce_client_timeouts(self) -> None:
         """Disconnect clients whose keep-alive has run out, or that have stopped reading."""
         while True:
             await asyncio.sleep(CHECK_SECONDS)
             now = self._loop.time()
             for client in list(self.sessions.connected.values()):
-                client.check(now)
+                client.enforce_timeouts(now)
 
-    async def _beats_on(self) -> None:
+    async def _heartbeat_loop(self) -> None:
         """Send heartbeats. The hub with the lowest rank also removes expired retained messages."""
         while True:
             await asyncio.sleep(BEAT_SECONDS)
-            self._has_others = any(self._peers.alive())
+            self._has_others = any(self._peers.live_hubs())
             try:
-                await self._beat()
+                await self._send_heartbeat()
                 if self._peers.rank(self._loop.time()) == 0:
                     await self._retained.remove_expired(now_ms())
             except* MillpondError as errors:
                 _log.warning("MQTT sessions cannot be stored for now: %s", errors.exceptions[0])
 
-    async def _beat(self) -> None:
-        """Store offsets: first those of clients that lag, then the ones that all others have in common."""
-        kept = [client for client in self.sessions.connected.values() if client.session.is_kept]
+    async def _send_heartbeat(self) -> None:
+        """Send a heartbeat: store the sessions of lagging clients, then the offsets that all other clients
+        have reached.
+        """
+        kept = [client for client in self.sessions.connected.values() if client.session.is_persistent]
         async with asyncio.TaskGroup() as tasks:
             for client in kept:
                 session = client.session
                 session.tick()
                 was_apart = session.is_apart
-                if session.lags:
+                if session.is_lagging:
                     session.is_apart = True
                 elif session.progress.is_idle:
                     session.is_apart = False
@@ -240,8 +244,8 @@ class Hub:
             settled = list(self._log.ends)
         for client in kept:
             if not client.session.is_apart:
-                settled = list(map(min, settled, client.session.position(settled)))
-        value = value_of(tuple(settled), self._shares.names)
+                settled = list(map(min, settled, client.session.resume_offsets(settled)))
+        value = encode_heartbeat(tuple(settled), self._shares.names)
         self._beats += 1
         if value != self._said or self._beats >= BEATS_MAX:
             self._said, self._beats = value, 0
@@ -249,23 +253,25 @@ class Hub:
 
     # --- messages -----------------------------------------------------------------------------------------
 
-    def _dispatch(self, batch: Batch) -> None:
-        for message, wanted in messages_of(batch, self._routes.of):
+    def _dispatch_batch(self, batch: Batch) -> None:
+        """Offer each message of a batch from the log to its subscribers."""
+        for message, wanted in messages_of(batch, self._routes.for_topic):
             for each in wanted:
                 each.client.offer(message, each)
 
     def _dispatch_live(self, batch: Batch) -> None:
-        for message, _ in messages_of(batch, self._is_wanted, but=self._live.own):
+        """Deliver the messages with QoS 0 that other hubs have forwarded."""
+        for message, _ in messages_of(batch, self._has_subscribers, but=self._live.own):
             message.partition = message.offset = -1  # the message is not in the log
-            self._send(message, self._routes.of(message.topic))
-            for share in self._shares.of(message.topic):
+            self._fan_out(message, self._routes.for_topic(message.topic))
+            for share in self._shares.matching(message.topic):
                 # If the sending hub had no client for this share, the hub with the lowest id delivers.
-                others = self._peers.has_share(share.name)
+                others = self._peers.hubs_with_share(share.name)
                 if share.name not in message.served and all(self._own < other for other in others):
-                    self._give(share, message)
+                    self._give_to_share(share, message)
 
-    def _send(self, message: Message, wanted: Sequence[Route[Connection]]) -> None:
-        """Send a message with QoS 0 to many clients, of which most get the same bytes."""
+    def _fan_out(self, message: Message, wanted: Sequence[Route[Connection]]) -> None:
+        """Send a message with QoS 0 to its subscribers, encoding it only once for most of them."""
         expires = message.properties.message_expiry_s is not None
         for each in wanted:
             writer = each.client.session.writer
@@ -276,20 +282,24 @@ class Hub:
             head, tail = message.encoded(writer.version, 0, retain=retain)
             each.client.write_message(head + tail)
 
-    def _is_wanted(self, topic: str) -> bool:
-        return bool(self._routes.of(topic)) or any(True for _ in self._shares.of(topic))
+    def _has_subscribers(self, topic: str) -> bool:
+        return bool(self._routes.for_topic(topic)) or any(True for _ in self._shares.matching(topic))
 
-    def _give(self, share: Share, message: Message) -> bool:
+    def _give_to_share(self, share: Share, message: Message) -> bool:
         """Give a message with QoS 0 to one of the clients that share a subscription."""
-        found = share.next_for(message)
+        found = share.next_client_for(message)
         if found is not None:
             found[0].send_message(found[1])
         return found is not None
 
     def _publish_live(self, message: Message) -> None:
         """Deliver a message with QoS 0 to this hub's clients, and forward it to the other hubs."""
-        self._send(message, self._routes.of(message.topic))
-        served = [share.name for share in self._shares.of(message.topic) if self._give(share, message)]
+        self._fan_out(message, self._routes.for_topic(message.topic))
+        served = [
+            share.name
+            for share in self._shares.matching(message.topic)
+            if self._give_to_share(share, message)
+        ]
         if self._has_others:
             self._live.send(message, served)
 
@@ -297,7 +307,7 @@ class Hub:
         """Retain a message, and store it in the queues that bind its topic. Neither step waits for the other,
         or later messages could overtake it.
         """
-        retaining = None if retained is None else self._later(self._retained.put(retained))
+        retaining = None if retained is None else self._start_storing(self._retained.put(retained))
         if self.queues.is_binding:
             await self.queues.copy_to_queues(client, publish)
         if retaining is not None:
@@ -309,30 +319,32 @@ class Hub:
         """
         queues = self.queues
         if queues.owns(publish.topic):
-            return self._later(queues.publish(client, publish))
+            return self._start_storing(queues.publish(client, publish))
         is_bound = queues.is_binding
         if not publish.qos:
             message = Message.of(publish, client.id, now_ms())
             self._publish_live(message)
             if not (is_bound or publish.retain):
                 return None
-            return self._later(self._store_copies(client, publish, message if publish.retain else None))
-        if publish.qos == 2 and client.session.is_kept:
-            return self._later(self._store_once(client, publish))
+            return self._start_storing(
+                self._store_copies(client, publish, message if publish.retain else None)
+            )
+        if publish.qos == 2 and client.session.is_persistent:
+            return self._start_storing(self._store_exactly_once(client, publish))
         if not self._waiting_for_room:
             with suppress(MillpondError):  # the task below waits for room, or meets the error again
                 delivery = self._messages.send_nowait(
                     publish.payload, key=publish.topic.encode(), headers=headers_of(publish, client.id)
                 )
                 return (
-                    self._later(self._store_more(client, publish, delivery))
+                    self._start_storing(self._finish_storing(client, publish, delivery))
                     if publish.retain or is_bound
                     else delivery
                 )
         self._waiting_for_room += 1
-        return self._later(self._store_when_there_is_room(client, publish))
+        return self._start_storing(self._store_when_there_is_room(client, publish))
 
-    def _later(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
+    def _start_storing(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
         """Start a task that returns its error instead of raising it."""
         return self._background.start_for_result(work, "mqtt-store")
 
@@ -341,7 +353,7 @@ class Hub:
         if isinstance(outcome, Exception):
             raise outcome
         if isinstance(outcome, Ack):
-            self._log.acknowledged(outcome.partition, outcome.offset)
+            self._log.record_acknowledged(outcome.partition, outcome.offset)
         return outcome if isinstance(outcome, Answer) else Answer()
 
     async def _store_when_there_is_room(self, client: Connection, publish: Publish) -> object:
@@ -352,15 +364,15 @@ class Hub:
             )
         finally:
             self._waiting_for_room -= 1
-        return await self._store_more(client, publish, delivery)
+        return await self._finish_storing(client, publish, delivery)
 
-    async def _store_more(self, client: Connection, publish: Publish, delivery: Awaitable[Ack]) -> Ack:
+    async def _finish_storing(self, client: Connection, publish: Publish, delivery: Awaitable[Ack]) -> Ack:
         """Wait until a message and its retained and queued copies are stored."""
         retained = Message.of(publish, client.id, now_ms()) if publish.retain else None
         await self._store_copies(client, publish, retained)
         return await delivery
 
-    async def _store_once(self, client: Connection, publish: Publish) -> object:
+    async def _store_exactly_once(self, client: Connection, publish: Publish) -> object:
         """Store a message with QoS 2 exactly once, even if this gateway dies before the PUBREC and another
         one receives the message again. Its idempotency key is first stored with the session. The key begins
         with the time at which the message first arrived.
@@ -384,7 +396,7 @@ class Hub:
         retained = None
         if publish.retain:
             message = Message.of(publish, client.id, int(name.partition("-")[0]))
-            latest = self._retained.of(publish.topic)
+            latest = self._retained.message_of(publish.topic)
             if latest is None or latest.at_ms <= message.at_ms:  # otherwise it has been replaced since
                 retained = message
         await self._store_copies(client, publish, retained)
@@ -416,35 +428,38 @@ class Hub:
 
     # --- subscriptions ------------------------------------------------------------------------------------
 
-    def joined(self, client: Connection) -> None:
+    def on_client_joined(self, client: Connection) -> None:
         """Restore the subscriptions and unsent retained messages of a client that has just got its
         CONNACK.
         """
         session = client.session
         for held in session.subscriptions.values():
-            if self._is_ordinary(held.subscription.filter):
+            if self._is_ordinary_filter(held.subscription.filter):
                 self._routes.add(client, held)
             else:
-                client.begin(self._restore_subscription(client, held), "mqtt-subscribe")
+                client.start_task(self._restore_subscription(client, held), "mqtt-subscribe")
         for sent in session.retained_again:
-            message = self._retained.of(sent.topic)
+            message = self._retained.message_of(sent.topic)
             if message is not None:
                 due = OutgoingMessage(message, sent.qos, retain=True, packet_id=sent.packet_id)
                 due.is_duplicate = sent.packet_id > 0
                 session.outgoing.add(due)
-        client.pump()
+        client.send_queued()
 
     async def _restore_subscription(self, client: Connection, held: HeldSubscription) -> None:
         """Restore a returning client's subscription to a queue, or its shared subscription."""
-        answer = await self._subscribe_elsewhere(client, held)
+        answer = await self._subscribe_to_queue_or_share(client, held)
         if answer.reason.is_failure:
             _log.warning("MQTT client %r has lost %r: %s", client.id, held.subscription.filter, answer.text)
 
-    def _is_ordinary(self, topic_filter: str) -> bool:
+    def _is_ordinary_filter(self, topic_filter: str) -> bool:
+        """Whether a filter is neither a shared subscription nor for a queue."""
         return not (topic_filter.startswith(SHARE) or self.queues.owns(topic_filter))
 
     async def subscribe(self, client: Connection, packet: Subscribe) -> list[Answer]:
-        """Subscribe, and return an answer for each filter. The session notes which get retained messages."""
+        """Handle SUBSCRIBE, and return an answer for each filter. Subscriptions that are due retained
+        messages are queued in the session.
+        """
         session, answers = client.session, list[Answer]()
         properties = NO_PROPERTIES
         if packet.properties is not NO_PROPERTIES:
@@ -456,53 +471,57 @@ class Hub:
             if client.is_ended:
                 break
             before = session.subscriptions.get(each.filter)
-            since = self._log.now() if before is None else before.since  # [MQTT-3.8.4-4]
+            since = self._log.current_offsets() if before is None else before.since  # [MQTT-3.8.4-4]
             held = HeldSubscription(each, properties, since)
-            gets_retained = self._is_ordinary(each.filter) and (  # [MQTT-3.3.1-9] to -11
+            gets_retained = self._is_ordinary_filter(each.filter) and (  # [MQTT-3.3.1-9] to -11
                 each.retain_handling == 0 or (each.retain_handling == 1 and before is None)
             )
             if gets_retained and not session.can_owe_retained(held):
                 answer = Answer(ReasonCode.QUOTA_EXCEEDED, "too many subscriptions await retained messages")
             else:
-                answer = await self._subscribe(client, held)
+                answer = await self._add_subscription(client, held)
             answers.append(answer)
             if gets_retained and not answer.reason.is_failure:
                 session.owe_retained(held)
-        if session.is_kept:
+        if session.is_persistent:
             await self.sessions.save(client)
         return answers
 
-    async def _subscribe(self, client: Connection, held: HeldSubscription) -> Answer:
+    async def _add_subscription(self, client: Connection, held: HeldSubscription) -> Answer:
         """Add one subscription. It joins the session before the first await, so a disconnect removes it
         too.
         """
         topic_filter, session = held.subscription.filter, client.session
-        answer = self._check(held.subscription)
+        answer = self._refusal_for_filter(held.subscription)
         if answer is not None:
             return answer
         before = session.subscriptions.get(topic_filter)
-        session.hold(held)
+        session.add_subscription(held)
         try:
-            if self.sessions.is_too_large(client) if session.is_kept else session.has_too_many_subscriptions:
+            if (
+                self.sessions.is_too_large(client)
+                if session.is_persistent
+                else session.has_too_many_subscriptions
+            ):
                 answer = Answer(ReasonCode.QUOTA_EXCEEDED, "the session has too many subscriptions")
-            elif self._is_ordinary(topic_filter):
+            elif self._is_ordinary_filter(topic_filter):
                 self._routes.add(client, held)
                 answer = Answer(ReasonCode(held.subscription.qos))
             else:
-                answer = await self._subscribe_elsewhere(client, held)
+                answer = await self._subscribe_to_queue_or_share(client, held)
         finally:
             if answer is None or answer.reason.is_failure:
                 if before is None:
-                    session.drop(topic_filter)
+                    session.remove_subscription(topic_filter)
                 else:
-                    session.hold(before)
+                    session.add_subscription(before)
         return answer
 
-    def _check(self, subscription: Subscription) -> Answer | None:
+    def _refusal_for_filter(self, subscription: Subscription) -> Answer | None:
         """Return the refusal for an invalid or forbidden filter, or None."""
         topic_filter = subscription.filter
         try:
-            shared = shared_of(topic_filter)
+            shared = parse_shared_filter(topic_filter)
         except ValueError as error:
             return Answer(ReasonCode.TOPIC_FILTER_INVALID, str(error))
         if topic_filter in self._refused or (shared is not None and shared[1] in self._refused):
@@ -515,43 +534,43 @@ class Hub:
             )
         return None
 
-    async def _subscribe_elsewhere(self, client: Connection, held: HeldSubscription) -> Answer:
+    async def _subscribe_to_queue_or_share(self, client: Connection, held: HeldSubscription) -> Answer:
         """Subscribe to a queue, or join a shared subscription."""
         if self.queues.owns(held.subscription.filter):
             return await self.queues.subscribe(client, held.subscription, held.properties)
         return await self._shares.subscribe(client, held)
 
-    def retained(self, client: Connection, held: HeldSubscription) -> Iterator[OutgoingMessage]:
+    def retained_messages_for(self, client: Connection, held: HeldSubscription) -> Iterator[OutgoingMessage]:
         """Yield the retained messages for a subscription."""
         for message in self._retained.matching(held.subscription.filter):
-            yield client.session.retained(message, held)
+            yield client.session.outgoing_retained(message, held)
 
     async def unsubscribe(self, client: Connection, filters: Sequence[str]) -> list[ReasonCode]:
-        """Unsubscribe, and return a reason for each filter. [MQTT-3.10.4-1], -2 and -6."""
+        """Remove subscriptions, and return a reason code for each filter. [MQTT-3.10.4-1], -2 and -6."""
         reasons = []
         for topic_filter in filters:
-            if not client.session.drop(topic_filter):
+            if not client.session.remove_subscription(topic_filter):
                 reasons.append(ReasonCode.NO_SUBSCRIPTION_EXISTED)
                 continue
             reasons.append(ReasonCode.SUCCESS)
-            if self._is_ordinary(topic_filter):
+            if self._is_ordinary_filter(topic_filter):
                 self._routes.remove(client, topic_filter)
             elif self.queues.owns(topic_filter):
                 await self.queues.unsubscribe(client, topic_filter)
             else:
-                self._shares.left(client, topic_filter)
-        if client.session.is_kept:
+                self._shares.remove_client(client, topic_filter)
+        if client.session.is_persistent:
             await self.sessions.save(client)
         return reasons
 
-    def left(self, client: Connection, *, is_clean: bool) -> None:
+    def on_client_left(self, client: Connection, *, is_clean: bool) -> None:
         """Stop delivering to a client whose connection has ended, and close its session."""
         for topic_filter in client.session.subscriptions:
             self._routes.remove(client, topic_filter)
-        self._shares.left(client)
+        self._shares.remove_client(client)
         self.catching_up.remove(client)
-        self.start(self._leave_queues(client, is_clean=is_clean), "mqtt-leave-queues")
-        leaving = self.start(self._leave(client), "mqtt-leave")
+        self.start_task(self._leave_queues(client, is_clean=is_clean), "mqtt-leave-queues")
+        leaving = self.start_task(self._close_session(client), "mqtt-leave")
         self._leaving.add(leaving)
         leaving.add_done_callback(self._leaving.discard)
 
@@ -559,10 +578,10 @@ class Hub:
         """Remove a client from queues and shares once its tasks are done, since one may be subscribing."""
         while client.tasks:
             await asyncio.wait(client.tasks)
-        self._shares.left(client)
+        self._shares.remove_client(client)
         await self.queues.disconnected(client, is_clean=is_clean)
 
-    async def _leave(self, client: Connection) -> None:
+    async def _close_session(self, client: Connection) -> None:
         if not self._is_ending:
             await self.sessions.close(client)
 

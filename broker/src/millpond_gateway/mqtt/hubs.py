@@ -56,7 +56,7 @@ class HubRunner:
         self._cluster = hubs.connect(credential)
         self._hub: Hub | None = None
         self._error: MillpondError = ClientClosed(what="gateway")
-        """Why there is no hub once `run` has returned."""
+        """The reason why there is no hub, which is raised to clients once `run` has returned."""
         self._decided = asyncio.Event()
         """Set while the hub is open, and once `run` has returned."""
         self._has_warned = False
@@ -68,7 +68,7 @@ class HubRunner:
         """Whether the hub has clients."""
         return self._hub is not None and self._hub.is_busy
 
-    async def hub(self) -> Hub:
+    async def wait_for_hub(self) -> Hub:
         """Wait until the hub is open. Raises MillpondError if that takes too long, or it never will be."""
         try:
             async with asyncio.timeout(OPEN_SECONDS):
@@ -96,7 +96,7 @@ class HubRunner:
                 try:
                     await self._run_hub(admit)
                 except (MillpondError, ExceptionGroup) as errors:
-                    error = _first(errors)
+                    error = _first_leaf_error(errors)
                     if not isinstance(error, MillpondError):
                         _log.exception("the MQTT gateway failed, and is restarting")
                     elif self._cluster.is_refused or not is_transient(error):
@@ -128,7 +128,7 @@ class HubRunner:
 
 
 class Hubs(Pool[HubRunner]):
-    """The pool of an MQTT port."""
+    """The pool of an MQTT port: one running hub for each credential."""
 
     def __init__(
         self,
@@ -143,21 +143,23 @@ class Hubs(Pool[HubRunner]):
         self.options: Final = options
 
     async def warm_up(self) -> None:
-        """Open the anonymous hub before the first client needs it, if the cluster allows that in time."""
+        """Open the anonymous hub before the first client needs it. Gives up quietly on an error or
+        timeout.
+        """
         with suppress(MillpondError, TimeoutError), self.use(ANONYMOUS) as runner:
             async with asyncio.timeout(WARM_UP_SECONDS):
-                await runner.hub()
+                await runner.wait_for_hub()
 
     @asynccontextmanager
-    async def of(self, connect: Connect) -> AsyncIterator[Hub]:
-        """Hold the hub for a client while the client joins it. Raises MillpondError if the cluster refuses
-        the client or is unreachable.
+    async def use_hub(self, connect: Connect) -> AsyncIterator[Hub]:
+        """Yield the hub for a CONNECT's credential, and keep it open during the block. Raises MillpondError
+        if the cluster refuses the client or is unreachable.
         """
-        with self.use(_credential(connect)) as runner:
-            yield await runner.hub()
+        with self.use(_credential_of_connect(connect)) as runner:
+            yield await runner.wait_for_hub()
 
 
-def _credential(connect: Connect) -> Credential:
+def _credential_of_connect(connect: Connect) -> Credential:
     if connect.password is None and connect.user_name is None:
         return ANONYMOUS
     try:
@@ -166,7 +168,7 @@ def _credential(connect: Connect) -> Credential:
         raise Unauthenticated(reason="the password is not UTF-8") from None
 
 
-def _first(error: BaseException) -> BaseException:
+def _first_leaf_error(error: BaseException) -> BaseException:
     """Return the first error of a nested group."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]

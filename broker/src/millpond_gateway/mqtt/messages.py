@@ -1,4 +1,4 @@
-"""A message inside the gateway, and as a record of the cluster.
+"""An MQTT message as the gateway holds it, and its conversion to and from a record of the cluster.
 
 The record has the MQTT topic as its key, the payload as its value, and the rest as headers, so that every
 program can read and write such records. User properties are headers of the same name.
@@ -15,7 +15,7 @@ from millpond_gateway.mqtt.packets import NO_PROPERTIES, Properties, Publish, Ve
 from millpond_gateway.mqtt.packets.codec import Reader, encode, encode_publish
 from millpond_gateway.mqtt.packets.fields import STRING_BYTES_MAX
 
-OURS: Final = "mqtt-"
+HEADER_PREFIX: Final = "mqtt-"
 """The prefix of the gateway's own headers."""
 USER: Final = "mqtt-user-"
 """The prefix for a user property whose name is empty, or could be taken for one of the gateway's headers."""
@@ -33,7 +33,7 @@ _TEXTS: Final = MappingProxyType({CONTENT_TYPE: "content_type", RESPONSE_TOPIC: 
 
 
 class Message:
-    """An application message. `partition` and `offset` say where it is in the log, if it is there."""
+    """An MQTT application message. `partition` and `offset` are its position in the log, or -1."""
 
     __slots__ = (
         "_encoded",
@@ -113,7 +113,7 @@ class Message:
 
 
 def headers_of(publish: Publish | Will, sender: str) -> list[tuple[str, bytes]]:
-    """The headers of a message's record."""
+    """Return the record headers that carry a message's sender, QoS, retain flag and properties."""
     headers = [(SENDER, sender.encode())]
     if publish.qos != 1:
         headers.append((QOS, b"%d" % publish.qos))
@@ -133,7 +133,7 @@ def headers_of(publish: Publish | Will, sender: str) -> list[tuple[str, bytes]]:
     if properties.correlation_data is not None:
         headers.append((CORRELATION, properties.correlation_data))
     for name, value in properties.user_properties:
-        is_plain = name and name != CONTENT_TYPE and not name.startswith(OURS)
+        is_plain = name and name != CONTENT_TYPE and not name.startswith(HEADER_PREFIX)
         headers.append((name if is_plain else USER + name, value.encode()))
     return headers
 
@@ -157,21 +157,21 @@ def message_of(
         if name == SENDER:
             sender = value.decode(errors="replace")
         elif name == QOS:
-            qos = min(_number(value) or 0, 2)
+            qos = min(_parse_uint32(value) or 0, 2)
         elif name == RETAIN:
             retain = True
         elif name == SERVED:
             served = frozenset(value.decode(errors="replace").split("\0"))
         elif name == EXPIRY:
-            found["message_expiry_s"] = _number(value)
+            found["message_expiry_s"] = _parse_uint32(value)
         elif name == FORMAT:
             found["payload_format"] = 1 if value == b"1" else None
         elif name in _TEXTS:
-            found[_TEXTS[name]] = _text(value)
+            found[_TEXTS[name]] = _to_mqtt_string(value)
         elif name == CORRELATION:
             found["correlation_data"] = value if len(value) <= STRING_BYTES_MAX else None
-        elif name.startswith(USER) or not name.startswith(OURS):
-            key, text = _text(name.removeprefix(USER).encode()), _text(value)
+        elif name.startswith(USER) or not name.startswith(HEADER_PREFIX):
+            key, text = _to_mqtt_string(name.removeprefix(USER).encode()), _to_mqtt_string(value)
             if key is not None and text is not None:
                 users.append((key, text))
     properties = Properties(**found, user_properties=tuple(users)) if found or users else NO_PROPERTIES
@@ -190,11 +190,11 @@ def message_of(
     return message
 
 
-def _number(value: bytes) -> int | None:
+def _parse_uint32(value: bytes) -> int | None:
     return min(int(value), 0xFFFF_FFFF) if value.isdigit() and len(value) < 20 else None
 
 
-def _text(value: bytes) -> str | None:
+def _to_mqtt_string(value: bytes) -> str | None:
     """Convert a header's bytes to an MQTT string, which has no NUL. Returns None above 65,535 bytes."""
     text = value.decode(errors="replace").replace("\0", "\ufffd")
     is_short = len(value) <= STRING_BYTES_MAX // 3  # a byte that is not valid UTF-8 becomes three
@@ -204,7 +204,7 @@ def _text(value: bytes) -> str | None:
 # --- values of tables -------------------------------------------------------------------------------------
 
 
-def stored(message: Message) -> bytes:
+def encode_message(message: Message) -> bytes:
     """Encode a message as one value: its time, its sender, and its PUBLISH in version 5."""
     sender = message.sender.encode()
     publish = Publish(
@@ -219,8 +219,8 @@ def stored(message: Message) -> bytes:
     return head + encode(publish, Version.V5_0)
 
 
-def restored(value: bytes) -> Message:
-    """Decode a value from `stored`. Raises ValueError for anything else."""
+def decode_message(value: bytes) -> Message:
+    """Decode a value from `encode_message`. Raises ValueError for anything else."""
     at_ms, length = int.from_bytes(value[:8]), int.from_bytes(value[8:10])
     packets = list(Reader(_STORED_BYTES_MAX, Version.V5_0).feed(value[10 + length :]))
     if len(packets) != 1 or not isinstance(packets[0], Publish):

@@ -22,12 +22,14 @@ HELLO_SECONDS: Final = 1.0
 
 
 class _HubState(NamedTuple):
+    """The content of a heartbeat: the hub's settled offsets, and its shared subscriptions."""
+
     settled: tuple[int, ...] = ()
     shares: Collection[str] = ()
 
 
 class Peers:
-    """One hub's view of the others. `own` is its id."""
+    """One hub's view of the other hubs. `own` is this hub's id."""
 
     def __init__(self, own: str) -> None:
         self.own: Final = own
@@ -35,45 +37,45 @@ class Peers:
         self._adopt_at = DEAD_SECONDS
         """When to adopt the sessions of hubs that are gone, by the membership's clock."""
 
-    def read(self, hub: str, value: bytes) -> None:
+    def record_existing(self, hub: str, value: bytes) -> None:
         """Record a value that was in the table when this hub started."""
-        self._members.record_existing(hub, _state_of(value))
+        self._members.record_existing(hub, _decode_heartbeat(value))
 
-    def changed(self, hub: str, value: bytes | None, now: float) -> bool:
+    def record_heartbeat(self, hub: str, value: bytes | None, now: float) -> bool:
         """Record a heartbeat, or with None that a hub has left. Returns whether a new hub needs an answer."""
         if hub == self.own:
             self._members.record_own_heartbeat(now)
         elif value is not None:
-            return self._members.record_heartbeat(hub, _state_of(value))
+            return self._members.record_heartbeat(hub, _decode_heartbeat(value))
         elif self._members.remove(hub):
             self.schedule_adoption(DEAD_SECONDS)  # its clients may reconnect to other hubs meanwhile
         return False
 
-    def is_undecided(self, now: float) -> bool:
-        """Whether a hub that is alive may not have answered yet."""
+    def is_discovering(self, now: float) -> bool:
+        """Whether this hub has only just started, so that a live hub may not have sent it a heartbeat yet."""
         return self._members.joined_at is None or now < self._members.joined_at + HELLO_SECONDS
 
     def is_alive(self, hub: str) -> bool:
         """Whether a hub is this one, or has sent a heartbeat recently."""
         return hub == self.own or self._members.is_alive(hub)
 
-    def alive(self) -> Iterator[str]:
+    def live_hubs(self) -> Iterator[str]:
         """Yield the other hubs that are alive."""
         return (hub for hub, _ in self._members.live_members())
 
-    def settled(self, hub: str) -> tuple[int, ...]:
+    def settled_offsets_of(self, hub: str) -> tuple[int, ...]:
         """Return, for each partition, the offset below which a hub's clients had received everything."""
         return (self._members.value_of(hub) or _HubState()).settled
 
-    def has_share(self, share: str) -> list[str]:
+    def hubs_with_share(self, share: str) -> list[str]:
         """Return the other hubs whose clients have this shared subscription."""
         return [hub for hub, state in self._members.live_members() if share in state.shares]
 
     def rank(self, now: float) -> int | None:
         """Return how many hubs come before this one in maintaining offline sessions, or None if unknown."""
-        return None if self.is_undecided(now) else sum(hub < self.own for hub in self.alive())
+        return None if self.is_discovering(now) else sum(hub < self.own for hub in self.live_hubs())
 
-    def dead(self) -> list[str]:
+    def dead_hubs(self) -> list[str]:
         """Return the dead hubs that are not forgotten yet, and schedule the adoption of their sessions."""
         dead = self._members.members_silent_for(DEAD_SECONDS)
         if dead:
@@ -89,19 +91,21 @@ class Peers:
         self._adopt_at = min(self._adopt_at, self._members.clock + delay_s)
 
     def should_adopt(self) -> bool:
-        """Whether to adopt the sessions of hubs that are gone. True once each time that it is due."""
+        """Whether it is time to adopt the sessions of hubs that are gone. Returning True clears the
+        schedule.
+        """
         if self._members.clock < self._adopt_at:
             return False
         self._adopt_at = math.inf
         return True
 
 
-def value_of(settled: tuple[int, ...], shares: Collection[str]) -> bytes:
+def encode_heartbeat(settled: tuple[int, ...], shares: Collection[str]) -> bytes:
     """Encode a hub's heartbeat."""
     return json.dumps({"settled": settled, "shares": sorted(shares)}, separators=(",", ":")).encode()
 
 
-def _state_of(value: bytes) -> _HubState:
+def _decode_heartbeat(value: bytes) -> _HubState:
     try:
         found = json.loads(value)
         return _HubState(tuple(found.get("settled", ())), frozenset(found.get("shares", ())))

@@ -38,7 +38,9 @@ class Delivery(Protocol):
         ...
 
     def acknowledged(self, reason: ReasonCode) -> None:
-        """Called once for QoS 1 and 2, on PUBACK, PUBCOMP, or a PUBREC that tells of a failure."""
+        """Handle the client's PUBACK, PUBCOMP or failing PUBREC. It is called once, and only for QoS 1
+        and 2.
+        """
         ...
 
 
@@ -47,7 +49,7 @@ class Client(Protocol):
 
     @property
     def id(self) -> str:
-        """The client id. An assigned one is `mqtt-` and random characters."""
+        """The client id. One that the gateway assigned is `mqtt-` and random characters."""
         ...
 
     @property
@@ -57,7 +59,9 @@ class Client(Protocol):
 
     @property
     def receive_max(self) -> int | None:
-        """How many messages with QoS 1 and 2 the client takes at the same time, if it has said so."""
+        """The client's Receive Maximum: how many messages with QoS 1 and 2 it takes at once. None if
+        unset.
+        """
         ...
 
     @property
@@ -90,8 +94,9 @@ class Queues(Protocol):
         ...
 
     async def publish(self, client: Client, publish: Publish) -> Answer:
-        """A client has published to such a topic. PUBACK or PUBREC follow with the reason when this returns,
-        so the message is durable by then. A message with QoS 2 is handed on once, however often it was sent.
+        """Handle a PUBLISH to a topic that queues own. PUBACK or PUBREC follow with the reason when this
+        returns, so the message must be durable by then. A message with QoS 2 is passed on once, however often
+        it was sent.
 
         Several may be under way for one client; they begin in the order in which they came.
         Raises Unavailable.
@@ -99,7 +104,7 @@ class Queues(Protocol):
         ...
 
     async def subscribe(self, client: Client, subscription: Subscription, properties: Properties) -> Answer:
-        """Start to deliver. The reason is the QoS that was granted, or a failure.
+        """Start delivering for a subscription. The answer's reason is the granted QoS, or a failure.
 
         It is called again when a client comes back to a session that has the subscription, with the same
         options and properties, and when a client repeats a subscription, which replaces the one before.

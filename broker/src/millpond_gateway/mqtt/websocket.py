@@ -1,4 +1,4 @@
-"""MQTT over WebSockets (section 6): a handshake of HTTP, then frames around the bytes. It does no I/O."""
+"""MQTT over WebSockets (section 6): the HTTP handshake, and the framing of MQTT's bytes. It does no I/O."""
 
 from __future__ import annotations
 
@@ -33,14 +33,16 @@ class WebSocket:
         self._origins = origins
 
     def received(self, data: bytes) -> tuple[list[bytes], bytes, bool]:
-        """Return the bytes of MQTT, what to answer, and whether the connection is over."""
+        """Decode bytes from the socket. Returns the MQTT payloads, the bytes to reply, and whether to
+        close.
+        """
         payloads: list[bytes] = []
         answer = bytearray()
         is_over = False
         try:
             self._connection.receive_data(data)
             for event in self._connection.events():
-                reply = self._reply(event)
+                reply = self._reply_to(event)
                 if reply is not None:
                     answer += self._connection.send(reply)
                 if isinstance(event, BytesMessage):
@@ -54,10 +56,10 @@ class WebSocket:
             is_over = True
         return payloads, bytes(answer), is_over
 
-    def _reply(self, event: Event) -> Event | None:
+    def _reply_to(self, event: Event) -> Event | None:
         match event:
             case Request():
-                if not self._lets_in(event):
+                if not self._is_origin_allowed(event):
                     return RejectConnection(status_code=403)
                 known = [each for each in PROTOCOLS if each in event.subprotocols]
                 return AcceptConnection(subprotocol=known[0]) if known else RejectConnection(status_code=400)
@@ -67,7 +69,7 @@ class WebSocket:
                 return event.response()
         return None
 
-    def _lets_in(self, request: Request) -> bool:
+    def _is_origin_allowed(self, request: Request) -> bool:
         """Whether the request's Origin is allowed. Browsers send that header, and other clients do not."""
         if self._origins is None:
             return True
@@ -78,11 +80,11 @@ class WebSocket:
         host = urlsplit(origin.decode("latin-1")).hostname or ""
         return host == "localhost" or host in self._origins or _is_loopback(host)
 
-    def framed(self, data: bytes) -> bytes:
+    def encode_frame(self, data: bytes) -> bytes:
         """Wrap bytes in a binary frame."""
         return self._connection.send(BytesMessage(data=data))
 
-    def closing(self) -> bytes:
+    def encode_close_frame(self) -> bytes:
         """Return the frame that closes the connection, or nothing if it is not open."""
         try:
             return self._connection.send(CloseConnection(code=1000))

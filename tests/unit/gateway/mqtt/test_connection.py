@@ -42,7 +42,7 @@ FULL = QuotaExceeded(subject="c", limit="bytes", maximum=1)
 class Link:
     """Where a connection writes to."""
 
-    unsent = 0
+    unsent_bytes = 0
 
     def __init__(self) -> None:
         self.written = b""
@@ -56,7 +56,7 @@ class Link:
 
     abort = close
 
-    def read(self, *, is_wanted: bool) -> None:
+    def set_reading(self, *, is_wanted: bool) -> None:
         self.is_read = is_wanted
 
 
@@ -77,7 +77,7 @@ async def heard(version: Version, qos: int, outcome: MillpondError | Answer) -> 
         client.session = Session("c", Connect(client_id="c", version=version))
         client._reader.version = version
         client._hub = SimpleNamespace(
-            publish=lambda *_: stored(), answer_of=lambda answer: answer, left=lambda *_, **__: None
+            publish=lambda *_: stored(), answer_of=lambda answer: answer, on_client_left=lambda *_, **__: None
         )
         client.received(encode(Publish("t", b"x", qos, packet_id=1), version))
         await asyncio.sleep(0)
@@ -123,10 +123,10 @@ async def test_a_client_that_never_reads_is_not_read_either_and_then_disconnecte
     link, loop = Link(), asyncio.get_running_loop()
     client = Connection(link, SimpleNamespace(options=SimpleNamespace(packet_bytes_max=1000)))
     client.session = Session("c", Connect(client_id="c", version=V5))
-    client._hub = SimpleNamespace(left=lambda *_, **__: None)
+    client._hub = SimpleNamespace(on_client_left=lambda *_, **__: None)
     before = loop.time()
-    client.stalled(is_stalled=True)
-    client.check(before)
+    client.set_stalled(is_stalled=True)
+    client.enforce_timeouts(before)
     assert (link.is_read, client.is_ended) == (False, False)
-    client.check(loop.time() + STALLED_SECONDS + 1)
+    client.enforce_timeouts(loop.time() + STALLED_SECONDS + 1)
     assert link.is_closed.is_set()

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from millpond_gateway.mqtt.routing.filters import is_filter, is_topic, matches, shared_of
+from millpond_gateway.mqtt.routing.filters import is_filter, is_topic, matches, parse_shared_filter
 from millpond_gateway.mqtt.routing.trees import FilterTree, TopicTree
 
 SEED = 7
@@ -42,11 +42,11 @@ def test_wildcards_have_a_level_of_their_own_mqtt_4_7_1():
 
 
 def test_shared_filters_have_a_name_and_a_filter_mqtt_4_8_2():
-    assert shared_of("$share/workers/jobs/#") == ("workers", "jobs/#")
-    assert shared_of("a/b") is None
+    assert parse_shared_filter("$share/workers/jobs/#") == ("workers", "jobs/#")
+    assert parse_shared_filter("a/b") is None
     for wrong in ("$share/", "$share/a", "$share/a/", "$share//a", "$share/a+/b"):
         with pytest.raises(ValueError, match="NAME/FILTER"):
-            shared_of(wrong)
+            parse_shared_filter(wrong)
 
 
 def test_trees_find_what_comparing_each_finds():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from millpond.errors import BrokerNotReady
-from millpond_gateway.mqtt.peers import HELLO_SECONDS, Peers, value_of
+from millpond_gateway.mqtt.peers import HELLO_SECONDS, Peers, encode_heartbeat
 from millpond_gateway.mqtt.sessions import keeper
 from millpond_gateway.shared.membership import DEAD_SECONDS
 
@@ -18,7 +18,7 @@ class Sessions:
         self.attempts = 0
         self.are_stored = asyncio.Event()
 
-    async def adopt(self):
+    async def adopt_from_dead_hubs(self):
         self.attempts += 1
         if self.attempts < 3:
             raise ExceptionGroup("stored", [BrokerNotReady(reason="there is no leader")])
@@ -29,7 +29,7 @@ async def test_sessions_that_could_not_be_taken_from_a_dead_hub_are_tried_again(
     monkeypatch.setattr(keeper, "POLL_SECONDS", 0)
     peers, sessions = Peers("b"), Sessions()
     for second in range(int(DEAD_SECONDS) + 1):
-        peers.changed("b", value_of((), ()), second - DEAD_SECONDS - HELLO_SECONDS)
+        peers.record_heartbeat("b", encode_heartbeat((), ()), second - DEAD_SECONDS - HELLO_SECONDS)
     running = asyncio.create_task(keeper.SessionKeeper(sessions, peers).run())
     async with asyncio.timeout(60):
         await sessions.are_stored.wait()

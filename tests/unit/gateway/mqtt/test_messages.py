@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from millpond_gateway.mqtt.messages import headers_of, message_of, restored, stored
+from millpond_gateway.mqtt.messages import decode_message, encode_message, headers_of, message_of
 from millpond_gateway.mqtt.packets import Properties, Publish, Version
 
 FULL = Properties(
@@ -21,7 +21,7 @@ def test_a_message_comes_back_from_its_record_as_it_was():
     publish = Publish("t", b"x", 2, retain=True, properties=FULL)
     found = message_of("t", b"x", headers_of(publish, "me"), at_ms=5)
     assert (found.qos, found.retain, found.sender, found.properties) == (2, True, "me", FULL)
-    again = restored(stored(found))
+    again = decode_message(encode_message(found))
     assert (again.topic, again.payload, again.at_ms, again.properties) == ("t", b"x", 5, FULL)
 
 

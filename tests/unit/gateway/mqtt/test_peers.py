@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from millpond_gateway.mqtt.peers import HELLO_SECONDS, Peers, value_of
+from millpond_gateway.mqtt.peers import HELLO_SECONDS, Peers, encode_heartbeat
 from millpond_gateway.shared.membership import DEAD_SECONDS
 
-VALUE = value_of((5, 7), ["$share/a/b"])
+VALUE = encode_heartbeat((5, 7), ["$share/a/b"])
 
 
 class Hub(Peers):
@@ -14,15 +14,15 @@ class Hub(Peers):
     def __init__(self) -> None:
         super().__init__("b")
         self.now = 0.0
-        self.changed(self.own, VALUE, self.now)
+        self.record_heartbeat(self.own, VALUE, self.now)
 
     def live(self, seconds: float) -> None:
         for _ in range(int(seconds)):
             self.now += 1.0
-            self.changed(self.own, VALUE, self.now)
+            self.record_heartbeat(self.own, VALUE, self.now)
 
     def hear(self, hub: str, value: bytes | None = VALUE) -> bool:
-        return self.changed(hub, value, self.now)
+        return self.record_heartbeat(hub, value, self.now)
 
 
 def test_a_hub_is_alive_as_long_as_it_says_so():
@@ -34,7 +34,7 @@ def test_a_hub_is_alive_as_long_as_it_says_so():
     hub.live(1)
     assert not hub.is_alive("a")
     assert hub.is_alive("b")
-    assert hub.dead() == ["a"]
+    assert hub.dead_hubs() == ["a"]
 
 
 def test_a_heartbeat_is_stored_as_older_gateways_read_it():
@@ -47,20 +47,20 @@ def test_nobody_has_died_while_the_cluster_was_away():
     hub.now += 60.0
     hub.live(1)
     assert hub.is_alive("a")
-    assert hub.dead() == []
+    assert hub.dead_hubs() == []
 
 
 def test_values_of_hubs_that_died_earlier_do_not_count_for_long():
     hub = Hub()
-    hub.read("a", VALUE)
-    assert hub.is_undecided(HELLO_SECONDS / 2)
+    hub.record_existing("a", VALUE)
+    assert hub.is_discovering(HELLO_SECONDS / 2)
     assert not hub.is_alive("a")
     assert hub.rank(HELLO_SECONDS / 2) is None
     assert hub.rank(HELLO_SECONDS) == 0
-    assert hub.dead() == []
+    assert hub.dead_hubs() == []
     hub.live(DEAD_SECONDS)
-    assert hub.dead() == ["a"]
-    assert hub.settled("a") == (5, 7)
+    assert hub.dead_hubs() == ["a"]
+    assert hub.settled_offsets_of("a") == (5, 7)
 
 
 def test_the_first_hub_that_is_alive_looks_after_the_others():
@@ -89,6 +89,6 @@ def test_sessions_are_looked_for_once_after_a_hub_has_gone():
 def test_a_shared_subscription_is_known_while_its_hub_is_alive():
     hub = Hub()
     hub.hear("a")
-    assert hub.has_share("$share/a/b") == ["a"]
+    assert hub.hubs_with_share("$share/a/b") == ["a"]
     hub.live(DEAD_SECONDS)
-    assert hub.has_share("$share/a/b") == []
+    assert hub.hubs_with_share("$share/a/b") == []

@@ -2,9 +2,9 @@
 
 import asyncio
 
-from millpond_gateway.mqtt.messages import Message, stored
+from millpond_gateway.mqtt.messages import Message, encode_message
 from millpond_gateway.mqtt.packets import Properties, Publish
-from millpond_gateway.mqtt.routing.retained import LINGER_MS, Retained
+from millpond_gateway.mqtt.routing.retained import LINGER_MS, RetainedMessages
 
 
 class Table(dict):
@@ -19,12 +19,12 @@ class Table(dict):
 
 def message(topic, expiry_s=None):
     publish = Publish(topic, b"on", properties=Properties(message_expiry_s=expiry_s))
-    return stored(Message.of(publish, "sender", 0))
+    return encode_message(Message.of(publish, "sender", 0))
 
 
 async def reading(table):
-    retained = Retained()
-    await retained.read(table)
+    retained = RetainedMessages()
+    await retained.load(table)
     return retained
 
 
@@ -43,7 +43,7 @@ def test_a_message_that_was_replaced_stays():
     table = Table({b"a": message("a", 60)})
     retained = asyncio.run(reading(table))
     table[b"a"] = message("a")
-    retained.changed(b"a", table[b"a"])
+    retained.on_table_changed(b"a", table[b"a"])
 
     asyncio.run(retained.remove_expired(LINGER_MS + 61_000))
     assert set(table) == {b"a"}
@@ -52,8 +52,8 @@ def test_a_message_that_was_replaced_stays():
 def test_a_message_that_another_gateway_stores_in_the_same_moment_stays():
     class Racing(Table):
         async def delete(self, key):
-            retained.changed(key, message("a"))
-            retained.changed(key, None)
+            retained.on_table_changed(key, message("a"))
+            retained.on_table_changed(key, None)
             await super().delete(key)
 
     table = Racing({b"a": message("a", 60)})

@@ -60,15 +60,15 @@ def offer(session: Session, offered: Message, *subscriptions: HeldSubscription) 
     for each in subscriptions or (held(),):
         routes.add(session, each)
     sent = []
-    for wanted in routes.of(offered.topic):
+    for wanted in routes.for_topic(offered.topic):
         due = session.offer(offered, wanted)
         if due is not None:
-            sent.append(session.writer.message(due, NOW_MS))
+            sent.append(session.writer.encode_message(due, NOW_MS))
     return [*publishes(session, *filter(None, sent)), *taken(session)]
 
 
 def taken(session: Session, now_ms: int = NOW_MS) -> list[Publish]:
-    return publishes(session, *(data for _, data in session.take(now_ms)))
+    return publishes(session, *(data for _, data in session.take_sendable(now_ms)))
 
 
 def publishes(session: Session, *sent: bytes) -> list[Publish]:
@@ -182,8 +182,8 @@ def test_a_session_that_is_full_leaves_the_rest_in_the_log():
     for offset in range(WAITING_MAX + 10):
         offer(session, message(offset))
     assert session.behind == {0: WAITING_MAX + 1}
-    assert session.position([5000]) == (0,)
-    assert session.lags
+    assert session.resume_offsets([5000]) == (0,)
+    assert session.is_lagging
 
 
 # --- messages of the client -------------------------------------------------------------------------------
@@ -247,7 +247,7 @@ def test_what_a_client_may_not_publish(publish: Publish, reason: ReasonCode):
 
 def resumed(session: Session, ends: list[int]) -> Session:
     """The session on another gateway, from what the cluster has."""
-    stored = StoredSession.of(session.stored("", ends, None).to_bytes())
+    stored = StoredSession.from_bytes(session.to_stored("", ends, None).to_bytes())
     again = kept(stored)
     again.behind.update(enumerate(stored.at))
     return again
@@ -258,10 +258,10 @@ def read_again(session: Session, *messages: Message) -> list[Publish]:
     routes = Routes[Session]()
     routes.add(session, held())
     for each in messages:
-        for wanted in routes.of(each.topic):
+        for wanted in routes.for_topic(each.topic):
             session.catch_up(each, wanted)
     session.behind.clear()
-    session.caught_up()
+    session.finish_replay()
     return taken(session)
 
 
@@ -289,7 +289,7 @@ def test_what_a_client_has_of_qos_2_is_released_and_not_sent_again():
         offer(session, message(offset, qos=2))
     session.acknowledge(Pubrec(1))
     again = resumed(session, [2])
-    released: list[Packet] = [*Reader(1 << 20, V5).feed(b"".join(again.resumed()))]
+    released: list[Packet] = [*Reader(1 << 20, V5).feed(b"".join(again.pubrels_to_resend()))]
     assert released == [Pubrel(1)]
     (sent,) = read_again(again, message(0, qos=2), message(1, qos=2))
     assert (sent.packet_id, sent.is_duplicate) == (2, True)
@@ -335,7 +335,7 @@ def test_a_stored_session_is_read_as_it_was():
         will=will,
         will_delay_s=10,
     )
-    again = StoredSession.of(stored.to_bytes())
+    again = StoredSession.from_bytes(stored.to_bytes())
     assert again.will is not None
     assert (again.will.topic, again.will.payload, again.will.sender) == ("t", b"x", "other")
     again.will = stored.will
@@ -344,19 +344,19 @@ def test_a_stored_session_is_read_as_it_was():
 
 def test_wills_are_due_with_their_delay_or_when_the_session_ends_mqtt_3_1_2_8():
     stored = StoredSession(expiry_s=5, away_since_ms=1000, will=message(), will_delay_s=3)
-    assert (stored.will_due_ms, stored.ends_ms) == (4000, 6000)
+    assert (stored.will_due_ms, stored.expires_at_ms) == (4000, 6000)
     stored.will_delay_s = 30
     assert stored.will_due_ms == 6000
 
 
 def test_only_a_kept_session_can_be_kept_longer():
     session = Session("c", connect())
-    session.changed_expiry(None)
+    session.change_expiry(None)
     with pytest.raises(Malformed):
-        session.changed_expiry(10)
+        session.change_expiry(10)
     longer = kept()
-    longer.changed_expiry(0)
-    assert not longer.is_kept
+    longer.change_expiry(0)
+    assert not longer.is_persistent
 
 
 def test_silence_is_longer_than_one_and_a_half_times_the_keep_alive_mqtt_3_1_2_22():

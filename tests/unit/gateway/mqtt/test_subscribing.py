@@ -36,7 +36,7 @@ TWO_BYTES = 2 * (session.SUBSCRIPTION_BYTES + 1)
 class Client:
     """A client whose session is not kept, and which takes one message at a time. Only `r` is retained."""
 
-    unsent = 0
+    unsent_bytes = 0
 
     def __init__(self, background: Background) -> None:
         self._reader = Reader(1000, V5)
@@ -45,8 +45,8 @@ class Client:
         hub = Hub(None, SimpleNamespace(owns=lambda _: False), background)
         retained = {"r": [Message.of(Publish("r", b"x", 1, retain=True), "", 0)]}
         hub._retained = SimpleNamespace(matching=lambda name: retained.get(name, ()))
-        hub._log = SimpleNamespace(now=tuple)
-        hub.left = lambda *_, **__: None
+        hub._log = SimpleNamespace(current_offsets=tuple)
+        hub.on_client_left = lambda *_, **__: None
         options = SimpleNamespace(packet_bytes_max=1000)
         hubs = SimpleNamespace(options=options, background=background, is_closed=False)
         self.connection = Connection(self, hubs)
@@ -59,7 +59,7 @@ class Client:
         for packet in self._reader.feed(data):
             (self.messages if isinstance(packet, Publish) else self._answers).put_nowait(packet)
 
-    def read(self, *, is_wanted: bool) -> None: ...
+    def set_reading(self, *, is_wanted: bool) -> None: ...
 
     def send(self, packet: Packet) -> None:
         self.connection.received(encode(packet, V5))

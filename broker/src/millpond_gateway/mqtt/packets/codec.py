@@ -1,4 +1,4 @@
-"""Packets to bytes and back, for both versions. `Reader` finds them in what a connection receives."""
+"""Encodes and decodes the packets of MQTT 3.1.1 and 5.0. `Reader` splits a byte stream into packets."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from millpond_gateway.mqtt.packets.fields import (
     Body,
     Kind,
     Malformed,
-    binary,
+    decode_text,
+    encode_binary,
     read_properties,
     text,
-    text_of,
     varint,
     write_properties,
 )
@@ -73,7 +73,7 @@ _CONNECT_CODES: Final = MappingProxyType(
 
 
 class UnsupportedVersion(Malformed):
-    """A CONNECT of another version of the protocol."""
+    """A CONNECT asks for a protocol other than MQTT 3.1.1 or 5.0."""
 
     def __init__(self, name: str, level: int) -> None:
         what = f"the protocol {name[:20]!r}, level {level}, is not MQTT 3.1.1 or 5.0"
@@ -82,7 +82,7 @@ class UnsupportedVersion(Malformed):
 
 
 class Reader:
-    """Finds packets in a stream of bytes. `version` is None until the CONNECT has told it."""
+    """Decodes packets from a stream of bytes. `version` is None until a CONNECT has been read."""
 
     def __init__(self, packet_bytes_max: int, version: Version | None = None) -> None:
         self.version = version
@@ -90,10 +90,10 @@ class Reader:
         self._rest = bytearray()
         """The beginning of a packet that is not complete."""
         self._needed = 0
-        """Below this many bytes the rest cannot be a whole packet."""
+        """How many bytes `_rest` must have before it can be a whole packet."""
 
     def feed(self, data: bytes) -> Iterator[Packet]:
-        """Yield the packets that are complete with this data. Use it up before the next call.
+        """Yield the packets that this data completes. Exhaust the iterator before the next call.
 
         Raises Malformed after the packets before that; then the stream is of no more use.
         """
@@ -105,7 +105,7 @@ class Reader:
             self._rest.clear()
         at, end = 0, len(data)
         while at < end:
-            body_at, stop = self._frame(data, at, end)
+            body_at, stop = self._packet_bounds(data, at, end)
             if not body_at or stop > end:
                 self._needed = stop - at
                 self._rest += data[at:]
@@ -116,8 +116,10 @@ class Reader:
             at = stop
             yield packet
 
-    def _frame(self, data: bytes, at: int, end: int) -> tuple[int, int]:
-        """Where the packet's body begins, 0 if that is not known yet, and where the packet ends."""
+    def _packet_bounds(self, data: bytes, at: int, end: int) -> tuple[int, int]:
+        """Parse a fixed header. Returns where the body begins (0 if not known yet), and where the packet
+        ends.
+        """
         if self.version is None and data[at] != Kind.CONNECT << 4:
             raise Malformed("the first packet is not CONNECT", ReasonCode.PROTOCOL_ERROR)  # [MQTT-3.1.0-1]
         length = shift = 0
@@ -142,7 +144,7 @@ class Reader:
 
 
 def decode(first: int, data: bytes, version: Version | None) -> Packet:
-    """The packet with this first byte and body. Raises Malformed."""
+    """Decode a packet from its first byte and its body. Raises Malformed."""
     number = first >> 4
     if number == Kind.PUBLISH:
         return _read_publish(first, data, version)
@@ -155,12 +157,12 @@ def decode(first: int, data: bytes, version: Version | None) -> Packet:
         raise Malformed(f"{kind.name} has flags that it may not have")
     body = Body(data)
     if kind in _ACKNOWLEDGEMENTS:
-        packet_id = _packet_id(body)
+        packet_id = _read_packet_id(body)
         reason, properties = _read_reason(body, kind, version)
         packet: Packet = _ACKNOWLEDGEMENTS[kind](packet_id, reason, properties)
     else:
         packet = _READERS[kind](body, version or _V5)
-    if not body.is_read:
+    if not body.is_at_end:
         raise Malformed(f"{kind.name} is longer than its fields")
     return packet
 
@@ -175,7 +177,7 @@ def _read_publish(first: int, data: bytes, version: Version | None) -> Publish:
     at = 2 + int.from_bytes(data[:2])
     if len(data) < at + (2 if qos else 0) or len(data) < 2:
         raise Malformed("the packet ends within a field")
-    topic = text_of(data[2:at])
+    topic = decode_text(data[2:at])
     packet_id = 0
     if qos:
         packet_id = int.from_bytes(data[at : at + 2])
@@ -194,7 +196,7 @@ def _read_publish(first: int, data: bytes, version: Version | None) -> Publish:
     return Publish(topic, data[at:], qos, first & 1 != 0, is_duplicate, packet_id, properties)
 
 
-def _packet_id(body: Body) -> int:
+def _read_packet_id(body: Body) -> int:
     number = body.number(2)
     if not number:
         raise Malformed("a packet id is 0")  # [MQTT-2.2.1-3]
@@ -202,13 +204,13 @@ def _packet_id(body: Body) -> int:
 
 
 def _read_reason(body: Body, kind: Kind, version: Version | None) -> tuple[ReasonCode, Properties]:
-    """Reason and properties, which may be missing at the end of a packet."""
-    if version is not _V5 or body.is_read:
+    """Read the reason code and properties, which a packet may omit at its end."""
+    if version is not _V5 or body.is_at_end:
         return ReasonCode.SUCCESS, NO_PROPERTIES
     number = body.number(1)
     if number not in _REASONS[kind]:
         raise Malformed(f"{kind.name} has no reason {number:#04x}", ReasonCode.PROTOCOL_ERROR)
-    properties = NO_PROPERTIES if body.is_read else read_properties(body, kind)
+    properties = NO_PROPERTIES if body.is_at_end else read_properties(body, kind)
     return ReasonCode(number), properties
 
 
@@ -250,14 +252,14 @@ def _read_connack(body: Body, version: Version) -> Connack:
     if flags > 1:
         raise Malformed("a reserved flag is set")  # [MQTT-3.2.2-1]
     if version is _V5:
-        return Connack(_reason(number), flags == 1, read_properties(body, Kind.CONNACK))
+        return Connack(_to_reason_code(number), flags == 1, read_properties(body, Kind.CONNACK))
     for reason, code in _CONNECT_CODES.items():
         if code == number:
             return Connack(reason, flags == 1)
     raise Malformed(f"there is no return code {number}")
 
 
-def _reason(number: int) -> ReasonCode:
+def _to_reason_code(number: int) -> ReasonCode:
     try:
         return ReasonCode(number)
     except ValueError:
@@ -265,10 +267,10 @@ def _reason(number: int) -> ReasonCode:
 
 
 def _read_subscribe(body: Body, version: Version) -> Subscribe:
-    packet_id = _packet_id(body)
+    packet_id = _read_packet_id(body)
     properties = read_properties(body, Kind.SUBSCRIBE) if version is _V5 else NO_PROPERTIES
     subscriptions = []
-    while not body.is_read:
+    while not body.is_at_end:
         topic_filter, options = body.text(), body.number(1)
         qos, retain_handling = options & 3, options >> 4 & 3
         if qos == 3 or options & (0xC0 if version is _V5 else 0xFC):
@@ -284,20 +286,20 @@ def _read_subscribe(body: Body, version: Version) -> Subscribe:
 
 
 def _read_suback(body: Body, version: Version) -> Suback:
-    packet_id = _packet_id(body)
+    packet_id = _read_packet_id(body)
     properties = read_properties(body, Kind.SUBACK) if version is _V5 else NO_PROPERTIES
-    return Suback(packet_id, _rest_of_reasons(body), properties)
+    return Suback(packet_id, _read_reason_list(body), properties)
 
 
-def _rest_of_reasons(body: Body) -> tuple[ReasonCode, ...]:
-    return tuple(map(_reason, body.take(len(body.data) - body.at)))
+def _read_reason_list(body: Body) -> tuple[ReasonCode, ...]:
+    return tuple(map(_to_reason_code, body.take(len(body.data) - body.at)))
 
 
 def _read_unsubscribe(body: Body, version: Version) -> Unsubscribe:
-    packet_id = _packet_id(body)
+    packet_id = _read_packet_id(body)
     properties = read_properties(body, Kind.UNSUBSCRIBE) if version is _V5 else NO_PROPERTIES
     filters = []
-    while not body.is_read:
+    while not body.is_at_end:
         filters.append(body.text())
     if not filters:
         raise Malformed("UNSUBSCRIBE names no topic filter", ReasonCode.PROTOCOL_ERROR)  # [MQTT-3.10.3-2]
@@ -305,11 +307,11 @@ def _read_unsubscribe(body: Body, version: Version) -> Unsubscribe:
 
 
 def _read_unsuback(body: Body, version: Version) -> Unsuback:
-    packet_id = _packet_id(body)
+    packet_id = _read_packet_id(body)
     if version is not _V5:
         return Unsuback(packet_id)
     properties = read_properties(body, Kind.UNSUBACK)
-    return Unsuback(packet_id, _rest_of_reasons(body), properties)
+    return Unsuback(packet_id, _read_reason_list(body), properties)
 
 
 def _read_auth(body: Body, version: Version) -> Auth:
@@ -345,7 +347,7 @@ _READERS: Final[Mapping[Kind, Callable[[Body, Version], Packet]]] = MappingProxy
 
 
 def encode(packet: Packet, version: Version) -> bytes:
-    """The packet's bytes. What version 3.1.1 does not have is left out."""
+    """Encode a packet. For version 3.1.1, the fields of version 5 are left out."""
     if type(packet) is Publish:
         head, tail = encode_publish(packet, version)
         return head + packet.packet_id.to_bytes(2) + tail if packet.qos else head + tail
@@ -355,7 +357,7 @@ def encode(packet: Packet, version: Version) -> bytes:
 
 
 def encode_publish(publish: Publish, version: Version) -> tuple[bytes, bytes]:
-    """The bytes before and after the packet id. So a message for many clients is encoded once."""
+    """Encode a PUBLISH as the bytes before and after its packet id, so that many clients can share them."""
     tail = publish.payload
     if version is _V5:
         tail = write_properties(publish.properties) + tail
@@ -389,9 +391,9 @@ def _write_connect(packet: Connect, _: Version) -> bytes:
     if will is not None:
         flags |= 4 | will.qos << 3 | will.retain << 5
         payload += write_properties(will.properties) if version is _V5 else b""
-        payload += text(will.topic) + binary(will.payload)
+        payload += text(will.topic) + encode_binary(will.payload)
     payload += b"" if packet.user_name is None else text(packet.user_name)
-    payload += b"" if packet.password is None else binary(packet.password)
+    payload += b"" if packet.password is None else encode_binary(packet.password)
     head = text(PROTOCOL) + bytes((version, flags)) + packet.keep_alive_s.to_bytes(2)
     return head + (write_properties(packet.properties) if version is _V5 else b"") + payload
 
@@ -432,7 +434,7 @@ def _write_unsuback(packet: Unsuback, version: Version) -> bytes:
     return data + write_properties(packet.properties) + bytes(packet.reasons) if version is _V5 else data
 
 
-def _write_nothing(_packet: Any, _version: Version) -> bytes:
+def _write_empty_body(_packet: Any, _version: Version) -> bytes:
     return b""
 
 
@@ -448,8 +450,8 @@ _WRITERS: Final[Mapping[type, tuple[Kind, Callable[[Any, Version], bytes]]]] = M
         Suback: (Kind.SUBACK, _write_suback),
         Unsubscribe: (Kind.UNSUBSCRIBE, _write_unsubscribe),
         Unsuback: (Kind.UNSUBACK, _write_unsuback),
-        Pingreq: (Kind.PINGREQ, _write_nothing),
-        Pingresp: (Kind.PINGRESP, _write_nothing),
+        Pingreq: (Kind.PINGREQ, _write_empty_body),
+        Pingresp: (Kind.PINGRESP, _write_empty_body),
         Disconnect: (Kind.DISCONNECT, _write_reason),
         Auth: (Kind.AUTH, _write_auth),
     }

@@ -24,7 +24,7 @@ class Malformed(ValueError):
 
 
 class Kind(IntEnum):
-    """The types of packets. WILL stands for the properties of a will, inside a CONNECT."""
+    """The MQTT packet types. WILL stands for the properties of a will, inside a CONNECT."""
 
     CONNECT = 1
     CONNACK = 2
@@ -45,7 +45,7 @@ class Kind(IntEnum):
 
 
 class Body:
-    """Reads the fields of a packet in turn. Each raises Malformed where the packet is too short."""
+    """Reads the fields of a packet's body in order. Each method raises Malformed if the body is too short."""
 
     __slots__ = ("at", "data")
 
@@ -54,12 +54,12 @@ class Body:
         self.at = 0
 
     @property
-    def is_read(self) -> bool:
-        """Whether nothing is left."""
+    def is_at_end(self) -> bool:
+        """Whether the whole body has been read."""
         return self.at == len(self.data)
 
     def take(self, count: int) -> bytes:
-        """The next bytes."""
+        """Read the next `count` bytes."""
         start = self.at
         self.at = start + count
         if self.at > len(self.data):
@@ -67,11 +67,11 @@ class Body:
         return self.data[start : self.at]
 
     def number(self, size: int) -> int:
-        """A big-endian integer of this many bytes."""
+        """Read a big-endian integer of `size` bytes."""
         return int.from_bytes(self.take(size))
 
     def varint(self) -> int:
-        """A variable byte integer. [MQTT-1.5.5-1] It has no more bytes than it needs."""
+        """Read a variable byte integer, which must use as few bytes as possible ([MQTT-1.5.5-1])."""
         value = 0
         for shift in (0, 7, 14, 21):
             byte = self.take(1)[0]
@@ -83,16 +83,18 @@ class Body:
         raise Malformed("an integer has more than four bytes")
 
     def binary(self) -> bytes:
-        """Binary data, with its length before it."""
+        """Read length-prefixed binary data."""
         return self.take(self.number(2))
 
     def text(self) -> str:
-        """A string. A byte order mark at its beginning stays ([MQTT-1.5.4-3])."""
-        return text_of(self.binary())
+        """Read a length-prefixed UTF-8 string. A leading byte order mark is kept ([MQTT-1.5.4-3])."""
+        return decode_text(self.binary())
 
 
-def text_of(data: bytes) -> str:
-    """[MQTT-1.5.4-1] well-formed UTF-8 without surrogates; [MQTT-1.5.4-2] no NUL."""
+def decode_text(data: bytes) -> str:
+    """Decode a string. Raises Malformed unless it is well-formed UTF-8 without surrogates ([MQTT-1.5.4-1])
+    and without NUL ([MQTT-1.5.4-2]).
+    """
     try:
         text = data.decode()
     except UnicodeDecodeError:
@@ -103,7 +105,7 @@ def text_of(data: bytes) -> str:
 
 
 def varint(value: int) -> bytes:
-    """A variable byte integer."""
+    """Encode a variable byte integer."""
     if value < 0x80:
         return bytes((value,))
     if value > VARINT_MAX:
@@ -116,60 +118,64 @@ def varint(value: int) -> bytes:
     return bytes(data)
 
 
-def binary(data: bytes) -> bytes:
-    """Binary data, with its length before it."""
+def encode_binary(data: bytes) -> bytes:
+    """Encode binary data with its length prefix."""
     if len(data) > STRING_BYTES_MAX:
         raise ValueError(f"a field of {len(data)} bytes is longer than {STRING_BYTES_MAX}")
     return len(data).to_bytes(2) + data
 
 
 def text(value: str) -> bytes:
-    """A string, with its length before it."""
-    return binary(value.encode())
+    """Encode a string as UTF-8 with its length prefix."""
+    return encode_binary(value.encode())
 
 
 # --- properties -------------------------------------------------------------------------------------------
 
 
-class _Type(NamedTuple):
+class _DataType(NamedTuple):
+    """The functions that read and write one of MQTT's data types."""
+
     read: Callable[[Body], Any]
     write: Callable[[Any], bytes]
 
 
-def _number(size: int) -> _Type:
-    return _Type(lambda body: body.number(size), lambda value: int(value).to_bytes(size))
+def _integer_type(size: int) -> _DataType:
+    return _DataType(lambda body: body.number(size), lambda value: int(value).to_bytes(size))
 
 
-_BYTE: Final = _number(1)
-_TWO: Final = _number(2)
-_FOUR: Final = _number(4)
-_VARINT: Final = _Type(Body.varint, varint)
-_BINARY: Final = _Type(Body.binary, binary)
-_TEXT: Final = _Type(Body.text, text)
-_PAIR: Final = _Type(
+_BYTE: Final = _integer_type(1)
+_TWO: Final = _integer_type(2)
+_FOUR: Final = _integer_type(4)
+_VARINT: Final = _DataType(Body.varint, varint)
+_BINARY: Final = _DataType(Body.binary, encode_binary)
+_TEXT: Final = _DataType(Body.text, text)
+_PAIR: Final = _DataType(
     lambda body: (body.text(), body.text()),
     lambda pair: text(pair[0]) + text(pair[1]),  # [MQTT-1.5.7-1]
 )
 
 
 class _Property(NamedTuple):
+    """One property: its field in `Properties`, data type, allowed packet types, and range of values."""
+
     field: str
-    type: _Type
+    type: _DataType
     kinds: frozenset[Kind]
     least: int = 0
     most: int | None = None
 
 
-def _of(*kinds: Kind) -> frozenset[Kind]:
+def _kind_set(*kinds: Kind) -> frozenset[Kind]:
     return frozenset(kinds)
 
 
-_MESSAGES: Final = _of(Kind.PUBLISH, Kind.WILL)
-_OPENING: Final = _of(Kind.CONNECT, Kind.CONNACK)
-_ANSWERS: Final = _of(
+_MESSAGES: Final = _kind_set(Kind.PUBLISH, Kind.WILL)
+_OPENING: Final = _kind_set(Kind.CONNECT, Kind.CONNACK)
+_ANSWERS: Final = _kind_set(
     Kind.CONNACK, Kind.PUBACK, Kind.PUBREC, Kind.PUBREL, Kind.PUBCOMP, Kind.SUBACK, Kind.UNSUBACK
-) | _of(Kind.DISCONNECT, Kind.AUTH)
-_SAID: Final = _of(Kind.CONNACK)
+) | _kind_set(Kind.DISCONNECT, Kind.AUTH)
+_CONNACK_ONLY: Final = _kind_set(Kind.CONNACK)
 
 PROPERTIES: Final[Mapping[int, _Property]] = MappingProxyType(
     {
@@ -178,28 +184,28 @@ PROPERTIES: Final[Mapping[int, _Property]] = MappingProxyType(
         0x03: _Property("content_type", _TEXT, _MESSAGES),
         0x08: _Property("response_topic", _TEXT, _MESSAGES),
         0x09: _Property("correlation_data", _BINARY, _MESSAGES),
-        0x0B: _Property("subscription_ids", _VARINT, _of(Kind.PUBLISH, Kind.SUBSCRIBE), 1),
-        0x11: _Property("session_expiry_s", _FOUR, _OPENING | _of(Kind.DISCONNECT)),
-        0x12: _Property("assigned_client_id", _TEXT, _SAID),
-        0x13: _Property("server_keep_alive_s", _TWO, _SAID),
-        0x15: _Property("authentication_method", _TEXT, _OPENING | _of(Kind.AUTH)),
-        0x16: _Property("authentication_data", _BINARY, _OPENING | _of(Kind.AUTH)),
-        0x17: _Property("request_problem_information", _BYTE, _of(Kind.CONNECT), 0, 1),
-        0x18: _Property("will_delay_s", _FOUR, _of(Kind.WILL)),
-        0x19: _Property("request_response_information", _BYTE, _of(Kind.CONNECT), 0, 1),
-        0x1A: _Property("response_information", _TEXT, _SAID),
-        0x1C: _Property("server_reference", _TEXT, _SAID | _of(Kind.DISCONNECT)),
+        0x0B: _Property("subscription_ids", _VARINT, _kind_set(Kind.PUBLISH, Kind.SUBSCRIBE), 1),
+        0x11: _Property("session_expiry_s", _FOUR, _OPENING | _kind_set(Kind.DISCONNECT)),
+        0x12: _Property("assigned_client_id", _TEXT, _CONNACK_ONLY),
+        0x13: _Property("server_keep_alive_s", _TWO, _CONNACK_ONLY),
+        0x15: _Property("authentication_method", _TEXT, _OPENING | _kind_set(Kind.AUTH)),
+        0x16: _Property("authentication_data", _BINARY, _OPENING | _kind_set(Kind.AUTH)),
+        0x17: _Property("request_problem_information", _BYTE, _kind_set(Kind.CONNECT), 0, 1),
+        0x18: _Property("will_delay_s", _FOUR, _kind_set(Kind.WILL)),
+        0x19: _Property("request_response_information", _BYTE, _kind_set(Kind.CONNECT), 0, 1),
+        0x1A: _Property("response_information", _TEXT, _CONNACK_ONLY),
+        0x1C: _Property("server_reference", _TEXT, _CONNACK_ONLY | _kind_set(Kind.DISCONNECT)),
         0x1F: _Property("reason_string", _TEXT, _ANSWERS),
         0x21: _Property("receive_max", _TWO, _OPENING, 1),
         0x22: _Property("topic_alias_max", _TWO, _OPENING),
-        0x23: _Property("topic_alias", _TWO, _of(Kind.PUBLISH)),
-        0x24: _Property("qos_max", _BYTE, _SAID, 0, 1),
-        0x25: _Property("retain_available", _BYTE, _SAID, 0, 1),
-        0x26: _Property("user_properties", _PAIR, frozenset(Kind) - _of(Kind.PINGREQ, Kind.PINGRESP)),
+        0x23: _Property("topic_alias", _TWO, _kind_set(Kind.PUBLISH)),
+        0x24: _Property("qos_max", _BYTE, _CONNACK_ONLY, 0, 1),
+        0x25: _Property("retain_available", _BYTE, _CONNACK_ONLY, 0, 1),
+        0x26: _Property("user_properties", _PAIR, frozenset(Kind) - _kind_set(Kind.PINGREQ, Kind.PINGRESP)),
         0x27: _Property("packet_bytes_max", _FOUR, _OPENING, 1),
-        0x28: _Property("wildcard_subscription_available", _BYTE, _SAID, 0, 1),
-        0x29: _Property("subscription_ids_available", _BYTE, _SAID, 0, 1),
-        0x2A: _Property("shared_subscription_available", _BYTE, _SAID, 0, 1),
+        0x28: _Property("wildcard_subscription_available", _BYTE, _CONNACK_ONLY, 0, 1),
+        0x29: _Property("subscription_ids_available", _BYTE, _CONNACK_ONLY, 0, 1),
+        0x2A: _Property("shared_subscription_available", _BYTE, _CONNACK_ONLY, 0, 1),
     }
 )
 _REPEATED: Final = ("subscription_ids", "user_properties")
@@ -214,7 +220,7 @@ def read_properties(body: Body, kind: Kind) -> Properties:
         return NO_PROPERTIES
     inner = Body(body.take(length))
     found: dict[str, Any] = {}
-    while not inner.is_read:
+    while not inner.is_at_end:
         known = PROPERTIES.get(inner.varint())
         if known is None or kind not in known.kinds:
             raise Malformed(f"{kind.name} has a property that it may not have")
@@ -236,7 +242,7 @@ def read_properties(body: Body, kind: Kind) -> Properties:
 
 
 def write_properties(properties: Properties) -> bytes:
-    """Encode properties. [MQTT-2.2.2-1] Without any, that is a length of zero."""
+    """Encode properties with their length prefix, which is zero if there are none ([MQTT-2.2.2-1])."""
     if properties is NO_PROPERTIES:
         return b"\0"
     data = bytearray()

@@ -13,13 +13,13 @@ class Properties:
     """
 
     payload_format: int | None = None
-    """1: the payload is text in UTF-8."""
+    """1 if the payload is UTF-8 text."""
     message_expiry_s: int | None = None
     content_type: str | None = None
     response_topic: str | None = None
     correlation_data: bytes | None = None
     subscription_ids: tuple[int, ...] = ()
-    """One in a SUBSCRIBE. A message has that of each subscription that it matches."""
+    """A SUBSCRIBE has at most one identifier. A PUBLISH has one for each matching subscription with an id."""
     session_expiry_s: int | None = None
     assigned_client_id: str | None = None
     server_keep_alive_s: int | None = None
@@ -37,7 +37,7 @@ class Properties:
     qos_max: int | None = None
     retain_available: int | None = None
     user_properties: tuple[tuple[str, str], ...] = ()
-    """In the order in which they were sent; a name may come again."""
+    """Name and value pairs, in the order in which they were sent. Names may repeat."""
     packet_bytes_max: int | None = None
     wildcard_subscription_available: int | None = None
     subscription_ids_available: int | None = None
@@ -50,9 +50,9 @@ class Properties:
         return f"Properties({shown})"
 
     def user_property(self, name: str) -> str | None:
-        """The last user property of that name."""
+        """Return the value of the last user property with this name, or None."""
         return next((value for key, value in reversed(self.user_properties) if key == name), None)
 
 
 NO_PROPERTIES: Final = Properties()
-"""What packets of version 3.1.1 have, and most of version 5."""
+"""The empty properties, which all packets of version 3.1.1 and most of version 5 have."""

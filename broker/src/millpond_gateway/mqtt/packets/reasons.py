@@ -1,4 +1,4 @@
-"""Reason codes of version 5 (section 2.4). From 0x80 on they tell of a failure."""
+"""Reason codes of MQTT 5 (section 2.4). Codes from 0x80 on report a failure."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from millpond_gateway.mqtt.packets.reasons import ReasonCode
 
 
 class Version(IntEnum):
-    """The protocol's level, as CONNECT has it."""
+    """The MQTT version, with its protocol level in CONNECT as the value."""
 
     V3_1_1 = 4
     V5_0 = 5
@@ -18,16 +18,16 @@ class Version(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Publish:
-    """A message from a client, or to one."""
+    """PUBLISH: a message from a client, or to one."""
 
     topic: str
-    """Empty if a topic alias stands for it. What the session hands on always has a topic."""
+    """Empty if a topic alias stands for it. The session resolves aliases before it passes a message on."""
     payload: bytes
     qos: int = 0
     retain: bool = False
     is_duplicate: bool = False
     packet_id: int = 0
-    """0 with QoS 0, which has none."""
+    """0 for QoS 0, which has no packet id."""
     properties: Properties = NO_PROPERTIES
 
 
@@ -44,7 +44,7 @@ class Will:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Connect:
-    """A client's first packet."""
+    """CONNECT: a client's first packet, with its id, credentials and will."""
 
     client_id: str
     version: Version = Version.V5_0
@@ -75,12 +75,12 @@ class _Acknowledgement:
 
 @dataclass(frozen=True, slots=True)
 class Puback(_Acknowledgement):
-    """Settles a message with QoS 1."""
+    """PUBACK: acknowledges a message with QoS 1."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pubrec(_Acknowledgement):
-    """The first answer to a message with QoS 2."""
+    """PUBREC: the receiver's first acknowledgement of a message with QoS 2."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +90,7 @@ class Pubrel(_Acknowledgement):
 
 @dataclass(frozen=True, slots=True)
 class Pubcomp(_Acknowledgement):
-    """Settles a message with QoS 2."""
+    """PUBCOMP: the answer to PUBREL, which completes a delivery with QoS 2."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +107,7 @@ class Subscription:
 
 @dataclass(frozen=True, slots=True)
 class Subscribe:
-    """Asks for the messages of some topics."""
+    """SUBSCRIBE: a client's request for the messages that match some topic filters."""
 
     packet_id: int
     subscriptions: tuple[Subscription, ...]
@@ -116,7 +116,7 @@ class Subscribe:
 
 @dataclass(frozen=True, slots=True)
 class Suback:
-    """One reason for each subscription, in their order."""
+    """SUBACK: the answer to SUBSCRIBE, with one reason code for each subscription, in order."""
 
     packet_id: int
     reasons: tuple[ReasonCode, ...]
@@ -125,7 +125,7 @@ class Suback:
 
 @dataclass(frozen=True, slots=True)
 class Unsubscribe:
-    """Ends some subscriptions."""
+    """UNSUBSCRIBE: a client's request to remove the subscriptions with these filters."""
 
     packet_id: int
     filters: tuple[str, ...]
@@ -134,7 +134,9 @@ class Unsubscribe:
 
 @dataclass(frozen=True, slots=True)
 class Unsuback:
-    """One reason for each filter, in their order. Version 3.1.1 sends none."""
+    """UNSUBACK: the answer to UNSUBSCRIBE, with one reason code for each filter. Version 3.1.1 has no
+    codes.
+    """
 
     packet_id: int
     reasons: tuple[ReasonCode, ...] = ()
@@ -143,12 +145,12 @@ class Unsuback:
 
 @dataclass(frozen=True, slots=True)
 class Pingreq:
-    """Says that the client is there."""
+    """PINGREQ: a client's keep-alive."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pingresp:
-    """Says that the server is there."""
+    """PINGRESP: the server's answer to PINGREQ."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +163,7 @@ class Disconnect:
 
 @dataclass(frozen=True, slots=True)
 class Auth:
-    """A step of an extended authentication, which version 5 knows."""
+    """AUTH: one step of enhanced authentication. Only version 5 has it."""
 
     reason: ReasonCode = ReasonCode.SUCCESS
     properties: Properties = NO_PROPERTIES

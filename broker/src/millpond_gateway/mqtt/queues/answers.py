@@ -1,4 +1,4 @@
-"""Errors of the cluster as MQTT's reason codes."""
+"""Translates the cluster's errors about queues into MQTT reason codes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from millpond.errors import (
     Unauthenticated,
     UnknownTopic,
 )
-from millpond_gateway.mqtt.errors import is_refusal
+from millpond_gateway.mqtt.errors import is_permanent_refusal
 from millpond_gateway.mqtt.packets import ReasonCode
 from millpond_gateway.mqtt.queue_port import Answer, Unavailable
 
@@ -39,22 +39,22 @@ def answer_of(error: MillpondError) -> Answer:
     return Answer(ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR, str(error))
 
 
-def is_final(error: MillpondError) -> bool:
-    """Whether a queue has refused a message. After any other error, the client has to send it again."""
+def is_refused_by_queue(error: MillpondError) -> bool:
+    """Whether a queue has refused a message for good. After any other error, the client has to resend it."""
     return isinstance(error, _REFUSALS)
 
 
-def answer_to_job(error: MillpondError, *, is_v5: bool) -> Answer:
+def answer_for_unstored_job(error: MillpondError, *, is_v5: bool) -> Answer:
     """Return the answer for a job that was not stored. Raises Unavailable if the client has to resend it.
 
     Version 3.1.1 has no reason codes. Its clients take every acknowledgement for a success, so they get one
     only for a job that would keep them from sending anything else.
     """
-    if not (is_final(error) if is_v5 else is_refusal(error, is_v5=False)):
+    if not (is_refused_by_queue(error) if is_v5 else is_permanent_refusal(error, is_v5=False)):
         raise Unavailable(str(error)) from error
     return answer_of(error)
 
 
-def refused(text: str) -> Answer:
+def invalid_request_answer(text: str) -> Answer:
     """Return the answer to an invalid request."""
     return Answer(ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR, text)

@@ -15,7 +15,7 @@ import msgspec
 import millpond
 from millpond.errors import Forbidden, InvalidRequest, MillpondError, UnknownTopic
 from millpond_gateway.mqtt.queue_port import Unavailable
-from millpond_gateway.mqtt.queues.settings import Settings, Stored
+from millpond_gateway.mqtt.queues.settings import Settings, StoredSettings
 from millpond_gateway.mqtt.routing.filters import matches
 from millpond_gateway.shared.cluster import Cluster
 
@@ -32,17 +32,17 @@ _log: Final = logging.getLogger("millpond")
 
 
 class Catalog:
-    """The settings and bindings of queues. Until `run` has read them any topic might be bound, so callers
-    wait.
+    """The settings and bindings of queues. Callers wait until `run` has read them, since any topic might be
+    bound.
     """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._table: millpond.Table[str, Stored] | None = None
+        self._table: millpond.Table[str, StoredSettings] | None = None
         """None until the table is read, and for good if this credential may not read it."""
         self._read = asyncio.Event()
         self._bound: tuple[tuple[str, str], ...] = ()
-        """Filters, and the topics that store what matches them."""
+        """The bindings, as pairs of an MQTT topic filter and the topic of the queue that binds it."""
         self._known: dict[str, tuple[str, ...]] = {}
         """A cache from MQTT topics to the topics of the queues that bind them."""
 
@@ -50,16 +50,16 @@ class Catalog:
         """Open the table, and retry until the cluster answers."""
         while not self._read.is_set():
             try:
-                self._table = await self._open()
+                self._table = await self._open_table()
             except Forbidden as error:
                 _log.warning("queues have no bindings, and use the cluster's default settings: %s", error)
             except MillpondError:
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
-            self._arrange()
+            self._rebuild_bindings()
             self._read.set()
 
-    async def _open(self) -> millpond.Table[str, Stored]:
+    async def _open_table(self) -> millpond.Table[str, StoredSettings]:
         client = await self._cluster.client()
         for has_made in (False, True):
             try:
@@ -68,8 +68,8 @@ class Catalog:
                     key_serializer=str.encode,
                     key_deserializer=bytes.decode,
                     value_serializer=msgspec.json.encode,
-                    value_deserializer=msgspec.json.Decoder(Stored).decode,
-                    on_change=self._changed,
+                    value_deserializer=msgspec.json.Decoder(StoredSettings).decode,
+                    on_change=self._on_table_changed,
                 )
             except UnknownTopic:
                 if has_made:
@@ -83,17 +83,18 @@ class Catalog:
         if self._table is not None:
             await self._table.close()
 
-    def _changed(self, _topic: str, _settings: Stored | None) -> None:
-        self._arrange()
+    def _on_table_changed(self, _topic: str, _settings: StoredSettings | None) -> None:
+        self._rebuild_bindings()
 
-    def _arrange(self) -> None:
+    def _rebuild_bindings(self) -> None:
+        """Rebuild the list of bindings from the table, and clear the cache."""
         if self._table is not None:
             self._bound = tuple(
                 (each, topic) for topic, settings in sorted(self._table.items()) for each in settings.binds
             )
             self._known.clear()
 
-    async def _until_read(self) -> None:
+    async def _wait_until_loaded(self) -> None:
         if not self._read.is_set():
             try:
                 async with asyncio.timeout(READ_SECONDS):
@@ -105,25 +106,25 @@ class Catalog:
 
     async def settings_of(self, topic: str) -> Settings | None:
         """Return the settings of a topic's queue, or None if the queue was not created over MQTT."""
-        await self._until_read()
+        await self._wait_until_loaded()
         if self._table is None:
             return None
         return self._table.get(topic) or self._table.get(FIRST_USE + topic)
 
-    async def note(self, topic: str) -> None:
+    async def record_first_use(self, topic: str) -> None:
         """Record that a queue is created on first use. This does not override the settings of a client that
         creates the queue at the same moment, possibly through another gateway.
         """
-        await self._until_read()
+        await self._wait_until_loaded()
         if self._table is not None:
-            await self._table.set(FIRST_USE + topic, Stored())
+            await self._table.set(FIRST_USE + topic, StoredSettings())
 
     async def store(self, topic: str, settings: Settings) -> None:
         """Store a queue's settings. On return they are durable, and this gateway applies their bindings."""
-        await self._until_read()
+        await self._wait_until_loaded()
         if self._table is not None:
-            await self._table.set(topic, Stored(**msgspec.structs.asdict(settings)))
-            self._arrange()
+            await self._table.set(topic, StoredSettings(**msgspec.structs.asdict(settings)))
+            self._rebuild_bindings()
         elif settings.binds:
             raise InvalidRequest(
                 reason=f"this client has no right to use topic {TOPIC}, which stores the bindings"
@@ -133,12 +134,12 @@ class Catalog:
 
     @property
     def is_binding(self) -> bool:
-        """Whether some topic may be bound."""
+        """Whether any queue binds ordinary topics. It is also True until the table has been read."""
         return bool(self._bound) or not self._read.is_set()
 
-    async def binding(self, topic: str) -> tuple[str, ...]:
+    async def queue_topics_bound_to(self, topic: str) -> tuple[str, ...]:
         """Return the topics of the queues that bind an ordinary MQTT topic."""
-        await self._until_read()
+        await self._wait_until_loaded()
         found = self._known.get(topic)
         if found is None:
             if len(self._known) >= KNOWN_MAX:

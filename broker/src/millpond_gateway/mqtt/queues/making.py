@@ -1,4 +1,4 @@
-"""Makes queues on first use, and changes them as `$admin/queue/…` says."""
+"""Creates queues on first use, and creates or changes them for requests to `$admin/queue/…`."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ import msgspec
 from millpond.errors import Forbidden, UnknownTopic
 from millpond_gateway.mqtt.queues.catalog import Catalog
 from millpond_gateway.mqtt.queues.names import topic_of
-from millpond_gateway.mqtt.queues.settings import DEFAULTS, SET_BY, Settings, changed, changes_of
+from millpond_gateway.mqtt.queues.settings import DEFAULTS, SET_BY, Settings, parse_changes, with_changes
 from millpond_gateway.shared.cluster import Cluster
 
 Order = Literal["none", "key", "strict"]
 
 
 class _Creation:
-    """The lock for creating one queue, and how often that has been done."""
+    """The lock for creating one queue, and a count of creations by which waiters see that it is done."""
 
     def __init__(self) -> None:
         self.lock: Final = asyncio.Lock()
@@ -33,7 +33,7 @@ class QueueAdmin:
         self._catalog = catalog
         self._making: WeakValueDictionary[str, _Creation] = WeakValueDictionary()
 
-    async def make(self, topic: str) -> None:
+    async def create_on_first_use(self, topic: str) -> None:
         """Create a queue with its stored settings, or the default ones. Concurrent callers share one
         attempt.
         """
@@ -43,25 +43,27 @@ class QueueAdmin:
             if making.count == count:
                 settings = await self._catalog.settings_of(topic)
                 if settings is None:
-                    await self._catalog.note(topic)
-                await self._create(topic, settings or DEFAULTS)
+                    await self._catalog.record_first_use(topic)
+                await self._create_topic(topic, settings or DEFAULTS)
                 making.count += 1
 
-    async def _create(self, topic: str, settings: Settings) -> None:
-        admin, config = (await self._cluster.client()).admin, settings.of_topic()
+    async def _create_topic(self, topic: str, settings: Settings) -> None:
+        admin, config = (await self._cluster.client()).admin, settings.topic_config()
         made = await admin.create_topic(topic, partitions=settings.partitions, config=config, exist_ok=True)
         if len(made.partitions) < settings.partitions:  # another client has just created it
             await admin.alter_topic(topic, partitions=settings.partitions, config=config)
 
-    async def group(self, topic: str, group: str) -> Order:
-        """Create a group of workers if it is missing, and return its order. Raises UnknownTopic."""
+    async def ensure_group(self, topic: str, group: str) -> Order:
+        """Create a group of workers if it is missing, and return its ordering mode. Raises UnknownTopic."""
         admin = (await self._cluster.client()).admin
         for found in await admin.list_queues(topic):
             if found.group == group:
                 return found.settings.order
         settings = await self._catalog.settings_of(topic)
         try:
-            made = await admin.alter_queue(topic, group, **({} if settings is None else settings.of_group()))
+            made = await admin.alter_queue(
+                topic, group, **({} if settings is None else settings.group_settings())
+            )
         except Forbidden:  # the cluster makes the group for its first worker, with its own settings
             return "none"
         return made.settings.order
@@ -69,21 +71,23 @@ class QueueAdmin:
     # --- administration -------------------------------------------------------------------------------
 
     async def create(self, payload: bytes) -> None:
-        """Create a queue, or change one that is there. Raises ValueError and the errors of the cluster."""
-        changes = changes_of(payload)
+        """Handle `$admin/queue/create`: create the queue in the JSON payload, or change it if it exists.
+        Raises ValueError and MillpondError.
+        """
+        changes = parse_changes(payload)
         queue = changes.pop("name", None)
         if not isinstance(queue, str):
             raise ValueError("name: the name of the queue is missing")  # noqa: TRY004 - the sender's mistake
         topic = topic_of(queue)
-        settings = changed(DEFAULTS, changes)
+        settings = with_changes(DEFAULTS, changes)
         making = self._making.setdefault(topic, _Creation())
         async with making.lock:
             try:
                 await self.configure(topic, changes)
             except UnknownTopic:
                 # Bindings are stored last, so that a queue that cannot be created binds nothing.
-                await self._catalog.store(topic, changed(settings, {"binds": ()}))
-                await self._create(topic, settings)
+                await self._catalog.store(topic, with_changes(settings, {"binds": ()}))
+                await self._create_topic(topic, settings)
                 if settings.binds:
                     await self._catalog.store(topic, settings)
             making.count += 1
@@ -95,19 +99,19 @@ class QueueAdmin:
         before = await self._catalog.settings_of(topic)
         if before is None:  # the queue was not created over MQTT
             partitions = len((await admin.describe_topic(topic)).partitions)
-            settings = changed(msgspec.structs.replace(DEFAULTS, partitions=partitions), changes)
+            settings = with_changes(msgspec.structs.replace(DEFAULTS, partitions=partitions), changes)
         else:
-            settings = changed(before, changes)
+            settings = with_changes(before, changes)
             if msgspec.structs.asdict(settings) == msgspec.structs.asdict(before):
                 return
         if changes.keys() & {"partitions", "message_bytes", "ttl"}:
             wanted = settings.partitions if "partitions" in changes else None
             # Only what was asked for: the topic may have settings that were not chosen here.
-            config = {key: value for key, value in settings.of_topic().items() if SET_BY[key] in changes}
+            config = {key: value for key, value in settings.topic_config().items() if SET_BY[key] in changes}
             await admin.alter_topic(topic, partitions=wanted, config=config)
-        chosen = {key: value for key, value in settings.of_group().items() if key in changes}
+        chosen = {key: value for key, value in settings.group_settings().items() if key in changes}
         if "total_timeout" in changes:
-            chosen["retries"] = settings.delays()
+            chosen["retries"] = settings.retry_delays()
         for group in groups if chosen else ():
             await admin.alter_queue(topic, group, **chosen)
         await self._catalog.store(topic, settings)

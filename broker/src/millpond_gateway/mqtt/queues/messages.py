@@ -1,4 +1,4 @@
-"""Messages of clients as records of a queue, and back."""
+"""Converts between MQTT properties and the headers and options of a queue's records."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PARTITION_KEY: Final = "partition-key"
 DELAY: Final = "delay"
 PRIORITY: Final = "priority"
 TTL: Final = "ttl"
-REQUESTS: Final = (PARTITION_KEY, DELAY, PRIORITY, TTL)
+OPTION_PROPERTIES: Final = (PARTITION_KEY, DELAY, PRIORITY, TTL)
 """User properties that say how to store a message. They are not stored with it."""
 PRIORITIES: Final = ("critical", "high", "normal", "low", "background")
 
@@ -25,7 +25,7 @@ QUEUE: Final = "queue"
 OFFSET: Final = "offset"
 SOURCE: Final = "source-topic"
 """The header with the MQTT topic of a message that a queue has received through a binding."""
-TOLD: Final = (MESSAGE_ID, ATTEMPT, GROUP_ID, QUEUE, OFFSET, PARTITION_KEY)
+DELIVERY_PROPERTIES: Final = (MESSAGE_ID, ATTEMPT, GROUP_ID, QUEUE, OFFSET, PARTITION_KEY)
 """The user properties that each delivery gets. A forwarded message loses its old values of them."""
 
 CONTENT_TYPE: Final = "content-type"
@@ -33,7 +33,7 @@ RESPONSE_TOPIC: Final = "mqtt-response-topic"
 CORRELATION_DATA: Final = "mqtt-correlation-data"
 IS_TEXT: Final = "mqtt-payload-format"
 EXPIRES: Final = "millpond-expires"
-"""The SDK's header for when a message expires. Scheduled messages need it from here."""
+"""The SDK's header for when a message expires. For scheduled messages the gateway sets it itself."""
 
 STRING_BYTES_MAX: Final = 65_535
 SECONDS_MAX: Final = 366 * 86_400.0
@@ -44,7 +44,7 @@ class BadProperty(ValueError):
 
 
 class JobOptions(NamedTuple):
-    """How a message is to be stored. Times are in seconds."""
+    """The partition key, delay, priority and TTL with which a job is stored. Times are in seconds."""
 
     key: bytes | None = None
     delay: float = 0.0
@@ -52,33 +52,33 @@ class JobOptions(NamedTuple):
     ttl: float | None = None
 
 
-def wanted_of(properties: Properties) -> JobOptions:
+def job_options_of(properties: Properties) -> JobOptions:
     """Read the user properties that say how to store a message. Raises BadProperty."""
     if not properties.user_properties:
-        return JobOptions(ttl=expiry_of(properties))
-    given = {name: value for name, value in properties.user_properties if name in REQUESTS}
+        return JobOptions(ttl=ttl_of(properties))
+    given = {name: value for name, value in properties.user_properties if name in OPTION_PROPERTIES}
     priority = given.get(PRIORITY)
     if priority is not None and priority not in PRIORITIES:
         raise BadProperty(f"{PRIORITY} is {priority!r}, and not one of {', '.join(PRIORITIES)}")
-    ttl = seconds_of(TTL, given[TTL]) if TTL in given else expiry_of(properties)
+    ttl = parse_seconds(TTL, given[TTL]) if TTL in given else ttl_of(properties)
     if ttl == 0:
         raise BadProperty(f"{TTL} is 0: the message would expire before anybody gets it")
     key = given.get(PARTITION_KEY)
     return JobOptions(
         key=None if key is None else key.encode(),
-        delay=seconds_of(DELAY, given[DELAY]) if DELAY in given else 0.0,
+        delay=parse_seconds(DELAY, given[DELAY]) if DELAY in given else 0.0,
         priority=priority,
         ttl=ttl,
     )
 
 
-def expiry_of(properties: Properties) -> float | None:
+def ttl_of(properties: Properties) -> float | None:
     """Return the Message Expiry Interval as a TTL. MQTT allows 0, and the cluster does not."""
     seconds = properties.message_expiry_s
     return None if seconds is None else max(0.001, seconds)
 
 
-def seconds_of(name: str, text: str) -> float:
+def parse_seconds(name: str, text: str) -> float:
     """Parse a number of seconds. Raises BadProperty."""
     try:
         seconds = float(text)
@@ -89,7 +89,9 @@ def seconds_of(name: str, text: str) -> float:
     return seconds
 
 
-def headers_of(properties: Properties, leave_out: Container[str] = REQUESTS) -> list[tuple[str, bytes]]:
+def headers_of(
+    properties: Properties, leave_out: Container[str] = OPTION_PROPERTIES
+) -> list[tuple[str, bytes]]:
     """Return a record's headers: the user properties by name, and the properties that describe the
     payload.
     """
@@ -105,7 +107,7 @@ def headers_of(properties: Properties, leave_out: Container[str] = REQUESTS) -> 
     return headers
 
 
-def expiring(headers: list[tuple[str, bytes]], seconds: float) -> list[tuple[str, bytes]]:
+def with_expiry_header(headers: list[tuple[str, bytes]], seconds: float) -> list[tuple[str, bytes]]:
     """Add the header that makes a message expire this many seconds from now."""
     return [*headers, (EXPIRES, str(math.ceil(1000 * (time.time() + seconds))).encode())]
 
@@ -125,15 +127,19 @@ def properties_of(
         (QUEUE, queue),
         (OFFSET, str(message.offset)),
     ]
-    if message.key is not None and (key := text_of(message.key)) is not None:
+    if message.key is not None and (key := to_mqtt_string(message.key)) is not None:
         told.append((PARTITION_KEY, key))
     known: dict[str, bytes] = {}
     for name, value in message.headers.multi_items():
         if name in (CONTENT_TYPE, RESPONSE_TOPIC, CORRELATION_DATA, IS_TEXT):
             known[name] = value
-        elif name not in TOLD and name != EXPIRES and (text := text_of(value)) is not None:
-            told.append((text_of(name.encode()) or "", text))
-    response_topic = text_of(known.get(RESPONSE_TOPIC, b"")) or None
+        elif (
+            name not in DELIVERY_PROPERTIES
+            and name != EXPIRES
+            and (text := to_mqtt_string(value)) is not None
+        ):
+            told.append((to_mqtt_string(name.encode()) or "", text))
+    response_topic = to_mqtt_string(known.get(RESPONSE_TOPIC, b"")) or None
     if response_topic is not None and ("+" in response_topic or "#" in response_topic):
         response_topic = None  # a producer outside MQTT set an invalid one
     correlation = known.get(CORRELATION_DATA)
@@ -142,7 +148,7 @@ def properties_of(
     return Properties(
         payload_format=1 if IS_TEXT in known else None,
         message_expiry_s=None if expires_in is None else max(1, math.ceil(expires_in)),
-        content_type=text_of(known[CONTENT_TYPE]) if CONTENT_TYPE in known else None,
+        content_type=to_mqtt_string(known[CONTENT_TYPE]) if CONTENT_TYPE in known else None,
         response_topic=response_topic,
         correlation_data=correlation,
         subscription_ids=subscription_ids,
@@ -150,7 +156,7 @@ def properties_of(
     )
 
 
-def text_of(data: bytes) -> str | None:
+def to_mqtt_string(data: bytes) -> str | None:
     """Convert bytes to a valid MQTT string, or return None if they are too long for one."""
     if len(data) > STRING_BYTES_MAX // 3:  # what is not UTF-8 grows to three bytes each
         try:

@@ -11,7 +11,7 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from millpond_gateway.mqtt.routing.filters import shared_of
+from millpond_gateway.mqtt.routing.filters import parse_shared_filter
 
 QUEUE: Final = "$queue/"
 ADMIN: Final = "$admin/queue/"
@@ -46,7 +46,7 @@ class BadName(ValueError):
 
 
 class Verb(StrEnum):
-    """What a topic asks for. The value is its last level, if it has one of its own."""
+    """The operation that an MQTT topic selects. The value is the topic's last level; MESSAGES has none."""
 
     MESSAGES = ""
     ACK = "$ack"
@@ -61,7 +61,7 @@ _SETTLING: Final = (Verb.ACK, Verb.NACK, Verb.REJECT)
 
 
 class Address(NamedTuple):
-    """A parsed topic or filter."""
+    """A parsed topic or filter under `$queue/` or `$admin/`: the operation, and its queue."""
 
     verb: Verb
     queue: str = ""
@@ -71,27 +71,27 @@ class Address(NamedTuple):
     """The group in `$share/GROUP/$queue/NAME`."""
 
 
-def is_own(topic: str) -> bool:
-    """Whether queues are responsible for a topic or filter."""
+def is_queue_address(topic: str) -> bool:
+    """Whether a topic or filter is under `$queue/` or `$admin/`, also inside a shared subscription."""
     if topic.startswith("$share/"):
         topic = topic.split("/", 2)[-1]
     return topic.startswith(OWN)
 
 
 @lru_cache(KNOWN_MAX)
-def address_of(topic: str) -> Address:
+def parse_address(topic: str) -> Address:
     """Parse a topic or a filter. Raises BadName."""
     try:
-        shared = shared_of(topic)
+        shared = parse_shared_filter(topic)
     except ValueError as error:
         raise BadName(str(error)) from None
     if shared is not None:
         group, inner = shared
         if not inner.startswith(QUEUE):
             raise BadName("only the messages of a queue can be shared")
-        return _of_queue(inner.removeprefix(QUEUE))._replace(group=group)
+        return _parse_queue_address(inner.removeprefix(QUEUE))._replace(group=group)
     if topic.startswith(QUEUE):
-        return _of_queue(topic.removeprefix(QUEUE))
+        return _parse_queue_address(topic.removeprefix(QUEUE))
     rest = topic.removeprefix(ADMIN)
     if rest == Verb.CREATE:
         return Address(Verb.CREATE)
@@ -101,7 +101,7 @@ def address_of(topic: str) -> Address:
     return Address(Verb(verb), _check_queue_name(queue))
 
 
-def _of_queue(rest: str) -> Address:
+def _parse_queue_address(rest: str) -> Address:
     queue, _, last = rest.rpartition("/")
     verb = Verb(last) if last in _SETTLING else Verb.MESSAGES
     if verb is Verb.MESSAGES:
@@ -124,7 +124,7 @@ def _check_queue_name(queue: str) -> str:
 
 @lru_cache(KNOWN_MAX)
 def topic_of(queue: str) -> str:
-    """The topic that has a queue's messages. Raises BadName for a name that is too long for one."""
+    """Return the cluster's topic for a queue name. Raises BadName if the result is too long."""
     topic = _SPECIAL.sub(_escape_match, queue).replace("/", "--")
     if len(topic) > TOPIC_CHARACTERS_MAX:
         raise BadName(
@@ -138,7 +138,7 @@ def _escape_match(found: re.Match[str]) -> str:
     return f"-.{'.'.join(f'{ord(character):x}' for character in found[0])}-"
 
 
-def group_of(client_id: str) -> str:
-    """The group of a client that names none: its id up to the first dash, with _ for what is not allowed."""
+def default_group_of(client_id: str) -> str:
+    """Return a client's default group: its id up to the first dash, with _ for each invalid character."""
     name = re.sub(r"[^a-zA-Z0-9._]", "_", client_id.partition("-")[0])[:GROUP_CHARACTERS_MAX]
     return "mqtt" if name in ("", ".", "..") else name

@@ -18,7 +18,7 @@ from millpond_gateway.mqtt.queues.names import Verb, topic_of
 from millpond_gateway.shared.cluster import Cluster
 
 EVERY_SECONDS: Final = 10.0
-TOLD: Final = (
+GROUP_FIELDS: Final = (
     "group",
     "ready",
     "leased",
@@ -46,15 +46,15 @@ class Report:
         self._made_at = -math.inf
 
     async def latest(self) -> bytes:
-        """Return a report that is newer than the reporting interval. Raises the errors of the cluster."""
+        """Return the report as JSON, fetched anew once it is half an interval old. Raises MillpondError."""
         async with self._lock:
             now = asyncio.get_running_loop().time()
             if now - self._made_at >= EVERY_SECONDS / 2:
-                found = await (self._stats() if self._verb is Verb.STATS else self._config())
+                found = await (self._fetch_stats() if self._verb is Verb.STATS else self._fetch_config())
                 self._payload, self._made_at = msgspec.json.encode(found), now
             return self._payload
 
-    async def _stats(self) -> dict[str, object]:
+    async def _fetch_stats(self) -> dict[str, object]:
         admin = (await self._cluster.client()).admin
         groups = [found.group for found in await admin.list_queues(self._topic)]
         stored = 0
@@ -67,10 +67,10 @@ class Report:
         return {
             "queue": self._queue,
             "stored": stored,
-            "groups": [{name: getattr(each, name) for name in TOLD} for each in described],
+            "groups": [{name: getattr(each, name) for name in GROUP_FIELDS} for each in described],
         }
 
-    async def _config(self) -> dict[str, object]:
+    async def _fetch_config(self) -> dict[str, object]:
         admin = (await self._cluster.client()).admin
         groups = {found.group: found.settings.as_dict() for found in await admin.list_queues(self._topic)}
         settings = await self._catalog.settings_of(self._topic)
@@ -83,7 +83,7 @@ class Report:
 
 
 class ReportSubscription(NamedTuple):
-    """A client that has subscribed to a report."""
+    """One client's subscription to a queue's statistics or settings."""
 
     client: Client
     filter: str
@@ -93,7 +93,9 @@ class ReportSubscription(NamedTuple):
     subscription_ids: tuple[int, ...]
 
     async def run(self) -> None:
-        """Deliver until this is cancelled or the client is gone."""
+        """Send the report at each interval, or only when it changes, until cancelled or the client is
+        gone.
+        """
         last = payload = None
         properties = Properties(
             payload_format=1, content_type="application/json", subscription_ids=self.subscription_ids
@@ -113,7 +115,7 @@ class ReportSubscription(NamedTuple):
 
 
 class ReportDelivery(NamedTuple):
-    """A report on its way. Implements the port's `Delivery`; nobody acknowledges QoS 0."""
+    """A report as a `Delivery`. It has QoS 0, so it is never acknowledged."""
 
     publish: Publish
 

@@ -8,16 +8,16 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from millpond_gateway.mqtt.queues.names import is_own
+from millpond_gateway.mqtt.queues.names import is_queue_address
 from millpond_gateway.mqtt.routing.filters import is_filter
 
 RETRIES: Final = (5.0, 10.0, 20.0, 40.0, 80.0, 160.0, 300.0, 300.0, 300.0)
-"""Ten attempts: twice as long each time, up to five minutes."""
+"""The default retry delays in seconds, for ten attempts: doubling each time, up to five minutes."""
 TTL_SECONDS: Final = 168 * 3600.0
 HEADERS_BYTES: Final = 64 << 10
 """Room for keys and headers beside the largest payload."""
 SET_BY: Final = MappingProxyType({"record_bytes_max": "message_bytes", "retention_ms": "ttl"})
-"""The settings of a topic, and which setting of its queue each comes from."""
+"""For each topic setting, the queue setting from which it is derived."""
 
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=366 * 86_400)]
 Count = Annotated[int, msgspec.Meta(ge=1)]
@@ -45,10 +45,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     rate: Annotated[float, msgspec.Meta(gt=0)] | None = None
     binds: Annotated[tuple[str, ...], msgspec.Meta(max_length=100)] = ()
 
-    def of_group(self) -> dict[str, Any]:
-        """The settings of a group of workers, for `admin.alter_queue`."""
+    def group_settings(self) -> dict[str, Any]:
+        """Return the settings for a group of workers, as arguments of `admin.alter_queue`."""
         return {
-            "retries": self.delays(),
+            "retries": self.retry_delays(),
             "order": self.order,
             "dead_letter": self.dead_letter,
             "depth": self.depth,
@@ -57,7 +57,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             "rate": self.rate,
         }
 
-    def delays(self) -> list[float]:
+    def retry_delays(self) -> list[float]:
         """Return the delays of the retries that fit into `total_timeout`."""
         found, left = [], self.total_timeout
         waits = self.retries
@@ -70,31 +70,33 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             found.append(delay)
         return found
 
-    def of_topic(self) -> dict[str, int]:
+    def topic_config(self) -> dict[str, int]:
         """Return the settings of the queue's topic, which retains messages only as long as their TTL."""
         retention_ms = max(1, round(1000 * (self.ttl or TTL_SECONDS)))
         return {"record_bytes_max": self.message_bytes + HEADERS_BYTES, "retention_ms": retention_ms}
 
 
-class Stored(Settings, frozen=True, kw_only=True, forbid_unknown_fields=False):
+class StoredSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields=False):
     """Settings as the catalog stores them. Unknown fields from a later version are allowed."""
 
 
 DEFAULTS: Final = Settings()
 
 
-def changes_of(payload: bytes) -> dict[str, Any]:
-    """The settings in a payload. Raises ValueError."""
+def parse_changes(payload: bytes) -> dict[str, Any]:
+    """Decode the JSON object of settings in a payload. Raises ValueError."""
     found = msgspec.json.decode(payload)
     if not isinstance(found, dict):
         raise ValueError("the payload has to be a JSON object")  # noqa: TRY004 - the sender's mistake, not ours
     return found
 
 
-def changed(settings: Settings, changes: Mapping[str, Any]) -> Settings:
-    """Settings with some changes. Raises ValueError, which names the setting."""
+def with_changes(settings: Settings, changes: Mapping[str, Any]) -> Settings:
+    """Return a validated copy of the settings with these changes. Raises ValueError, which names the
+    setting.
+    """
     made = msgspec.convert({**msgspec.structs.asdict(settings), **changes}, Settings)
     for bound in made.binds:
-        if not is_filter(bound) or is_own(bound) or bound.startswith("$"):
+        if not is_filter(bound) or is_queue_address(bound) or bound.startswith("$"):
             raise ValueError(f"binds: {bound!r} is not a filter of ordinary topics")
     return made

@@ -46,7 +46,7 @@ class Source:
         """The number of subscriptions. The worker closes when the last one ends."""
 
     async def open(self) -> None:
-        """Start taking messages, unless that has already started. Raises the errors of a worker."""
+        """Start the worker, unless it has started already. Raises MillpondError."""
         async with self._opening:
             if self._worker is None:
                 order = await self._prepare(self.place)
@@ -67,7 +67,7 @@ class Source:
                 return found
 
     async def close(self) -> None:
-        """Give everything back, and wait until all outcomes are durable."""
+        """Close the worker: release its unsettled messages, and wait until all outcomes are durable."""
         if self._worker is not None:
             assert not self.users, "nobody takes messages from it"
             await self._worker.close(CLOSE_SECONDS)

@@ -13,16 +13,16 @@ from typing import Any, Final, TypeVar
 from millpond.errors import BufferFull, InvalidTopicName, MillpondError, RecordTooLarge, UnknownTopic
 from millpond_gateway.mqtt.packets import Publish
 from millpond_gateway.mqtt.queue_port import Unavailable
-from millpond_gateway.mqtt.queues.answers import is_final
+from millpond_gateway.mqtt.queues.answers import is_refused_by_queue
 from millpond_gateway.mqtt.queues.catalog import Catalog
 from millpond_gateway.mqtt.queues.making import QueueAdmin
 from millpond_gateway.mqtt.queues.messages import (
     PARTITION_KEY,
     SOURCE,
-    expiring,
-    expiry_of,
     headers_of,
-    wanted_of,
+    job_options_of,
+    ttl_of,
+    with_expiry_header,
 )
 from millpond_gateway.mqtt.queues.subscribers import Start
 from millpond_gateway.shared.cluster import Cluster
@@ -63,13 +63,13 @@ class QueueWriter:
         self._told_at = -math.inf
 
     @contextmanager
-    def room_for(self, publish: Publish) -> Iterator[bool]:
+    def reserve_memory(self, publish: Publish) -> Iterator[bool]:
         """Reserve memory for a message with QoS 0, and yield whether there was room. Otherwise it is
         dropped.
         """
         size = 0 if publish.qos else len(publish.payload) + TASK_BYTES
         if size and self._unanswered_bytes + size > UNANSWERED_BYTES_MAX:
-            self._drop(1)
+            self._count_dropped(1)
             yield False
             return
         self._unanswered_bytes += size
@@ -78,7 +78,7 @@ class QueueWriter:
         finally:
             self._unanswered_bytes -= size
 
-    def _drop(self, count: int) -> None:
+    def _count_dropped(self, count: int) -> None:
         """Count dropped messages, and warn at a limited rate."""
         self._dropped += count
         now = asyncio.get_running_loop().time()
@@ -89,20 +89,22 @@ class QueueWriter:
 
     async def store(self, topic: str, publish: Publish) -> None:
         """Store a job as its user properties say. Raises BadProperty, Unavailable and MillpondError."""
-        wanted, headers = wanted_of(publish.properties), headers_of(publish.properties)
+        wanted, headers = job_options_of(publish.properties), headers_of(publish.properties)
         options: dict[str, Any] = {"key": wanted.key, "headers": headers or None, "priority": wanted.priority}
         if not wanted.delay:
-            await self._send(topic, publish.payload, ttl=wanted.ttl, **options)
+            await self._send_in_order(topic, publish.payload, ttl=wanted.ttl, **options)
             return
         options["delay"] = wanted.delay
         if wanted.ttl is not None:
-            options["headers"] = expiring(headers, wanted.delay + wanted.ttl)
+            options["headers"] = with_expiry_header(headers, wanted.delay + wanted.ttl)
         await self._check_size(topic, publish.payload)
         producer = await self._cluster.producer()
-        await self._in_queue(topic, lambda: producer.schedule(topic, publish.payload, **options))
+        await self._write_creating_queue(topic, lambda: producer.schedule(topic, publish.payload, **options))
 
-    async def _send(self, topic: str, payload: bytes, **options: Any) -> None:
-        """Store a message behind those that came before it, also if they wait for the queue to be made."""
+    async def _send_in_order(self, topic: str, payload: bytes, **options: Any) -> None:
+        """Store a message after all earlier ones for its topic, even if those wait for the queue to be
+        created.
+        """
         await self._check_size(topic, payload)
         producer = await self._cluster.producer()
         delivery: Awaitable[object] | None = None
@@ -110,14 +112,16 @@ class QueueWriter:
             with suppress(UnknownTopic, BufferFull):
                 delivery = producer.send_nowait(topic, payload, **options)
         if delivery is None:
-            delivery = await self._wait(topic, lambda: producer.enqueue(topic, payload, **options))
+            delivery = await self._add_waiting(topic, lambda: producer.enqueue(topic, payload, **options))
         try:
             await delivery
         except UnknownTopic:  # it was deleted a moment ago
-            await self._in_queue(topic, lambda: producer.send(topic, payload, **options))
+            await self._write_creating_queue(topic, lambda: producer.send(topic, payload, **options))
 
-    def _wait(self, topic: str, enqueue: Enqueue) -> asyncio.Future[Awaitable[object]]:
-        """Put a message behind those that wait for the queue, or for room in the producer."""
+    def _add_waiting(self, topic: str, enqueue: Enqueue) -> asyncio.Future[Awaitable[object]]:
+        """Queue a message behind those that wait for their queue to be created, or for room in the
+        producer.
+        """
         if topic not in self._waiting:
             self._waiting[topic] = deque()
             self._start(self._enqueue_waiting(topic), "mqtt-queue-waiting")
@@ -135,7 +139,7 @@ class QueueWriter:
             while waiting:
                 enqueue, enqueued = waiting[0]
                 try:
-                    delivery = await self._in_queue(topic, enqueue)
+                    delivery = await self._write_creating_queue(topic, enqueue)
                 except (RecordTooLarge, InvalidTopicName, ValueError) as error:
                     if not enqueued.done():
                         enqueued.set_exception(error)
@@ -150,14 +154,14 @@ class QueueWriter:
                 if not enqueued.done():
                     enqueued.set_exception(failure)
 
-    async def _in_queue(self, topic: str, write: Callable[[], Awaitable[T]]) -> T:
+    async def _write_creating_queue(self, topic: str, write: Callable[[], Awaitable[T]]) -> T:
         """Call `write`. If the queue is missing, create it and call `write` again."""
         try:
             return await write()
         except UnknownTopic:
             if not self._creates:
                 raise
-        await self._maker.make(topic)
+        await self._maker.create_on_first_use(topic)
         return await write()
 
     async def _check_size(self, topic: str, payload: bytes) -> None:
@@ -174,14 +178,14 @@ class QueueWriter:
         A queue that is full stores nothing, which the log tells: those who publish to an ordinary topic are
         not to wait for its workers.
         """
-        topics = await self._catalog.binding(publish.topic)
+        topics = await self._catalog.queue_topics_bound_to(publish.topic)
         if not topics:
             return
         try:
             stored = await asyncio.gather(*(self._store_copy(topic, publish) for topic in topics))
         except MillpondError as error:
             raise Unavailable(str(error)) from error
-        self._drop(stored.count(False))
+        self._count_dropped(stored.count(False))
 
     async def _store_copy(self, topic: str, publish: Publish) -> bool:
         """Store a copy in one queue. Returns False if the queue refuses it for good."""
@@ -189,11 +193,11 @@ class QueueWriter:
         headers = [*headers_of(properties, (PARTITION_KEY,)), (SOURCE, publish.topic.encode())]
         key = properties.user_property(PARTITION_KEY) or publish.topic  # keeps each MQTT topic in order
         try:
-            await self._send(
-                topic, publish.payload, key=key.encode(), headers=headers, ttl=expiry_of(properties)
+            await self._send_in_order(
+                topic, publish.payload, key=key.encode(), headers=headers, ttl=ttl_of(properties)
             )
         except MillpondError as error:
-            if is_final(error):
+            if is_refused_by_queue(error):
                 return False
             raise
         return True

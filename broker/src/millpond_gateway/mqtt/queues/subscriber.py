@@ -16,9 +16,9 @@ from millpond_gateway.mqtt.queues.messages import properties_of
 from millpond_gateway.mqtt.queues.names import Verb
 from millpond_gateway.mqtt.queues.source import Source
 
-TOGETHER: Final = 16
+TAKE_MESSAGES_MAX: Final = 16
 """How many messages a queue's only subscriber takes at once. Several subscribers take one each in turn."""
-REMEMBERED: Final = 1000
+SETTLED_IDS_MAX: Final = 1000
 """How many settled messages are remembered, for a client that missed the answer and settles one again."""
 
 
@@ -26,7 +26,9 @@ _log: Final = logging.getLogger("millpond")
 
 
 class SubscriptionOptions(NamedTuple):
-    """What a client has subscribed to, and how."""
+    """A client's subscription to a queue: the queue, the group, and how messages are delivered and
+    settled.
+    """
 
     filter: str
     queue: str
@@ -36,16 +38,16 @@ class SubscriptionOptions(NamedTuple):
     """The MQTT topic under which messages are delivered."""
     qos: int
     settles_by_puback: bool
-    """An acknowledgement of the packet settles the message, too."""
+    """Whether acknowledging the MQTT packet also acks the queue's message."""
     credit: int
     """How many unsettled messages the client may hold."""
     limit_s: float
-    """The time after which an unsettled message has failed."""
+    """How long the client may hold a message before it is nacked."""
     subscription_ids: tuple[int, ...] = ()
 
 
 class Job:
-    """A message on its way to the client. Implements the port's `Delivery`."""
+    """A queue's message on its way to a client, as a `Delivery`."""
 
     __slots__ = ("_message", "_subscriber", "publish")
 
@@ -63,7 +65,7 @@ class Job:
 
 
 class Subscriber:
-    """One subscription of a client. `idle` is called when it has ended and the last message is settled."""
+    """One client's subscription to a queue. `idle` is called once it has stopped and holds no messages."""
 
     def __init__(
         self, client: Client, terms: SubscriptionOptions, source: Source, idle: Callable[[Subscriber], None]
@@ -92,12 +94,12 @@ class Subscriber:
     # --- deliveries -----------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Deliver until this is cancelled."""
+        """Take messages from the source and deliver them, within the client's credit, until cancelled."""
         while True:
             while (room := self.terms.credit - len(self._held)) <= 0:
                 self._has_room.clear()
                 await self._has_room.wait()
-            together = TOGETHER if self.source.users == 1 else 1
+            together = TAKE_MESSAGES_MAX if self.source.users == 1 else 1
             messages = deque(await self.source.take(min(room, together)))
             for message in messages:  # whatever happens now, they are given back
                 self._held[message.id] = message, self._loop.time()
@@ -106,9 +108,9 @@ class Subscriber:
                     await self._deliver(messages[0])
                     messages.popleft()
             finally:
-                self._release(messages)
+                self._release_unsent(messages)
 
-    def _release(self, unsent: Iterable[Message[Any, Any]]) -> None:
+    def _release_unsent(self, unsent: Iterable[Message[Any, Any]]) -> None:
         """Release messages that have not reached the client, which could never settle them."""
         for message in unsent:
             held = self._held.get(message.id)
@@ -142,9 +144,9 @@ class Subscriber:
 
     # --- outcomes -------------------------------------------------------------------------------------
 
-    async def settle_named(self, message_id: str, verb: Verb, delay: float | None, reason: str) -> bool:
-        """Settle a message by its id, and wait until that is durable. Returns False if it is not the
-        client's.
+    async def settle_by_id(self, message_id: str, verb: Verb, delay: float | None, reason: str) -> bool:
+        """Settle a message by its id, and wait until that is durable. Returns False if the client does not
+        hold the message, or it has another outcome already.
         """
         held = self._held.get(message_id)
         message = self._settling.get(message_id) if held is None else held[0]
@@ -157,7 +159,7 @@ class Subscriber:
             self._settling.pop(message_id, None)
         if message.outcome != verb.value.removeprefix("$"):  # it already had another outcome
             return False
-        if len(self._settled) >= REMEMBERED:
+        if len(self._settled) >= SETTLED_IDS_MAX:
             del self._settled[next(iter(self._settled))]
         self._settled[message_id] = verb
         return True
@@ -179,7 +181,7 @@ class Subscriber:
             self._report_if_idle()
         return settlement
 
-    def expire(self, now: float) -> None:
+    def nack_overdue(self, now: float) -> None:
         """Nack the messages that the client has held beyond its time limit."""
         latest = now - self.terms.limit_s
         for message, _ in list(takewhile(lambda held: held[1] <= latest, self._held.values())):
@@ -189,7 +191,7 @@ class Subscriber:
     # --- the end --------------------------------------------------------------------------------------
 
     def pause(self) -> None:
-        """Stop delivering."""
+        """Stop delivering. The client may still settle the messages that it holds."""
         self.is_paused = True
         if self.task is not None:
             self.task.cancel()
@@ -200,7 +202,7 @@ class Subscriber:
         self.is_over = True
         self._report_if_idle()
 
-    def give_back(self, *, has_failed: bool) -> None:
+    def release_held(self, *, has_failed: bool) -> None:
         """Release the client's messages to other workers. If its connection was lost, the first message may
         be the cause, and counts an attempt: a message that crashes its clients has to end as a dead letter.
         """

@@ -1,4 +1,4 @@
-"""Which clients have subscribed to what, until they have settled or given back all that they got."""
+"""Tracks clients' subscriptions to queues, until all their messages are settled or released."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from millpond_gateway.mqtt.queue_port import Answer, Client, Unavailable
 from millpond_gateway.mqtt.queues.answers import answer_of
 from millpond_gateway.mqtt.queues.catalog import Catalog
 from millpond_gateway.mqtt.queues.making import Order, QueueAdmin
-from millpond_gateway.mqtt.queues.messages import BadProperty, seconds_of
+from millpond_gateway.mqtt.queues.messages import BadProperty, parse_seconds
 from millpond_gateway.mqtt.queues.names import (
     DEAD,
     QUEUE,
     Address,
     BadName,
     Verb,
-    address_of,
-    group_of,
+    default_group_of,
+    parse_address,
     topic_of,
 )
 from millpond_gateway.mqtt.queues.reports import Report, ReportSubscription
@@ -37,7 +37,7 @@ CREDIT_MAX: Final = 10_000
 LIMIT_SECONDS: Final = 3600.0
 """The default time limit for one message, as for all other workers."""
 RETURN_SECONDS: Final = 5.0
-"""How long a client that was lost can come back and settle, before others get what it had."""
+"""How long a disconnected client has to return and settle, before its messages are redelivered."""
 POLL_SECONDS: Final = 5.0
 
 
@@ -62,17 +62,17 @@ class Subscribers:
 
     async def add(self, client: Client, subscription: Subscription, properties: Properties) -> Answer:
         """Add a subscription. Raises BadName, BadProperty, and the errors of the cluster."""
-        address = address_of(subscription.filter)
+        address = parse_address(subscription.filter)
         if address.verb in (Verb.STATS, Verb.CONFIG):
-            return self._listen(client, subscription, address, properties)
+            return self._subscribe_to_report(client, subscription, address, properties)
         if address.verb is not Verb.MESSAGES:
             raise BadName(f"{subscription.filter} is for publishing")
-        terms = _terms_of(client, subscription, address, properties)
+        terms = _subscription_options_of(client, subscription, address, properties)
         # A group that works on a queue gets no dead letters of it but those that are to be tried again.
         group = f"{terms.group}.dlq" if address.is_dead else terms.group
         place = SourceKey(topic_of(address.queue), group, address.is_dead)
         granted = Answer(ReasonCode(terms.qos))
-        before = self._find(client, subscription.filter)
+        before = self._find_active_subscriber(client, subscription.filter)
         if before is not None and before.source.place == place:
             before.terms = terms
             return granted
@@ -80,7 +80,7 @@ class Subscribers:
             before.stop()
         source = self._sources.get(place)
         if source is None:
-            source = self._sources[place] = Source(self._cluster, place, self._prepare)
+            source = self._sources[place] = Source(self._cluster, place, self._ensure_queue_and_group)
         source.users += 1
         subscriber = Subscriber(client, terms, source, self._remove_subscriber)
         self._found.setdefault(client.id, {})[subscriber] = None
@@ -90,10 +90,10 @@ class Subscribers:
             subscriber.stop()
             raise
         if not subscriber.is_paused:  # the client is still there
-            subscriber.task = self._start(self._deliver(subscriber), "mqtt-deliver")
+            subscriber.task = self._start(self._run_subscriber(subscriber), "mqtt-deliver")
         return granted
 
-    async def _deliver(self, subscriber: Subscriber) -> None:
+    async def _run_subscriber(self, subscriber: Subscriber) -> None:
         try:
             await subscriber.run()
         except MillpondError as error:  # there will be no more messages, maybe because it has lost its rights
@@ -103,24 +103,24 @@ class Subscribers:
                 answer = Answer(ReasonCode.SERVER_BUSY, str(told))
             subscriber.client.end(answer)
 
-    async def _prepare(self, place: SourceKey) -> Order:
+    async def _ensure_queue_and_group(self, place: SourceKey) -> Order:
         """Create the queue and the group if necessary, and return the group's order."""
         try:
-            return await self._prepared(place)
+            return await self._ensure_group(place)
         except UnknownTopic:
             if not self._creates:
                 raise
-        await self._maker.make(place.topic)
-        return await self._prepared(place)
+        await self._maker.create_on_first_use(place.topic)
+        return await self._ensure_group(place)
 
-    async def _prepared(self, place: SourceKey) -> Order:
+    async def _ensure_group(self, place: SourceKey) -> Order:
         if not place.is_dead:
-            return await self._maker.group(place.topic, place.group)
+            return await self._maker.ensure_group(place.topic, place.group)
         client = await self._cluster.client()
         await client.admin.list_queues(place.topic)  # raises if there is no such topic
         return "none"
 
-    def _listen(
+    def _subscribe_to_report(
         self, client: Client, subscription: Subscription, address: Address, properties: Properties
     ) -> Answer:
         key = address.queue, address.verb
@@ -148,8 +148,8 @@ class Subscribers:
         delay: float | None,
         reason: str,
     ) -> bool:
-        """Settle a message that a client holds, perhaps from an earlier connection. Returns False if it does
-        not.
+        """Settle a message that a client holds, perhaps from an earlier connection. Returns False if the
+        client does not hold it.
         """
         for subscriber in list(self._found.get(client.id, ())):
             is_meant = (
@@ -157,17 +157,17 @@ class Subscribers:
                 and subscriber.source.place.is_dead == address.is_dead
                 and group in (None, subscriber.terms.group)
             )
-            if is_meant and await subscriber.settle_named(message_id, address.verb, delay, reason):
+            if is_meant and await subscriber.settle_by_id(message_id, address.verb, delay, reason):
                 return True
         return False
 
-    async def watch(self) -> None:
-        """Take back what clients do not settle in time, until this is cancelled."""
+    async def enforce_time_limits(self) -> None:
+        """Nack the messages that clients do not settle within their time limit, until cancelled."""
         while True:
             await asyncio.sleep(POLL_SECONDS)
             now = asyncio.get_running_loop().time()
-            for subscriber in self._all():
-                subscriber.expire(now)
+            for subscriber in self._all_subscribers():
+                subscriber.nack_overdue(now)
 
     # --- ending ---------------------------------------------------------------------------------------
 
@@ -177,13 +177,13 @@ class Subscribers:
         if topic_filter in tasks:
             tasks.pop(topic_filter).cancel()
             return True
-        subscriber = self._find(client, topic_filter)
+        subscriber = self._find_active_subscriber(client, topic_filter)
         if subscriber is None:
             return False
         subscriber.stop()
         return True
 
-    def lose(self, client: Client, *, is_clean: bool) -> None:
+    def on_disconnect(self, client: Client, *, is_clean: bool) -> None:
         """Handle a disconnect. Without a DISCONNECT, the client has a moment to return and settle."""
         for task in self._listening.pop(client, {}).values():
             task.cancel()
@@ -193,17 +193,17 @@ class Subscribers:
                 continue
             subscriber.pause()
             if is_clean:
-                _end(subscriber, has_failed=False)
+                _release_and_stop(subscriber, has_failed=False)
             else:
-                subscriber.return_timer = loop.call_later(RETURN_SECONDS, _end, subscriber)
+                subscriber.return_timer = loop.call_later(RETURN_SECONDS, _release_and_stop, subscriber)
 
     async def close(self) -> None:
         """End all subscriptions, and release their messages."""
         for tasks in self._listening.values():
             for task in tasks.values():
                 task.cancel()
-        for subscriber in self._all():
-            _end(subscriber, has_failed=False)
+        for subscriber in self._all_subscribers():
+            _release_and_stop(subscriber, has_failed=False)
 
     def _remove_subscriber(self, subscriber: Subscriber) -> None:
         key = subscriber.client.id
@@ -221,10 +221,10 @@ class Subscribers:
             del self._sources[source.place]
             self._start(source.close(), "mqtt-source-close")
 
-    def _all(self) -> list[Subscriber]:
+    def _all_subscribers(self) -> list[Subscriber]:
         return [subscriber for found in self._found.values() for subscriber in found]
 
-    def _find(self, client: Client, topic_filter: str) -> Subscriber | None:
+    def _find_active_subscriber(self, client: Client, topic_filter: str) -> Subscriber | None:
         for subscriber in self._found.get(client.id, ()):
             is_this = subscriber.client is client and subscriber.terms.filter == topic_filter
             if is_this and not subscriber.is_paused:
@@ -232,15 +232,15 @@ class Subscribers:
         return None
 
 
-def _end(subscriber: Subscriber, *, has_failed: bool = True) -> None:
-    subscriber.give_back(has_failed=has_failed)
+def _release_and_stop(subscriber: Subscriber, *, has_failed: bool = True) -> None:
+    subscriber.release_held(has_failed=has_failed)
     subscriber.stop()
 
 
-def _terms_of(
+def _subscription_options_of(
     client: Client, subscription: Subscription, address: Address, properties: Properties
 ) -> SubscriptionOptions:
-    """Return the terms of a subscription. Raises BadProperty for invalid user properties."""
+    """Return the options of a subscription to a queue. Raises BadProperty for invalid user properties."""
     settle = properties.user_property("settle")
     if settle not in (None, "ack", "puback"):
         raise BadProperty(f"settle must be ack or puback, not {settle!r}")
@@ -248,13 +248,13 @@ def _terms_of(
     if by_puback and subscription.qos == 0:
         raise BadProperty("packets with QoS 0 are not acknowledged, so they would never be settled")
     limit = properties.user_property("time-limit")
-    limit_s = LIMIT_SECONDS if limit is None else seconds_of("time-limit", limit)
+    limit_s = LIMIT_SECONDS if limit is None else parse_seconds("time-limit", limit)
     if not limit_s:
         raise BadProperty("time-limit is 0")
     return SubscriptionOptions(
         filter=subscription.filter,
         queue=address.queue,
-        group=address.group or properties.user_property("consumer-group") or group_of(client.id),
+        group=address.group or properties.user_property("consumer-group") or default_group_of(client.id),
         topic=f"{QUEUE}{DEAD if address.is_dead else ''}{address.queue}",
         qos=subscription.qos,
         settles_by_puback=by_puback,

@@ -1,4 +1,4 @@
-"""`$queue/…` and `$admin/…`: implements the port between the gateway and its work queues."""
+"""Serves `$queue/…` and `$admin/…`, as the `Queues` interface of `mqtt/queue_port.py`."""
 
 from __future__ import annotations
 
@@ -11,12 +11,19 @@ from typing import Any, Final, Self
 from millpond.errors import LeaseLost, MillpondError, UnknownTopic
 from millpond_gateway.mqtt.packets import Properties, Publish, ReasonCode, Subscription
 from millpond_gateway.mqtt.queue_port import Answer, Client, Unavailable
-from millpond_gateway.mqtt.queues.answers import answer_of, answer_to_job, refused
+from millpond_gateway.mqtt.queues.answers import answer_for_unstored_job, answer_of, invalid_request_answer
 from millpond_gateway.mqtt.queues.catalog import Catalog
 from millpond_gateway.mqtt.queues.making import QueueAdmin
-from millpond_gateway.mqtt.queues.messages import DELAY, GROUP_ID, MESSAGE_ID, BadProperty, seconds_of
-from millpond_gateway.mqtt.queues.names import Address, BadName, Verb, address_of, is_own, topic_of
-from millpond_gateway.mqtt.queues.settings import changes_of
+from millpond_gateway.mqtt.queues.messages import DELAY, GROUP_ID, MESSAGE_ID, BadProperty, parse_seconds
+from millpond_gateway.mqtt.queues.names import (
+    Address,
+    BadName,
+    Verb,
+    is_queue_address,
+    parse_address,
+    topic_of,
+)
+from millpond_gateway.mqtt.queues.settings import parse_changes
 from millpond_gateway.mqtt.queues.storing import QueueWriter
 from millpond_gateway.mqtt.queues.subscribers import Subscribers
 from millpond_gateway.shared.cluster import Cluster
@@ -37,15 +44,17 @@ class WorkQueues:
         self._tasks = asyncio.TaskGroup()
         self._catalog = Catalog(cluster)
         self._maker = QueueAdmin(cluster, self._catalog)
-        self._subscribers = Subscribers(cluster, self._catalog, self._maker, self._start, creates=creates)
-        self._storing = QueueWriter(cluster, self._catalog, self._maker, self._start, creates=creates)
+        self._subscribers = Subscribers(
+            cluster, self._catalog, self._maker, self._start_task, creates=creates
+        )
+        self._storing = QueueWriter(cluster, self._catalog, self._maker, self._start_task, creates=creates)
         self._running: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Self:
         await self._tasks.__aenter__()
         self._running = [
-            self._start(self._catalog.run(), "mqtt-queues"),
-            self._start(self._subscribers.watch(), "mqtt-subscribers"),
+            self._start_task(self._catalog.run(), "mqtt-queues"),
+            self._start_task(self._subscribers.enforce_time_limits(), "mqtt-subscribers"),
         ]
         return self
 
@@ -58,8 +67,8 @@ class WorkQueues:
         await self._catalog.close()
         await self._tasks.__aexit__(kind, error, trace)
 
-    def _start(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        return self._tasks.create_task(_guarded(work, name), name=name)
+    def _start_task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        return self._tasks.create_task(_run_and_log_errors(work, name), name=name)
 
     # --- the port -------------------------------------------------------------------------------------
 
@@ -68,26 +77,26 @@ class WorkQueues:
         return self._catalog.is_binding
 
     def owns(self, topic: str) -> bool:
-        return is_own(topic)
+        return is_queue_address(topic)
 
     async def publish(self, client: Client, publish: Publish) -> Answer:
         try:
-            address = address_of(publish.topic)
+            address = parse_address(publish.topic)
             if address.group is not None:
                 raise BadName("messages cannot be published to a shared subscription")
             if address.verb is Verb.MESSAGES:
-                return await self._send(client, address, publish)
+                return await self._store_job(client, address, publish)
             if address.verb in (Verb.CREATE, Verb.CONFIG):
-                return await self._administer(address, publish)
+                return await self._handle_admin_request(address, publish)
             if address.verb is Verb.STATS:
                 raise BadName("statistics are for subscribers")
-            return await self._settle(client, address, publish)
+            return await self._handle_settlement(client, address, publish)
         except BadName as error:
             return Answer(ReasonCode.TOPIC_NAME_INVALID, str(error))
         except MillpondError as error:
             return answer_of(error)
         except ValueError as error:
-            return refused(str(error))
+            return invalid_request_answer(str(error))
 
     async def subscribe(self, client: Client, subscription: Subscription, properties: Properties) -> Answer:
         try:
@@ -95,7 +104,7 @@ class WorkQueues:
         except BadName as error:
             return Answer(ReasonCode.TOPIC_FILTER_INVALID, str(error))
         except BadProperty as error:
-            return refused(str(error))
+            return invalid_request_answer(str(error))
         except UnknownTopic as error:
             return Answer(ReasonCode.TOPIC_FILTER_INVALID, str(error))
         except MillpondError as error:
@@ -106,30 +115,32 @@ class WorkQueues:
         return Answer(ReasonCode.SUCCESS if was_there else ReasonCode.NO_SUBSCRIPTION_EXISTED)
 
     async def disconnected(self, client: Client, *, is_clean: bool) -> None:
-        self._subscribers.lose(client, is_clean=is_clean)
+        self._subscribers.on_disconnect(client, is_clean=is_clean)
 
     async def copy_to_queues(self, client: Client, publish: Publish) -> None:
-        with self._storing.room_for(publish) as has_room:
+        with self._storing.reserve_memory(publish) as has_room:
             if has_room:
                 await self._storing.copy_to_queues(publish)
 
     # --- what clients publish -------------------------------------------------------------------------
 
-    async def _send(self, client: Client, address: Address, publish: Publish) -> Answer:
+    async def _store_job(self, client: Client, address: Address, publish: Publish) -> Answer:
         if address.is_dead:
             raise BadName("only workers can make dead letters")
-        with self._storing.room_for(publish) as has_room:
+        with self._storing.reserve_memory(publish) as has_room:
             if has_room:
                 try:
                     await self._storing.store(topic_of(address.queue), publish)
                 except MillpondError as error:
-                    return answer_to_job(error, is_v5=client.is_v5)
+                    return answer_for_unstored_job(error, is_v5=client.is_v5)
         return Answer()
 
-    async def _settle(self, client: Client, address: Address, publish: Publish) -> Answer:
+    async def _handle_settlement(self, client: Client, address: Address, publish: Publish) -> Answer:
         message_id = publish.properties.user_property(MESSAGE_ID)
         if message_id is None:
-            return refused(f"the user property {MESSAGE_ID} is missing; copy it from the delivery")
+            return invalid_request_answer(
+                f"the user property {MESSAGE_ID} is missing; copy it from the delivery"
+            )
         delay = publish.properties.user_property(DELAY)
         reason = publish.properties.user_property("reason") or ""
         try:
@@ -139,7 +150,7 @@ class WorkQueues:
                     address,
                     message_id,
                     group=publish.properties.user_property(GROUP_ID),
-                    delay=None if delay is None else seconds_of(DELAY, delay),
+                    delay=None if delay is None else parse_seconds(DELAY, delay),
                     reason=reason,
                 )
         except LeaseLost:
@@ -148,14 +159,16 @@ class WorkQueues:
             raise Unavailable("the outcome is not durable yet") from None
         if is_done:
             return Answer()
-        return refused(f"{message_id} is no longer held by this client: it was settled or given to another")
+        return invalid_request_answer(
+            f"{message_id} is no longer held by this client: it was settled or given to another"
+        )
 
-    async def _administer(self, address: Address, publish: Publish) -> Answer:
+    async def _handle_admin_request(self, address: Address, publish: Publish) -> Answer:
         try:
             if address.verb is Verb.CREATE:
                 await self._maker.create(publish.payload)
             else:
-                changes = changes_of(publish.payload)
+                changes = parse_changes(publish.payload)
                 await self._maker.configure(topic_of(address.queue), changes)
         except BadName:
             raise
@@ -164,8 +177,8 @@ class WorkQueues:
         return Answer()
 
 
-async def _guarded(work: Coroutine[Any, Any, None], name: str) -> None:
-    """Run a task whose failure ends nothing but itself."""
+async def _run_and_log_errors(work: Coroutine[Any, Any, None], name: str) -> None:
+    """Run a coroutine and log its error, so that a failure does not cancel other tasks."""
     try:
         await work
     except MillpondError as error:

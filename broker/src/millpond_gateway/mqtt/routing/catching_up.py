@@ -12,12 +12,12 @@ from collections.abc import Iterable
 from typing import Final, Protocol
 
 from millpond.errors import MillpondError
-from millpond_gateway.mqtt.routing.log import MESSAGES, Batch, Log, messages_of, passed
+from millpond_gateway.mqtt.routing.log import MESSAGES, Batch, Log, messages_of, wait_until_dispatched
 from millpond_gateway.mqtt.routing.routes import Routes
 from millpond_gateway.mqtt.sessions.session import Session
 
 PASSES_MAX: Final = 4
-"""How many passes run side by side. Clients that come later form the next one."""
+"""How many passes run concurrently. Clients that come later wait for the next pass."""
 SLICE_RECORDS: Final = 2000
 """After this many records other tasks get their turn."""
 RETRY_SECONDS: Final = 1.0
@@ -25,23 +25,23 @@ RETRY_SECONDS: Final = 1.0
 _log: Final = logging.getLogger("millpond")
 
 
-class Reader(Protocol):
+class ReplayClient(Protocol):
     """A connected client that may have to catch up."""
 
     @property
     def session(self) -> Session:
-        """The client's session, whose `behind` says where to resume."""
+        """The client's session. Its `behind` has the offsets from which to replay."""
         ...
 
-    def pump(self) -> None:
+    def send_queued(self) -> None:
         """Send the queued messages for which the client has room."""
         ...
 
 
-class _Pass:
+class _ReplayPass:
     """One pass over the log for a group of clients."""
 
-    def __init__(self, log: Log, routes: Routes[Reader], clients: Iterable[Reader]) -> None:
+    def __init__(self, log: Log, routes: Routes[ReplayClient], clients: Iterable[ReplayClient]) -> None:
         self._log = log
         self._routes = routes
         self.group: Final = {client: frozenset(client.session.behind) for client in clients}
@@ -56,48 +56,51 @@ class _Pass:
             for partition, offset in client.session.behind.items():
                 self._at[partition] = min(offset, self._at.get(partition, offset))
         while self.group:
-            old = [at for at in self._at.items() if at[1] < self._log.recent_from(at[0])]
+            old = [at for at in self._at.items() if at[1] < self._log.first_cached_offset(at[0])]
             if old:
                 async with asyncio.TaskGroup() as tasks:
                     for partition, offset in old:
-                        tasks.create_task(self._read(partition, offset), name="mqtt-catching-up")
-            elif not await self._remember():
+                        tasks.create_task(
+                            self._replay_from_cluster(partition, offset), name="mqtt-catching-up"
+                        )
+            elif not await self._replay_from_cache():
                 break
         for client, partitions in self.group.items():  # nothing was awaited since the last check
             for partition in partitions:
                 del client.session.behind[partition]
             if not client.session.behind:
-                client.session.caught_up()
+                client.session.finish_replay()
 
-    async def _read(self, partition: int, offset: int) -> None:
-        consumer = await self._log.read(partition, offset)
+    async def _replay_from_cluster(self, partition: int, offset: int) -> None:
+        consumer = await self._log.open_consumer(partition, offset)
         try:
             async for batch in consumer.batches():
-                self._take(batch)
+                self._replay_batch(batch)
                 if not self.group:
                     return
-                await self._pause(len(batch))
+                await self._yield_periodically(len(batch))
             self._at[partition] = max(self._at[partition], consumer.position(MESSAGES, partition))
         finally:
             await consumer.close()
-        await passed(self._log, partition, self._at[partition])
+        await wait_until_dispatched(self._log, partition, self._at[partition])
 
-    async def _remember(self) -> bool:
-        """Take the next batch from memory. Returns False if there is none left for any partition."""
+    async def _replay_from_cache(self) -> bool:
+        """Replay the next cached batch. Returns False if all partitions have been replayed to their end."""
         for partition, at in self._at.items():
             if at < self._log.ends[partition]:
-                batch = self._log.recent(partition, at)
+                batch = self._log.cached_batch(partition, at)
                 if batch is None:  # the offsets in between are gone, or held no messages
                     self._at[partition] = self._log.ends[partition]
                     return True
-                self._take(batch)
-                await self._pause(len(batch))
+                self._replay_batch(batch)
+                await self._yield_periodically(len(batch))
                 return True
         return False
 
-    def _take(self, batch: Batch) -> None:
+    def _replay_batch(self, batch: Batch) -> None:
+        """Queue a batch's messages for this pass's clients. A client whose queue is full leaves the pass."""
         partition = batch.partition
-        for message, wanted in messages_of(batch, self._routes.of):
+        for message, wanted in messages_of(batch, self._routes.for_topic):
             if message.offset < self._at[partition]:
                 continue
             for each in wanted:
@@ -109,41 +112,42 @@ class _Pass:
                         session.catch_up(message, each)
         self._at[partition] = max(self._at[partition], batch.next_offset)
 
-    def leave(self, client: Reader, partition: int = -1, offset: int = 0) -> None:
+    def leave(self, client: ReplayClient, partition: int = -1, offset: int = 0) -> None:
         """Remove a client from this pass, and note where the next one resumes: at `offset` in `partition`,
         and elsewhere where this pass has got to.
         """
         behind = client.session.behind
         for each in self.group.pop(client):
             behind[each] = max(behind[each], offset if each == partition else self._at[each])
-        client.pump()
+        client.send_queued()
 
-    async def _pause(self, records: int) -> None:
+    async def _yield_periodically(self, records: int) -> None:
+        """Count replayed records. After SLICE_RECORDS, send what is queued and let other tasks run."""
         self._since_pause += records
         if self._since_pause >= SLICE_RECORDS:
             self._since_pause = 0
             for client in list(self.group):
-                client.pump()
+                client.send_queued()
             await asyncio.sleep(0)
 
 
 class CatchingUp:
     """Groups the clients that are behind into passes over the log, and runs those."""
 
-    def __init__(self, log: Log, routes: Routes[Reader]) -> None:
+    def __init__(self, log: Log, routes: Routes[ReplayClient]) -> None:
         self._log = log
         self._routes = routes
-        self._waiting: dict[Reader, None] = {}
-        self._passes: list[_Pass] = []
+        self._waiting: dict[ReplayClient, None] = {}
+        self._passes: list[_ReplayPass] = []
         self._is_needed = asyncio.Event()
 
-    def add(self, client: Reader) -> None:
+    def add(self, client: ReplayClient) -> None:
         """Include a client that is behind, and has room, in the next pass."""
         if not any(client in each.group for each in self._passes):
             self._waiting[client] = None
             self._is_needed.set()
 
-    def remove(self, client: Reader) -> None:
+    def remove(self, client: ReplayClient) -> None:
         """Remove a disconnected client from all passes."""
         self._waiting.pop(client, None)
         for each in self._passes:
@@ -151,19 +155,19 @@ class CatchingUp:
                 each.leave(client)
 
     async def run(self) -> None:
-        """Begin a pass whenever clients wait for one."""
+        """Start a pass whenever clients are waiting for one, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             while True:
                 self._is_needed.clear()
                 if self._waiting and len(self._passes) < PASSES_MAX:
                     clients, self._waiting = list(self._waiting), {}
-                    found = _Pass(self._log, self._routes, clients)
+                    found = _ReplayPass(self._log, self._routes, clients)
                     self._passes.append(found)
-                    tasks.create_task(self._run(found, clients), name="mqtt-pass")
+                    tasks.create_task(self._run_pass(found, clients), name="mqtt-pass")
                 else:
                     await self._is_needed.wait()
 
-    async def _run(self, found: _Pass, clients: Iterable[Reader]) -> None:
+    async def _run_pass(self, found: _ReplayPass, clients: Iterable[ReplayClient]) -> None:
         try:
             await found.run()
         except* MillpondError as errors:
@@ -175,4 +179,4 @@ class CatchingUp:
             self._passes.remove(found)
             self._is_needed.set()
         for client in clients:
-            client.pump()  # the client asks for another pass if it needs one
+            client.send_queued()  # the client asks for another pass if it needs one

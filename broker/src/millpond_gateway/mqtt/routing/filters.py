@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 BYTES_MAX: Final = 65_535
-"""[MQTT-4.7.3-3]"""
+"""The longest topic name or filter, in bytes ([MQTT-4.7.3-3])."""
 LEVELS_MAX: Final = 200
 """How many levels topics and filters may have."""
 SHARE: Final = "$share/"
@@ -23,7 +23,7 @@ def is_topic(name: str) -> bool:
 
 
 def is_filter(name: str) -> bool:
-    """Whether this is a valid topic filter. For a shared subscription, call `shared_of` first.
+    """Whether this is a valid topic filter. For a shared subscription, call `parse_shared_filter` first.
 
     [MQTT-4.7.1-1] `#` is the last level, alone; [MQTT-4.7.1-2] `+` has a whole level.
     """
@@ -53,8 +53,8 @@ def matches(topic_filter: str, topic: str) -> bool:
     return all(want in ("+", level) for want, level in zip(wanted, levels, strict=False))
 
 
-def shared_of(topic_filter: str) -> tuple[str, str] | None:
-    """The name and the filter of a shared subscription, or None for any other.
+def parse_shared_filter(topic_filter: str) -> tuple[str, str] | None:
+    """Split `$share/NAME/FILTER` into the name and the filter. Returns None for any other filter.
 
     Raises ValueError for one that is not valid: [MQTT-4.8.2-1] the name has at least one character, and
     [MQTT-4.8.2-2] no wildcard; a filter follows.

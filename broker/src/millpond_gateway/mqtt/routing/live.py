@@ -21,8 +21,8 @@ FROM: Final = "mqtt-hub"
 _log: Final = logging.getLogger("millpond")
 
 
-class Live:
-    """Sends to the other hubs, and follows what they send."""
+class LiveForwarder:
+    """Forwards this hub's messages with QoS 0 to the other hubs, and reads theirs."""
 
     def __init__(self, client: millpond.Client, own: str, dispatch: Callable[[Batch], None]) -> None:
         self._client = client

@@ -28,7 +28,9 @@ Batch = Any
 
 
 class Log:
-    """Follows the end of the log. `dispatch` gets each batch once, in the order of its partition."""
+    """Reads new records of `mqtt.messages`, and caches the recent ones. `dispatch` gets each batch once, in
+    the order of its partition.
+    """
 
     def __init__(self, client: millpond.Client, dispatch: Callable[[Batch], None]) -> None:
         self._client = client
@@ -46,28 +48,30 @@ class Log:
         """Start reading at the end of the log."""
         self._consumer = await self._client.consumer(MESSAGES, start="end", trouble_timeout=math.inf)
         for topic, partition in self._consumer.assignment:
-            self._grow(partition)
+            self._ensure_partition(partition)
             self.ends[partition] = self.stored[partition] = self._consumer.position(topic, partition)
 
     async def follow(self) -> None:
         """Dispatch each new batch, until the consumer is closed."""
         async for whole in self._consumer.batches():
-            self._grow(whole.partition)
-            for batch in _parts(whole):
+            self._ensure_partition(whole.partition)
+            for batch in _split_batch(whole):
                 self._dispatch(batch)
                 self.ends[batch.partition] = batch.next_offset
-                self._remember(batch)
+                self._cache_batch(batch)
                 if batch.next_offset < whole.next_offset:
                     await asyncio.sleep(0)
 
-    def _grow(self, partition: int) -> None:
-        """Make room for a partition. One that is added later is read from its beginning."""
+    def _ensure_partition(self, partition: int) -> None:
+        """Extend the per-partition lists to this partition. One that is added later is read from its
+        beginning.
+        """
         while len(self.ends) <= partition:
             self.ends.append(0)
             self.stored.append(0)
             self._recent.append(deque())
 
-    def _remember(self, batch: Batch) -> None:
+    def _cache_batch(self, batch: Batch) -> None:
         size = sum(map(len, filter(None, batch.values))) + RECORD_BYTES * len(batch)
         self._recent[batch.partition].append(batch)
         self._sizes.append((batch.partition, size))
@@ -77,34 +81,34 @@ class Log:
             self._recent[partition].popleft()
             self._recent_bytes -= size
 
-    def acknowledged(self, partition: int, offset: int) -> None:
+    def record_acknowledged(self, partition: int, offset: int) -> None:
         """Note that the cluster has acknowledged a record at this offset."""
-        self._grow(partition)
+        self._ensure_partition(partition)
         self.stored[partition] = max(self.stored[partition], offset + 1)
 
-    def now(self) -> tuple[int, ...]:
+    def current_offsets(self) -> tuple[int, ...]:
         """Return the offsets at which a new subscription begins: after everything acknowledged so far."""
         return tuple(map(max, self.ends, self.stored))
 
-    def recent_from(self, partition: int) -> int:
-        """The first offset from which everything is in memory."""
+    def first_cached_offset(self, partition: int) -> int:
+        """Return the offset from which a partition's records are in the cache."""
         recent = self._recent[partition]
         return recent[0].offsets[0] if recent else self.ends[partition]
 
-    def recent(self, partition: int, offset: int) -> Batch | None:
-        """The batch in memory that has this offset, or the next one after it."""
+    def cached_batch(self, partition: int, offset: int) -> Batch | None:
+        """Return the cached batch that has this offset, or else the next one, or None."""
         recent = self._recent[partition]
         at = bisect_right(recent, offset, key=lambda batch: batch.next_offset)
         return recent[at] if at < len(recent) else None
 
-    async def read(self, partition: int, offset: int) -> Any:
-        """A consumer of one partition from an offset up to its present end. The caller closes it."""
+    async def open_consumer(self, partition: int, offset: int) -> Any:
+        """Open a consumer of one partition, from an offset up to its present end. The caller closes it."""
         return await self._client.consumer(
             MESSAGES, partitions=[partition], start=offset, stop="end", buffer_bytes=1 << 20
         )
 
 
-def _parts(batch: Batch) -> Iterator[Batch]:
+def _split_batch(batch: Batch) -> Iterator[Batch]:
     """Split a batch into pieces, between which other tasks run, since each message may fan out widely."""
     if len(batch) <= PART_RECORDS:
         yield batch
@@ -143,7 +147,7 @@ def messages_of(
             yield message, found
 
 
-async def passed(log: Log, partition: int, offset: int) -> None:
+async def wait_until_dispatched(log: Log, partition: int, offset: int) -> None:
     """Wait briefly until the log has been dispatched up to this offset. Another consumer has read that far,
     so the records are on their way, unless the last offsets hold no messages.
     """

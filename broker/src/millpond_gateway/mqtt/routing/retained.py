@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 import millpond
-from millpond_gateway.mqtt.messages import Message, restored, stored
+from millpond_gateway.mqtt.messages import Message, decode_message, encode_message
 from millpond_gateway.mqtt.routing.filters import is_topic
 from millpond_gateway.mqtt.routing.trees import TopicTree
 from millpond_gateway.mqtt.sessions.agenda import DeadlineQueue
@@ -30,7 +30,7 @@ Devices republish at round intervals, so an odd duration makes a removal unlikel
 _log: Final = logging.getLogger("millpond")
 
 
-class Retained:
+class RetainedMessages:
     """The latest retained message of each topic."""
 
     def __init__(self) -> None:
@@ -42,15 +42,15 @@ class Retained:
         self._removing: dict[str, bytes | None] = {}
         """Topics whose expired messages are being removed, with what was published there meanwhile."""
 
-    async def read(self, table: Any) -> None:
-        """Load the table's current contents. `changed` receives later changes."""
+    async def load(self, table: Any) -> None:
+        """Load the table's current contents. `on_table_changed` receives later changes."""
         self._table = table
         for index, key in enumerate(table):
-            self.changed(key, table.get(key))
+            self.on_table_changed(key, table.get(key))
             if index % YIELD_MESSAGES == 0:
                 await asyncio.sleep(0)
 
-    def changed(self, key: bytes, value: bytes | None) -> None:
+    def on_table_changed(self, key: bytes, value: bytes | None) -> None:
         """Record that any hub has replaced or removed a topic's message."""
         topic = key.decode(errors="replace")
         expires_ms = None
@@ -65,7 +65,7 @@ class Retained:
         self._agenda.set(topic, expires_ms)
 
     async def remove_expired(self, now_ms: int) -> None:
-        """Remove some messages that expired a while ago. One gateway does it for all."""
+        """Remove up to REMOVALS_MAX messages that expired over LINGER_MS ago. One hub does this for all."""
         expired = self._agenda.take(now_ms - LINGER_MS, REMOVALS_MAX)
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -98,7 +98,7 @@ class Retained:
         self._topics.add(topic)
         try:
             if message.payload:
-                await self._table.set(key, stored(message))
+                await self._table.set(key, encode_message(message))
             else:
                 await self._table.delete(key)
         finally:
@@ -107,7 +107,7 @@ class Retained:
                 if key not in self._table:
                     self._topics.discard(topic)
 
-    def of(self, topic: str) -> Message | None:
+    def message_of(self, topic: str) -> Message | None:
         """Return the retained message of a topic, or None."""
         assert self._table is not None, "it was read"
         if (newer := self._newer.get(topic)) is not None:
@@ -116,15 +116,15 @@ class Retained:
         return None if value is None else _decode_message(topic, value)
 
     def matching(self, topic_filter: str) -> Iterator[Message]:
-        """The messages of all topics that a filter matches."""
+        """Yield the retained messages of all topics that a filter matches."""
         for topic in list(self._topics.match(topic_filter)):
-            if (message := self.of(topic)) is not None:
+            if (message := self.message_of(topic)) is not None:
                 yield message
 
 
 def _decode_message(topic: str, value: bytes) -> Message | None:
     try:
-        return restored(value)
+        return decode_message(value)
     except ValueError as error:
         _log.warning("the retained message of %r cannot be read: %s", topic, error)
         return None

@@ -1,4 +1,4 @@
-"""Which connected clients get a message of a topic, and how."""
+"""Finds the connected clients that subscribe to a topic, with the QoS and options for each."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ TOPICS_MAX: Final = 20_000
 
 
 class Route(NamedTuple, Generic[C]):
-    """How one client gets the messages of a topic: all its subscriptions that match taken together."""
+    """The delivery options for one client and topic, merged from all its matching subscriptions."""
 
     client: C
     qos: int
@@ -25,13 +25,13 @@ class Route(NamedTuple, Generic[C]):
     since: tuple[int, ...]
     """For each partition, the first offset that the client may get."""
     is_plain: bool = False
-    """Whether all such clients of the same version get the same bytes of a message with QoS 0."""
+    """Whether the route needs no bytes of its own for QoS 0: it has no subscription ids and no No Local."""
     own: Route[C] | None = None
     """How the client gets messages that it published itself; None if it does not. [MQTT-3.8.3-3]"""
 
 
 class Routes(Generic[C]):
-    """The subscriptions of connected clients."""
+    """The ordinary subscriptions of connected clients, with a cache of each topic's routes."""
 
     def __init__(self) -> None:
         self._tree: FilterTree[C, HeldSubscription] = FilterTree()
@@ -47,8 +47,8 @@ class Routes(Generic[C]):
         self._tree.remove(topic_filter, client)
         self._known.clear()
 
-    def of(self, topic: str) -> Sequence[Route[C]]:
-        """The clients that get messages of this topic."""
+    def for_topic(self, topic: str) -> Sequence[Route[C]]:
+        """Return a route for each client that subscribes to this topic."""
         found = self._known.get(topic)
         if found is None:
             matching: dict[C, list[HeldSubscription]] = {}
@@ -75,10 +75,10 @@ def _merge_subscriptions(client: C, held: Sequence[HeldSubscription]) -> Route[C
         max(each.subscription.qos for each in held),
         any(each.subscription.retain_as_published for each in held),
         tuple(each.identifier for each in held if each.identifier),
-        _earliest(each.since for each in held),
+        _lowest_offsets(each.since for each in held),
     )
 
 
-def _earliest(sinces: Iterable[tuple[int, ...]]) -> tuple[int, ...]:
+def _lowest_offsets(sinces: Iterable[tuple[int, ...]]) -> tuple[int, ...]:
     """Return the lowest offset for each partition. A partition that one of them lacks begins at 0."""
     return tuple(map(min, zip(*sinces, strict=False)))

@@ -25,7 +25,7 @@ from millpond_gateway.mqtt.connection import Connection
 from millpond_gateway.mqtt.messages import Message
 from millpond_gateway.mqtt.packets import Publish, ReasonCode
 from millpond_gateway.mqtt.queue_port import Answer, Gone, TooLarge
-from millpond_gateway.mqtt.routing.filters import matches, shared_of
+from millpond_gateway.mqtt.routing.filters import matches, parse_shared_filter
 from millpond_gateway.mqtt.routing.log import MESSAGES, messages_of
 from millpond_gateway.mqtt.routing.trees import FilterTree
 from millpond_gateway.mqtt.sessions.outgoing import OutgoingMessage
@@ -46,7 +46,7 @@ _log: Final = logging.getLogger("millpond")
 
 
 class _Delivery:
-    """A message on its way to one of the clients."""
+    """A message of a shared subscription that is in flight to one client."""
 
     __slots__ = ("_share", "client", "message", "publish")
 
@@ -62,7 +62,7 @@ class _Delivery:
 
 
 class Share:
-    """One shared subscription, from the first client of this hub that has it to the last."""
+    """One shared subscription at this hub: a consumer of the log that hands messages to clients in turn."""
 
     def __init__(self, name: str, topic_filter: str, background: Background) -> None:
         self.name: Final = name
@@ -73,7 +73,7 @@ class Share:
         self._under_way: dict[_Delivery, None] = {}
         self._progress = Progress()
         self._reached: dict[int, int] = {}
-        """For each partition the offset after what was given out."""
+        """For each partition, the offset after the last batch that was handed to clients."""
         self._committed: dict[int, int] = {}
         self._topics: dict[str, bool] = {}
 
@@ -88,12 +88,12 @@ class Share:
             trouble_timeout=math.inf,
         )
         self._tasks = [
-            self._background.start(self._read(), "mqtt-share"),
+            self._background.start(self._consume(), "mqtt-share"),
             self._background.start(self._commit_regularly(), "mqtt-share-commit"),
         ]
 
     async def close(self) -> None:
-        """Leave unacknowledged messages to other hubs, or to the next subscriber."""
+        """Commit and leave the group. Unacknowledged messages go to other hubs, or to the next subscriber."""
         for task in self._tasks:
             task.cancel()
         with suppress(MillpondError):
@@ -108,15 +108,15 @@ class Share:
             found = self._topics[topic] = matches(self.topic_filter, topic)
         return found
 
-    async def _read(self) -> None:
+    async def _consume(self) -> None:
         async for batch in self._consumer.batches():
             partition = batch.partition
             for message, _ in messages_of(batch, self._matches):
-                self._progress.begun(partition, message.offset)
-                await self._give(message)
+                self._progress.mark_taken(partition, message.offset)
+                await self._deliver_to_next_client(message)
             self._reached[partition] = batch.next_offset
 
-    async def _give(self, message: Message) -> None:
+    async def _deliver_to_next_client(self, message: Message) -> None:
         """Send a message to the next client that has room."""
         while self.members:
             client = next((each for each in self.members if each.has_room), None)
@@ -145,14 +145,14 @@ class Share:
             break
         else:
             return  # nobody is left: the offset stays where it is
-        self._progress.ended(message.partition, message.offset)
+        self._progress.mark_acknowledged(message.partition, message.offset)
 
     def acknowledged(self, delivery: _Delivery) -> None:
         """Record that a client has acknowledged a message."""
         if self._under_way.pop(delivery, 0) is None:
-            self._progress.ended(delivery.message.partition, delivery.message.offset)
+            self._progress.mark_acknowledged(delivery.message.partition, delivery.message.offset)
 
-    def left(self, client: Connection) -> None:
+    def remove_client(self, client: Connection) -> None:
         """Remove a client that has disconnected or unsubscribed. Others get its unacknowledged messages."""
         self.members.pop(client, None)
         again = [delivery for delivery in self._under_way if delivery.client is client]
@@ -160,14 +160,14 @@ class Share:
             del self._under_way[delivery]
         if again and self.members:
             self._background.start(
-                self._give_again([delivery.message for delivery in again]), "mqtt-share-again"
+                self._redeliver([delivery.message for delivery in again]), "mqtt-share-again"
             )
 
-    async def _give_again(self, messages: list[Message]) -> None:
+    async def _redeliver(self, messages: list[Message]) -> None:
         for message in messages:
-            await self._give(message)
+            await self._deliver_to_next_client(message)
 
-    def next_for(self, message: Message) -> tuple[Connection, OutgoingMessage] | None:
+    def next_client_for(self, message: Message) -> tuple[Connection, OutgoingMessage] | None:
         """Choose the next client for a message with QoS 0, without waiting for room."""
         for client in list(self.members):
             held = self.members.pop(client)
@@ -187,7 +187,7 @@ class Share:
                 await self._commit()
 
     async def _commit(self) -> None:
-        firsts = self._progress.firsts
+        firsts = self._progress.first_unacknowledged
         offsets = {
             partition: firsts.get(partition, self._reached.get(partition, 0))
             for _, partition in self._consumer.assignment
@@ -204,7 +204,7 @@ class Share:
         gone = {partition for _, partition in partitions}
         with suppress(TimeoutError):
             async with asyncio.timeout(REVOKE_SECONDS):
-                while gone & self._progress.firsts.keys():  # noqa: ASYNC110 - a rare case, and a short one
+                while gone & self._progress.first_unacknowledged.keys():  # noqa: ASYNC110 - a rare case, and a short one
                     await asyncio.sleep(BUSY_SECONDS)
         with suppress(MillpondError):
             await self._commit()
@@ -243,7 +243,7 @@ class Shares:
     async def subscribe(self, client: Connection, held: HeldSubscription) -> Answer:
         """Add a client to a shared subscription. Raises MillpondError."""
         name = held.subscription.filter
-        shared = shared_of(name)
+        shared = parse_shared_filter(name)
         assert shared is not None, "it was checked"
         share = self._shares.get(name)
         if share is None:
@@ -252,13 +252,15 @@ class Shares:
                     ReasonCode.QUOTA_EXCEEDED, f"this gateway has {SHARES_MAX} shared subscriptions"
                 )
             share = self._shares[name] = Share(name, shared[1], self._background)
-            self._opening[name] = self._background.start_for_result(self._open(share), "mqtt-share-open")
+            self._opening[name] = self._background.start_for_result(
+                self._open_share(share), "mqtt-share-open"
+            )
         share.members[client] = held
         if name in self._opening:
             await result_of(self._opening[name])
         return Answer(ReasonCode(held.subscription.qos))
 
-    async def _open(self, share: Share) -> None:
+    async def _open_share(self, share: Share) -> None:
         try:
             await share.open(self._client)
         except BaseException:  # of any kind, also a cancellation; it is raised again
@@ -268,23 +270,23 @@ class Shares:
             del self._opening[share.name]
         self._tree.put(share.topic_filter, share.name, share)
         self._changed()
-        self._end_if_empty(share)  # its clients may have gone meanwhile
+        self._remove_if_empty(share)  # its clients may have gone meanwhile
 
-    def left(self, client: Connection, name: str | None = None) -> None:
+    def remove_client(self, client: Connection, name: str | None = None) -> None:
         """Remove a client from the named shared subscription, or from all."""
         for share in [*self._shares.values()]:
             if client in share.members and name in (None, share.name):
-                share.left(client)
-                self._end_if_empty(share)
+                share.remove_client(client)
+                self._remove_if_empty(share)
 
-    def _end_if_empty(self, share: Share) -> None:
+    def _remove_if_empty(self, share: Share) -> None:
         if not share.members and share.name not in self._opening:
             del self._shares[share.name]
             self._tree.remove(share.topic_filter, share.name)
             self._changed()
-            self._background.start(self._close(share), "mqtt-share-close")
+            self._background.start(self._close_share(share), "mqtt-share-close")
 
-    async def _close(self, share: Share) -> None:
+    async def _close_share(self, share: Share) -> None:
         await share.close()
         if not self._is_kept(share.name) and share.name not in self._shares:
             with suppress(MillpondError):  # another hub has just joined it, or it was never stored
@@ -295,24 +297,24 @@ class Shares:
         for share in self._shares.values():
             await share.close()
 
-    def of(self, topic: str) -> Iterator[Share]:
+    def matching(self, topic: str) -> Iterator[Share]:
         """Yield the shared subscriptions that match a topic."""
         return (share for _, share in self._tree.match(topic))
 
 
 def group_of(name: str) -> str:
-    """The consumer group of a shared subscription, by which `millpond group` shows its lag."""
+    """Return the consumer group of a shared subscription. `millpond group` shows its lag under this name."""
     readable = re.sub(r"[^a-zA-Z0-9._-]+", "_", name.removeprefix("$share/"))[:80]
     return f"mqtt-share-{readable}-{hashlib.sha256(name.encode()).hexdigest()[:12]}"
 
 
-def needle_of(name: str) -> bytes:
-    """How the filter of a shared subscription is written in a stored session."""
+def stored_filter_bytes(name: str) -> bytes:
+    """Return the bytes to search for in a stored session, to see whether it has this shared subscription."""
     return json.dumps(name, ensure_ascii=False).encode()
 
 
 def _publish_for(message: Message, held: HeldSubscription) -> Publish | None:
-    """The message as one client gets it, or None if it has expired."""
+    """Return the PUBLISH of a message for one subscription, or None if the message has expired."""
     left_s = message.expires_in_s(now_ms())
     if left_s is not None and left_s < 1:
         return None

@@ -100,10 +100,10 @@ class TopicTree:
             del above[level]
 
     def match(self, topic_filter: str) -> Iterator[str]:
-        """The topics that a valid filter matches."""
-        yield from self._match(self._root, topic_filter.split("/"), 0, "")
+        """Yield the topics that a valid filter matches."""
+        yield from self._match_below(self._root, topic_filter.split("/"), 0, "")
 
-    def _match(
+    def _match_below(
         self, node: dict[str, dict[str, object]], wanted: list[str], at: int, path: str
     ) -> Iterator[str]:
         if at == len(wanted):
@@ -112,7 +112,7 @@ class TopicTree:
             return
         want = wanted[at]
         if want == "#":
-            yield from self._all(node, path)
+            yield from self._topics_below(node, path)
             return
         levels = [want] if want != "+" else list(node)
         for level in levels:
@@ -122,12 +122,12 @@ class TopicTree:
                 and not (want == "+" and not at and level.startswith("$"))
             ):
                 below: dict[str, dict[str, object]] = node[level]  # type: ignore[assignment]  # as above
-                yield from self._match(below, wanted, at + 1, f"{path}{level}/")
+                yield from self._match_below(below, wanted, at + 1, f"{path}{level}/")
 
-    def _all(self, node: dict[str, dict[str, object]], path: str) -> Iterator[str]:
+    def _topics_below(self, node: dict[str, dict[str, object]], path: str) -> Iterator[str]:
         for level in list(node):
             if level == self._END:
                 yield path[:-1]
             elif path or not level.startswith("$"):
                 below: dict[str, dict[str, object]] = node[level]  # type: ignore[assignment]  # as above
-                yield from self._all(below, f"{path}{level}/")
+                yield from self._topics_below(below, f"{path}{level}/")

@@ -31,13 +31,15 @@ def check_connect(connect: Connect) -> None:
 
 
 class Incoming:
-    """Checks what a client publishes, and knows which messages with QoS 2 it has not released."""
+    """Validates a client's PUBLISH packets, and tracks its topic aliases and unacknowledged messages."""
 
     __slots__ = ("_aliases", "held", "limits", "storing")
 
     def __init__(self, *, limits: bool) -> None:
         self.limits = limits
-        """Whether the client was told RECEIVE_MAX. Version 3.1.1 cannot be, so it is read more slowly."""
+        """Whether RECEIVE_MAX is enforced. Version 3.1.1 cannot announce it, so such clients are read more
+        slowly instead.
+        """
         self._aliases: dict[int, str] = {}
         """The client's topic aliases, which end with the connection. [MQTT-3.3.2-7]."""
         self.storing = 0

@@ -34,28 +34,29 @@ class SessionKeeper:
         self._peers = peers
         self._agenda = DeadlineQueue()
 
-    async def read(self) -> None:
+    async def load(self) -> None:
         """Schedule the wills and expiries of the sessions that are already in the table."""
         for index, (key, value) in enumerate(self._sessions.table.copy().items()):
             if key.startswith(CLIENT):
-                self.changed(key.removeprefix(CLIENT).decode(), value)
+                self.reschedule(key.removeprefix(CLIENT).decode(), value)
             if index % SLICE == 0:
                 await asyncio.sleep(0)
 
-    def changed(self, client_id: str, value: bytes | None) -> None:
+    def reschedule(self, client_id: str, value: bytes | None) -> None:
         """Reschedule a session that was stored or deleted."""
-        self._agenda.set(client_id, self._due_of(value))
+        self._agenda.set(client_id, self._next_deadline_ms(value))
 
-    def _due_of(self, value: bytes | None) -> int | None:
+    def _next_deadline_ms(self, value: bytes | None) -> int | None:
+        """Return when a stored offline session's will or expiry is next due, in ms, or None."""
         times = list[int]()
         if value is not None and not value.startswith(WITH_HUB):  # the session is offline
-            with suppress(ValueError, KeyError, TypeError, AttributeError):  # `Sessions.stored` logs it
-                left = StoredSession.of(value)
-                times = [at_ms for at_ms in (left.will_due_ms, left.ends_ms) if at_ms is not None]
+            with suppress(ValueError, KeyError, TypeError, AttributeError):  # `stored_session` logs it
+                left = StoredSession.from_bytes(value)
+                times = [at_ms for at_ms in (left.will_due_ms, left.expires_at_ms) if at_ms is not None]
         return min(times, default=None)
 
     async def run(self) -> None:
-        """Do what is due, until cancelled."""
+        """Publish due wills, expire sessions and adopt those of dead hubs, until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             try:
@@ -70,26 +71,28 @@ class SessionKeeper:
         if rank is None:
             return
         if rank == 0:
-            dead = self._peers.dead()
+            dead = self._peers.dead_hubs()
             if self._peers.should_adopt():
-                await self._adopt()  # needs the values of the dead hubs, so they are deleted afterwards
+                await (
+                    self._adopt_sessions()
+                )  # needs the values of the dead hubs, so they are deleted afterwards
             for hub in dead:
                 await self._sessions.table.delete(HUB + hub.encode())
                 self._peers.forget(hub)
         while names := self._agenda.take(now_ms() - rank * RANK_DELAY_MS, TOGETHER):
-            await self._expire(names)
+            await self._expire_sessions(names)
 
-    async def _adopt(self) -> None:
+    async def _adopt_sessions(self) -> None:
         """Adopt the sessions of hubs that are gone, and schedule another attempt if that fails."""
         is_done = False
         try:
-            await self._sessions.adopt()
+            await self._sessions.adopt_from_dead_hubs()
             is_done = True
         finally:
             if not is_done:
                 self._peers.schedule_adoption()
 
-    async def _expire(self, names: list[str]) -> None:
+    async def _expire_sessions(self, names: list[str]) -> None:
         is_done = False
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -99,5 +102,5 @@ class SessionKeeper:
         finally:
             if not is_done:
                 for client_id in names:
-                    due_ms = self._due_of(self._sessions.table.get(CLIENT + client_id.encode()))
+                    due_ms = self._next_deadline_ms(self._sessions.table.get(CLIENT + client_id.encode()))
                     self._agenda.set(client_id, due_ms and max(due_ms, now_ms() + RETRY_MS))

@@ -16,12 +16,12 @@ WAITING_MAX: Final = 1000
 """How many messages wait in memory for a client. More of them stay in the log until these are sent."""
 WAITING_BYTES_MAX: Final = 1 << 20
 SENT_MAX: Final = 128
-"""How many messages are under way to one client, whatever it allows: each of them is part of its session."""
+"""The most messages in flight to one client, even if it allows more: each is stored in its session."""
 
 
 @dataclass(slots=True, eq=False)
 class OutgoingMessage:
-    """A message for a client, as its subscriptions ask for it."""
+    """A message for one client, with the QoS and flags of its subscriptions, and its delivery state."""
 
     message: Message
     qos: int
@@ -32,7 +32,7 @@ class OutgoingMessage:
     packet_id: int = 0
     is_duplicate: bool = False
     is_released: bool = False
-    """With QoS 2: the client has it, and PUBREL is sent in its place."""
+    """With QoS 2: whether PUBREC has arrived, so that PUBREL is resent instead of the PUBLISH."""
 
 
 class Outgoing:
@@ -62,7 +62,9 @@ class Outgoing:
 
     @property
     def has_credit(self) -> bool:
-        """Whether the client takes another message now. [MQTT-3.3.4-9], [MQTT-4.9.0-1] and -2."""
+        """Whether the client's Receive Maximum allows another message. [MQTT-3.3.4-9], [MQTT-4.9.0-1]
+        and -2.
+        """
         return len(self.sent) < self.receive_max
 
     def add(self, due: OutgoingMessage) -> None:
@@ -70,16 +72,16 @@ class Outgoing:
         self.waiting.append(due)
         self._waiting_bytes += len(due.message.payload)
 
-    def next(self) -> OutgoingMessage | None:
+    def take_next(self) -> OutgoingMessage | None:
         """Take the next queued message and give it a packet id, if the client has room."""
         if not self.waiting or not self.has_credit:
             return None
         due = self.waiting.popleft()
         self._waiting_bytes -= len(due.message.payload)
-        self.begin(due)
+        self.put_in_flight(due)
         return due
 
-    def begin(self, due: OutgoingMessage) -> None:
+    def put_in_flight(self, due: OutgoingMessage) -> None:
         """Put a message in flight, with an unused packet id or the one that it had on an earlier connection.
 
         [MQTT-2.2.1-4], [MQTT-4.3.2-1], [MQTT-4.3.3-1], [MQTT-4.4.0-1].
@@ -94,7 +96,7 @@ class Outgoing:
             self._last_id = due.packet_id = packet_id
         self.sent[due.packet_id] = due
 
-    def dropped(self, due: OutgoingMessage) -> None:
+    def discard_unsent(self, due: OutgoingMessage) -> None:
         """Take a message out of flight that was not sent after all, because it had expired or was too
         large.
         """
@@ -110,7 +112,9 @@ class Outgoing:
         return self.sent.pop(packet_id)
 
     def on_pubrec(self, packet_id: int, reason: ReasonCode) -> tuple[Pubrel | None, OutgoingMessage | None]:
-        """Return the answer, and the message if the client has refused it. [MQTT-4.3.3-4], [MQTT-4.4.0-2]."""
+        """Handle a PUBREC. Returns the PUBREL to send, or else the message that the client has refused.
+        [MQTT-4.3.3-4], [MQTT-4.4.0-2].
+        """
         due = self.sent.get(packet_id)
         if due is None:
             return Pubrel(packet_id, ReasonCode.PACKET_IDENTIFIER_NOT_FOUND), None

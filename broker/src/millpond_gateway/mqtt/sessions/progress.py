@@ -1,4 +1,4 @@
-"""How far a client has acknowledged what it gets from the log. It does no I/O.
+"""Tracks which messages from the log a client has acknowledged. It does no I/O.
 
 A session is kept as an offset for each partition, below which it has everything, and the few messages above
 that it has as well.
@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 
 class Progress:
-    """The messages with QoS 1 and 2 that were taken from the log for a client."""
+    """Tracks the messages with QoS 1 and 2 that were taken from the log, until they are acknowledged."""
 
     __slots__ = ("_order", "done")
 
@@ -21,11 +21,11 @@ class Progress:
         self.done = set(done)
         """The partition and offset of acknowledged messages that follow an unacknowledged one."""
 
-    def begun(self, partition: int, offset: int) -> None:
+    def mark_taken(self, partition: int, offset: int) -> None:
         """Record that a message was taken from the log. Call it in the order of offsets."""
         self._order.setdefault(partition, deque()).append(offset)
 
-    def ended(self, partition: int, offset: int) -> None:
+    def mark_acknowledged(self, partition: int, offset: int) -> None:
         """Record that a message was acknowledged."""
         self.done.add((partition, offset))
         order = self._order.get(partition)
@@ -34,14 +34,14 @@ class Progress:
         if not order:
             self._order.pop(partition, None)
 
-    def is_done(self, partition: int, offset: int) -> bool:
+    def skip_if_acknowledged(self, partition: int, offset: int) -> bool:
         """Whether the client acknowledged this message before its session resumed. If so, mark it as
         taken.
         """
         if (partition, offset) not in self.done:
             return False
-        self.begun(partition, offset)
-        self.ended(partition, offset)
+        self.mark_taken(partition, offset)
+        self.mark_acknowledged(partition, offset)
         return True
 
     def forget(self, partition: int) -> None:
@@ -50,7 +50,7 @@ class Progress:
         self.done = {each for each in self.done if each[0] != partition}
 
     @property
-    def firsts(self) -> dict[int, int]:
+    def first_unacknowledged(self) -> dict[int, int]:
         """The first offset that is not acknowledged, for each partition that has one."""
         return {partition: order[0] for partition, order in self._order.items()}
 

@@ -1,5 +1,5 @@
-"""One client's session while it is connected: a machine that takes packets, messages and the time, and says
-what to send. It does no I/O.
+"""A connected client's session, as a state machine: packets, messages and the time in, packets out. It does
+no I/O.
 
 What the client gets from the log is kept as offsets (`progress`): if it cannot take more, the rest stays in
 the log, and the session is `behind` until that was read again.
@@ -28,7 +28,7 @@ from millpond_gateway.mqtt.routing.routes import Route
 from millpond_gateway.mqtt.sessions.incoming import Incoming
 from millpond_gateway.mqtt.sessions.outgoing import SENT_MAX, Outgoing, OutgoingMessage
 from millpond_gateway.mqtt.sessions.progress import Progress
-from millpond_gateway.mqtt.sessions.stored import HeldSubscription, Sent, StoredSession
+from millpond_gateway.mqtt.sessions.stored import HeldSubscription, StoredSession, UnacknowledgedMessage
 from millpond_gateway.mqtt.sessions.writer import Writer
 
 V3_EXPIRY_SECONDS: Final = 30 * 24 * 3600
@@ -46,14 +46,14 @@ PROPERTY_BYTES: Final = 8
 
 
 def expiry_of(connect: Connect) -> int:
-    """For how many seconds the session outlives its connection ([MQTT-3.1.2-23])."""
+    """Return for how many seconds the session outlives its connection ([MQTT-3.1.2-23])."""
     if connect.version is Version.V5_0:
         return connect.properties.session_expiry_s or 0
     return 0 if connect.clean_start else V3_EXPIRY_SECONDS
 
 
 class Session:
-    """The state of a client. `before` is its stored state, if the session is resumed."""
+    """A connected client's subscriptions and messages in flight. `before`: the stored session to resume."""
 
     def __init__(self, client_id: str, connect: Connect, before: StoredSession | None = None) -> None:
         self.id: Final = client_id
@@ -69,7 +69,7 @@ class Session:
         self.subscriptions: Final[dict[str, HeldSubscription]] = (
             {} if before is None else dict(before.subscriptions)
         )
-        """Changed only by `hold` and `drop`."""
+        """The subscriptions by filter. Only `add_subscription` and `remove_subscription` change them."""
         self._subscribed_bytes = sum(map(_size_of, self.subscriptions.values()))
         self._owed: deque[HeldSubscription] = deque()
         """Subscriptions whose retained messages are still to be sent, in the order in which they came."""
@@ -79,9 +79,9 @@ class Session:
         """For each partition in which the client is behind, the offset from which to replay the log."""
         self.is_apart = False
         """Whether only this session's own offsets count, and not those in its hub's heartbeat."""
-        self.retained_again: Final[list[Sent]] = []
-        """Retained messages that an earlier connection did not finish with."""
-        self._resent: dict[tuple[int, int], Sent] = {}
+        self.retained_again: Final[list[UnacknowledgedMessage]] = []
+        """Retained messages that were unsent or unacknowledged when an earlier connection ended."""
+        self._resent: dict[tuple[int, int], UnacknowledgedMessage] = {}
         """Messages in flight on an earlier connection that have not been found in the log yet."""
         self._firsts: dict[int, int] = {}
         self._stuck_ticks = 0
@@ -89,9 +89,9 @@ class Session:
         self.will = None if will is None else will
         self.will_delay_s = 0 if will is None else will.properties.will_delay_s or 0
         if before is not None:
-            self._resume(before.sent)
+            self._restore_in_flight(before.sent)
 
-    def _resume(self, sent: Sequence[Sent]) -> None:
+    def _restore_in_flight(self, sent: Sequence[UnacknowledgedMessage]) -> None:
         for each in sent:
             if each.is_released:
                 due = OutgoingMessage(_placeholder_message(), 2, packet_id=each.packet_id, is_released=True)
@@ -112,7 +112,7 @@ class Session:
         return self.writer.version is Version.V5_0
 
     @property
-    def is_kept(self) -> bool:
+    def is_persistent(self) -> bool:
         """Whether the session outlives its connection."""
         return self.expiry_s > 0
 
@@ -122,13 +122,13 @@ class Session:
 
     # --- subscriptions ------------------------------------------------------------------------------------
 
-    def hold(self, held: HeldSubscription) -> None:
+    def add_subscription(self, held: HeldSubscription) -> None:
         """Add a subscription, or replace the one with the same filter."""
         before = self.subscriptions.get(held.subscription.filter)
         self._subscribed_bytes += _size_of(held) - (0 if before is None else _size_of(before))
         self.subscriptions[held.subscription.filter] = held
 
-    def drop(self, topic_filter: str) -> bool:
+    def remove_subscription(self, topic_filter: str) -> bool:
         """Remove a subscription. Returns whether there was one."""
         held = self.subscriptions.pop(topic_filter, None)
         if held is not None:
@@ -145,7 +145,7 @@ class Session:
         return self._owed_bytes + _size_of(held) <= OWED_BYTES_MAX
 
     def owe_retained(self, held: HeldSubscription) -> None:
-        """Let a subscription wait for its retained messages."""
+        """Queue a subscription whose retained messages are still to be sent."""
         self._owed.append(held)
         self._owed_bytes += _size_of(held)
 
@@ -154,7 +154,7 @@ class Session:
         """Whether any subscription awaits its retained messages."""
         return bool(self._owed)
 
-    def owed_retained(self) -> Iterator[HeldSubscription]:
+    def take_owed_retained(self) -> Iterator[HeldSubscription]:
         """Take the subscriptions that await retained messages, including those added during the iteration."""
         while self._owed:
             held = self._owed.popleft()
@@ -165,29 +165,32 @@ class Session:
 
     def offer(self, message: Message, wanted: Route[Any]) -> OutgoingMessage | None:
         """Offer a message that matches the client's subscriptions. One with QoS 0 is returned, to be sent at
-        once. Others are queued for `take`, unless the session is behind.
+        once. Others are queued for `take_sendable`, unless the session is behind.
         """
-        due = self._due(message, wanted)
+        due = self._outgoing_for(message, wanted)
         if due is None or not due.qos:
             return due
         if message.partition in self.behind:
             return None
-        self._take_over(due)
+        self._queue_or_fall_behind(due)
         return None
 
     def catch_up(self, message: Message, wanted: Route[Any]) -> None:
         """Queue a message that was replayed from the log. Those that would have QoS 0 are skipped."""
         partition, offset = message.partition, message.offset
-        if offset < self.behind.get(partition, offset + 1) or self.progress.is_done(partition, offset):
+        if offset < self.behind.get(partition, offset + 1) or self.progress.skip_if_acknowledged(
+            partition, offset
+        ):
             return
-        due = self._due(message, wanted)
+        due = self._outgoing_for(message, wanted)
         if due is None or not due.qos:
             return
         if (sent := self._resent.pop((partition, offset), None)) is not None:
             due.packet_id, due.is_duplicate = sent.packet_id, True  # [MQTT-4.4.0-1], [MQTT-3.3.1-1]
-        self._take_over(due)
+        self._queue_or_fall_behind(due)
 
-    def _due(self, message: Message, wanted: Route[Any]) -> OutgoingMessage | None:
+    def _outgoing_for(self, message: Message, wanted: Route[Any]) -> OutgoingMessage | None:
+        """Apply a route's options to a message. Returns None if the client is not to get the message."""
         if message.sender == self.id:
             if wanted.own is None:
                 return None  # [MQTT-3.8.3-3]
@@ -199,37 +202,40 @@ class Session:
         retain = message.retain and wanted.retain_as_published  # [MQTT-3.3.1-12] and -13
         return OutgoingMessage(message, qos, retain, wanted.subscription_ids)
 
-    def _take_over(self, due: OutgoingMessage) -> None:
+    def _queue_or_fall_behind(self, due: OutgoingMessage) -> None:
+        """Queue a message, or mark the session as behind if its queue is full."""
         message = due.message
         if self.outgoing.is_full:
             self.behind[message.partition] = message.offset
             return
-        if message.offset >= 0 and self.is_kept:
-            self.progress.begun(message.partition, message.offset)
+        if message.offset >= 0 and self.is_persistent:
+            self.progress.mark_taken(message.partition, message.offset)
         self.outgoing.add(due)
 
-    def retained(self, message: Message, held: HeldSubscription) -> OutgoingMessage:
-        """A retained message for a new subscription ([MQTT-3.3.1-9])."""
+    def outgoing_retained(self, message: Message, held: HeldSubscription) -> OutgoingMessage:
+        """Return a retained message as it is sent for a new subscription ([MQTT-3.3.1-9])."""
         identifiers = (held.identifier,) if held.identifier else ()
         return OutgoingMessage(message, min(message.qos, held.subscription.qos), True, identifiers)
 
-    def take(self, now_ms: int) -> Iterator[tuple[OutgoingMessage, bytes]]:
-        """The messages with QoS 1 and 2 that can be sent now."""
-        while (due := self.outgoing.next()) is not None:
-            data = self.writer.message(due, now_ms)
+    def take_sendable(self, now_ms: int) -> Iterator[tuple[OutgoingMessage, bytes]]:
+        """Put queued messages with QoS 1 and 2 in flight while there is credit, and yield each with its
+        bytes.
+        """
+        while (due := self.outgoing.take_next()) is not None:
+            data = self.writer.encode_message(due, now_ms)
             if data is None:  # [MQTT-3.1.2-25]: as if it had been sent
-                self.outgoing.dropped(due)
+                self.outgoing.discard_unsent(due)
                 self._record_progress(due)
             else:
                 yield due, data
 
-    def resumed(self) -> Iterator[bytes]:
+    def pubrels_to_resend(self) -> Iterator[bytes]:
         """Yield the PUBRELs that a returning client gets before anything else ([MQTT-4.4.0-1])."""
         for due in self.outgoing.sent.values():
             if due.is_released:
-                yield self.writer.packet(Pubrel(due.packet_id))
+                yield self.writer.encode_packet(Pubrel(due.packet_id))
 
-    def caught_up(self) -> None:
+    def finish_replay(self) -> None:
         """Finish a replay: forget the earlier connection's messages that were not found in the log."""
         self._resent.clear()
         self.outgoing.reserved &= {due.packet_id for due in self.outgoing.waiting}
@@ -237,7 +243,7 @@ class Session:
     # --- packets of the client ----------------------------------------------------------------------------
 
     def acknowledge(self, packet: Puback | Pubrec | Pubcomp) -> Packet | None:
-        """Take an acknowledgement, and return the answer to it, if it has one. Raises Malformed."""
+        """Handle a PUBACK, PUBREC or PUBCOMP. Returns the PUBREL to send, if any. Raises Malformed."""
         answer: Packet | None = None
         reason = packet.reason
         if isinstance(packet, Pubrec):
@@ -253,10 +259,10 @@ class Session:
         return answer
 
     def _record_progress(self, due: OutgoingMessage) -> None:
-        if due.message.offset >= 0 and self.is_kept:
-            self.progress.ended(due.message.partition, due.message.offset)
+        if due.message.offset >= 0 and self.is_persistent:
+            self.progress.mark_acknowledged(due.message.partition, due.message.offset)
 
-    def changed_expiry(self, expiry_s: int | None) -> None:
+    def change_expiry(self, expiry_s: int | None) -> None:
         """Apply the expiry of a DISCONNECT. Raises Malformed if it would make a transient session persist."""
         if expiry_s is None:
             return
@@ -275,26 +281,26 @@ class Session:
     # --- what the cluster keeps ---------------------------------------------------------------------------
 
     @property
-    def lags(self) -> bool:
+    def is_lagging(self) -> bool:
         """Whether the session would hold back its hub's settled offsets, and so needs offsets of its own."""
         return bool(self.behind) or self._stuck_ticks >= STUCK_TICKS
 
     def tick(self) -> None:
         """Count the consecutive ticks for which the same message has been unacknowledged."""
-        firsts = self.progress.firsts
+        firsts = self.progress.first_unacknowledged
         is_stuck = any(self._firsts.get(partition) == offset for partition, offset in firsts.items())
         self._stuck_ticks = self._stuck_ticks + 1 if is_stuck else 0
         self._firsts = firsts
 
-    def position(self, ends: Sequence[int]) -> tuple[int, ...]:
-        """For each partition the first offset that the client may not have. `ends`: what was read so far."""
-        firsts = self.progress.firsts
+    def resume_offsets(self, ends: Sequence[int]) -> tuple[int, ...]:
+        """Return each partition's first offset that the client may lack. `ends`: how far the hub has read."""
+        firsts = self.progress.first_unacknowledged
         return tuple(
             min(end, firsts.get(partition, end), self.behind.get(partition, end))
             for partition, end in enumerate(ends)
         )
 
-    def stored(self, hub: str, ends: Sequence[int], will: Message | None) -> StoredSession:
+    def to_stored(self, hub: str, ends: Sequence[int], will: Message | None) -> StoredSession:
         """Return the state that another gateway needs to resume the session."""
         sent = [
             _to_sent_entry(due) for due in self.outgoing.sent.values() if due.delivery is None or due.qos == 2
@@ -304,11 +310,11 @@ class Session:
             hub=hub,
             epoch=self.epoch,
             expiry_s=self.expiry_s,
-            subscriptions=self.subscriptions if self.is_kept else {},
-            at=self.position(ends) if self.is_kept else (),
+            subscriptions=self.subscriptions if self.is_persistent else {},
+            at=self.resume_offsets(ends) if self.is_persistent else (),
             is_apart=self.is_apart,
             done=tuple(sorted(self.progress.done)),
-            sent=(*sent, *self._resent.values(), *waiting) if self.is_kept else (),
+            sent=(*sent, *self._resent.values(), *waiting) if self.is_persistent else (),
             received=dict(self.received),
             will=will,
             will_delay_s=self.will_delay_s,
@@ -322,14 +328,16 @@ def _size_of(held: HeldSubscription) -> int:
     return SUBSCRIPTION_BYTES + len(held.subscription.filter) + properties
 
 
-def _to_sent_entry(due: OutgoingMessage) -> Sent:
+def _to_sent_entry(due: OutgoingMessage) -> UnacknowledgedMessage:
     if due.delivery is not None:
         # Its queue or group hands the message out again. But the client has to forget the packet id, or it
         # would take the next message with that id for a repetition, and acknowledge it unseen.
-        return Sent(due.packet_id, due.qos, -1, -1, "", is_released=True)
+        return UnacknowledgedMessage(due.packet_id, due.qos, -1, -1, "", is_released=True)
     message = due.message
     topic = "" if message.offset >= 0 else message.topic
-    return Sent(due.packet_id, due.qos, message.partition, message.offset, topic, due.is_released)
+    return UnacknowledgedMessage(
+        due.packet_id, due.qos, message.partition, message.offset, topic, due.is_released
+    )
 
 
 def _placeholder_message() -> Message:

@@ -7,7 +7,7 @@ from base64 import b64decode, b64encode
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from millpond_gateway.mqtt.messages import Message, restored, stored
+from millpond_gateway.mqtt.messages import Message, decode_message, encode_message
 from millpond_gateway.mqtt.packets import NO_PROPERTIES, Properties, Subscription
 
 FOREVER_SECONDS: Final = 0xFFFF_FFFF
@@ -15,7 +15,7 @@ FOREVER_SECONDS: Final = 0xFFFF_FFFF
 
 
 class HeldSubscription(NamedTuple):
-    """A subscription of a session. Messages before `since`, an offset for each partition, are not for it."""
+    """A session's subscription. `since` has, for each partition, the first offset that it covers."""
 
     subscription: Subscription
     properties: Properties = NO_PROPERTIES
@@ -27,7 +27,7 @@ class HeldSubscription(NamedTuple):
         return self.properties.subscription_ids[0] if self.properties.subscription_ids else 0
 
 
-class Sent(NamedTuple):
+class UnacknowledgedMessage(NamedTuple):
     """A message that is unacknowledged, or was about to be sent. When the client returns, it is read again:
     from the log, or by its topic if it is a retained message.
     """
@@ -45,7 +45,7 @@ class StoredSession:
     """The part of a session that outlives its connection."""
 
     hub: str = ""
-    """Which hub has the connection; empty if the client is away."""
+    """The id of the hub that has the connection; empty if the client is offline."""
     epoch: int = 0
     """Counts the connections of this client. A later one has taken over from all earlier ones."""
     expiry_s: int = 0
@@ -53,13 +53,13 @@ class StoredSession:
     away_since_ms: int = 0
     subscriptions: dict[str, HeldSubscription] = field(default_factory=dict)
     at: tuple[int, ...] = ()
-    """For each partition the first offset that the client may not have."""
+    """For each partition, the first offset that the client may not have received."""
     is_apart: bool = False
     """While the client is connected: whether only `at` counts. Otherwise the client also has everything below
     its hub's settled offsets.
     """
     done: tuple[tuple[int, int], ...] = ()
-    sent: tuple[Sent, ...] = ()
+    sent: tuple[UnacknowledgedMessage, ...] = ()
     received: dict[int, str] = field(default_factory=dict)
     """The packet ids of the client's unreleased messages with QoS 2, each with its idempotency key."""
     will: Message | None = None
@@ -67,19 +67,19 @@ class StoredSession:
 
     @property
     def will_due_ms(self) -> int | None:
-        """When the will of a client that is away has to be published."""
+        """When an offline client's will has to be published, or None if it has no will."""
         return (
             None if self.will is None else self.away_since_ms + 1000 * min(self.will_delay_s, self.expiry_s)
         )
 
     @property
-    def ends_ms(self) -> int | None:
-        """When the session of a client that is away ends. None: never."""
+    def expires_at_ms(self) -> int | None:
+        """When an offline client's session expires, or None if it never does."""
         return None if self.expiry_s == FOREVER_SECONDS else self.away_since_ms + 1000 * self.expiry_s
 
     def to_bytes(self) -> bytes:
         """Encode the session as JSON, without empty fields."""
-        held = [_held_to_json(each) for each in self.subscriptions.values()]
+        held = [_subscription_to_json(each) for each in self.subscriptions.values()]
         found: dict[str, Any] = {
             "hub": self.hub,
             "epoch": self.epoch,
@@ -91,7 +91,7 @@ class StoredSession:
             "done": self.done,
             "sent": self.sent,
             "received": self.received,
-            "will": None if self.will is None else b64encode(stored(self.will)).decode(),
+            "will": None if self.will is None else b64encode(encode_message(self.will)).decode(),
             "will_delay": self.will_delay_s,
         }
         return json.dumps(
@@ -99,11 +99,11 @@ class StoredSession:
         ).encode()
 
     @classmethod
-    def of(cls, data: bytes) -> StoredSession:
+    def from_bytes(cls, data: bytes) -> StoredSession:
         """Decode a session. Raises ValueError, KeyError or TypeError for anything else."""
         found = json.loads(data)
         will = found.get("will")
-        held = [_held_of(each) for each in found.get("subscriptions", ())]
+        held = [_subscription_from_json(each) for each in found.get("subscriptions", ())]
         return cls(
             hub=found.get("hub", ""),
             epoch=found.get("epoch", 0),
@@ -113,20 +113,20 @@ class StoredSession:
             at=tuple(found.get("at", ())),
             is_apart=found.get("apart", False),
             done=tuple((partition, offset) for partition, offset in found.get("done", ())),
-            sent=tuple(Sent(*each) for each in found.get("sent", ())),
+            sent=tuple(UnacknowledgedMessage(*each) for each in found.get("sent", ())),
             received={int(packet_id): name for packet_id, name in found.get("received", {}).items()},
-            will=None if will is None else restored(b64decode(will)),
+            will=None if will is None else decode_message(b64decode(will)),
             will_delay_s=found.get("will_delay", 0),
         )
 
 
-def _held_to_json(held: HeldSubscription) -> list[Any]:
+def _subscription_to_json(held: HeldSubscription) -> list[Any]:
     each = held.subscription
     options = each.qos | each.no_local << 2 | each.retain_as_published << 3 | each.retain_handling << 4
     return [each.filter, options, held.identifier, held.properties.user_properties, held.since]
 
 
-def _held_of(found: list[Any]) -> HeldSubscription:
+def _subscription_from_json(found: list[Any]) -> HeldSubscription:
     name, options, identifier, users, since = found
     subscription = Subscription(name, options & 3, options & 4 != 0, options & 8 != 0, options >> 4)
     properties = NO_PROPERTIES

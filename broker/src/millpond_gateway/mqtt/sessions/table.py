@@ -17,12 +17,12 @@ from typing import Any, Final, Protocol
 
 import millpond
 from millpond.errors import MillpondError
-from millpond_gateway.mqtt.errors import is_transient, refused_by_cluster
+from millpond_gateway.mqtt.errors import answer_for_error, is_transient
 from millpond_gateway.mqtt.messages import Message
 from millpond_gateway.mqtt.packets import Connect
 from millpond_gateway.mqtt.peers import HELLO_SECONDS, Peers
 from millpond_gateway.mqtt.queue_port import Answer
-from millpond_gateway.mqtt.routing.log import Log, passed
+from millpond_gateway.mqtt.routing.log import Log, wait_until_dispatched
 from millpond_gateway.mqtt.sessions.session import Session
 from millpond_gateway.mqtt.sessions.stored import StoredSession
 from millpond_gateway.shared.tasks import Background, result_of
@@ -51,23 +51,25 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-class Holder(Protocol):
-    """The connection of a client."""
+class ClientConnection(Protocol):
+    """A client's connection, as `Sessions` uses it."""
 
     session: Session
     will: Message | None
     """The message to publish if the connection ends without a DISCONNECT."""
 
-    def taken_over(self) -> None:
-        """End the connection, since the client has a later one."""
+    def end_as_taken_over(self) -> None:
+        """End the connection, because the client has opened a newer one."""
         ...
 
     def end(self, answer: Answer) -> None:
-        """End the connection for another reason."""
+        """End the connection, with this reason for the client."""
         ...
 
 
 class _NamedLock:
+    """A lock, and the number of tasks that hold it or wait for it."""
+
     __slots__ = ("lock", "waiting")
 
     def __init__(self) -> None:
@@ -103,13 +105,13 @@ class Sessions:
 
     # --- what is stored -----------------------------------------------------------------------------------
 
-    def stored(self, client_id: str) -> StoredSession | None:
+    def stored_session(self, client_id: str) -> StoredSession | None:
         """Return a client's stored session, or None if there is none or it cannot be decoded."""
         value = self.table.get(CLIENT + client_id.encode())
         if value is None:
             return None
         try:
-            return StoredSession.of(value)
+            return StoredSession.from_bytes(value)
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             _log.warning(
                 "the session of MQTT client %r cannot be read, so a new one begins: %r", client_id, error
@@ -124,12 +126,14 @@ class Sessions:
         else:
             await self.table.set(key, stored.to_bytes())
 
-    def is_too_large(self, holder: Holder) -> bool:
+    def is_too_large(self, holder: ClientConnection) -> bool:
         """Whether a client's session is too large for a record."""
         return len(self._to_stored_session(holder).to_bytes()) > SESSION_BYTES_MAX
 
-    async def save(self, holder: Holder) -> None:
-        """Return once the cluster has the session as it is now, or later. Calls may share a write."""
+    async def save(self, holder: ClientConnection) -> None:
+        """Store a client's session, and return once this state or a later one is durable. Calls may share a
+        write.
+        """
         client_id = holder.session.id
         following = self._saving.get(client_id)
         if following is None:
@@ -138,14 +142,14 @@ class Sessions:
             )
         await result_of(following)
 
-    async def _save(self, holder: Holder) -> None:
+    async def _save(self, holder: ClientConnection) -> None:
         async with self._named_lock(f"save/{holder.session.id}"):
             del self._saving[holder.session.id]
             if self.connected.get(holder.session.id) is holder:
                 await self.put(holder.session.id, self._to_stored_session(holder))
 
-    def _to_stored_session(self, holder: Holder) -> StoredSession:
-        return holder.session.stored(self._peers.own, self._log.ends, holder.will)
+    def _to_stored_session(self, holder: ClientConnection) -> StoredSession:
+        return holder.session.to_stored(self._peers.own, self._log.ends, holder.will)
 
     @asynccontextmanager
     async def _named_lock(self, name: str) -> AsyncIterator[None]:
@@ -162,40 +166,40 @@ class Sessions:
 
     # --- connections --------------------------------------------------------------------------------------
 
-    async def open(self, holder: Holder, client_id: str, connect: Connect) -> bool:
+    async def open(self, holder: ClientConnection, client_id: str, connect: Connect) -> bool:
         """Give the connection its session. Returns whether the client had one. Raises MillpondError.
 
         [MQTT-3.1.2-4] to -6, [MQTT-3.1.4-3] and -4.
         """
         while True:
             if (old := self.connected.get(client_id)) is not None:
-                old.taken_over()
+                old.end_as_taken_over()
                 await asyncio.shield(self._background.start(self.close(old), "mqtt-close"))
             async with self._named_lock(f"client/{client_id}"):
                 if client_id not in self.connected:
                     return await self._open(holder, client_id, connect)
 
-    async def _open(self, holder: Holder, client_id: str, connect: Connect) -> bool:
+    async def _open(self, holder: ClientConnection, client_id: str, connect: Connect) -> bool:
         if not connect.clean_start:
-            await self._see_all()
-        before, goes_on = self.stored(client_id), False
+            await self._sync_table()
+        before, goes_on = self.stored_session(client_id), False
         if before is not None and before.hub:
-            before = await self._take(client_id, before)
+            before = await self._take_over_session(client_id, before)
         at_ms = now_ms()
         if before is not None:
-            has_ended = before.ends_ms is not None and before.ends_ms <= at_ms
+            has_ended = before.expires_at_ms is not None and before.expires_at_ms <= at_ms
             goes_on = before.expiry_s > 0 and not has_ended and not connect.clean_start
             if before.will is not None and not goes_on:
                 await self._publish_will(before.will)  # [MQTT-3.1.2-8]: its session has ended
         session = Session(client_id, connect, before if goes_on else None)
         session.epoch = max(at_ms, 0 if before is None else before.epoch + 1)
         if before is not None and goes_on:
-            await self._find_place(session, before.at)
+            await self._set_replay_offsets(session, before.at)
         holder.session = session
         self.connected[client_id] = holder
-        if not session.is_kept and before is None:
+        if not session.is_persistent and before is None:
             # A lookup of this client's session finds none either way, so the client need not wait.
-            self._background.start(self._store_first(holder), "mqtt-connect")
+            self._background.start(self._save_new_session(holder), "mqtt-connect")
             return goes_on
         try:
             await self.save(holder)
@@ -204,88 +208,91 @@ class Sessions:
             raise
         return goes_on
 
-    async def _store_first(self, holder: Holder) -> None:
+    async def _save_new_session(self, holder: ClientConnection) -> None:
         try:
             await self.save(holder)
         except MillpondError as error:
-            holder.end(refused_by_cluster(error))
+            holder.end(answer_for_error(error))
 
-    async def _see_all(self) -> None:
-        """Return once this hub has read whatever any hub had stored before. Calls may share a write."""
+    async def _sync_table(self) -> None:
+        """Wait until this hub has read everything that any hub stored before the call. Calls may share a
+        write.
+        """
         if self._looking is None:
-            self._looking = self._background.start_for_result(self._look(), "mqtt-look")
+            self._looking = self._background.start_for_result(self._write_sync_marker(), "mqtt-look")
         await result_of(self._looking)
 
-    async def _look(self) -> None:
+    async def _write_sync_marker(self) -> None:
         async with self._named_lock("look/"):
             self._looking = None
             await self.table.delete(LOOK + self._peers.own.encode())
 
-    async def _find_place(self, session: Session, at: tuple[int, ...]) -> None:
+    async def _set_replay_offsets(self, session: Session, at: tuple[int, ...]) -> None:
         """Set the offsets from which a resumed session replays the log. Waits for the hub to reach them."""
         for partition in range(max(len(at), len(self._log.ends))):
             session.behind[partition] = at[partition] if partition < len(at) else 0
             if partition < len(self._log.ends):
-                await passed(self._log, partition, session.behind[partition])
+                await wait_until_dispatched(self._log, partition, session.behind[partition])
         session.is_apart = True
 
-    async def _take(self, client_id: str, before: StoredSession) -> StoredSession | None:
+    async def _take_over_session(self, client_id: str, before: StoredSession) -> StoredSession | None:
         """Take over the session from the hub that has, or had, a connection of this client."""
         loop = asyncio.get_running_loop()
         if before.hub != self._peers.own:
-            if self._peers.is_undecided(loop.time()) and not self._peers.is_alive(before.hub):
+            if self._peers.is_discovering(loop.time()) and not self._peers.is_alive(before.hub):
                 await asyncio.sleep(HELLO_SECONDS)
             if self._peers.is_alive(before.hub):
                 with suppress(TimeoutError):
                     async with asyncio.timeout(TAKE_SECONDS):
-                        return await self._ask_for(client_id, before.hub)
-        return self.orphaned(before)
+                        return await self._request_handover(client_id, before.hub)
+        return self.as_offline_session(before)
 
-    async def _ask_for(self, client_id: str, hub: str) -> StoredSession | None:
+    async def _request_handover(self, client_id: str, hub: str) -> StoredSession | None:
+        """Ask another hub to hand over a session, and wait until it has stored the session."""
         key = TAKE + client_id.encode()
         changed = self._changed[client_id] = asyncio.Event()
         try:
             await self.table.set(key, self._peers.own.encode())
-            while (found := self.stored(client_id)) is not None and found.hub == hub:
+            while (found := self.stored_session(client_id)) is not None and found.hub == hub:
                 changed.clear()
                 await changed.wait()
             return found
         finally:
             del self._changed[client_id]
-            self._background.start(self._forget(key), "mqtt-taken")
+            self._background.start(self._delete_takeover_request(key), "mqtt-taken")
 
-    async def _forget(self, key: bytes) -> None:
+    async def _delete_takeover_request(self, key: bytes) -> None:
         with suppress(MillpondError):
             await self.table.delete(key)
 
-    def orphaned(self, before: StoredSession) -> StoredSession:
+    def as_offline_session(self, before: StoredSession) -> StoredSession:
         """Return a dead hub's session as if its client had just disconnected."""
         if not before.is_apart:
-            settled = self._peers.settled(before.hub)
+            settled = self._peers.settled_offsets_of(before.hub)
             before.at = tuple(map(max, zip_longest(before.at, settled, fillvalue=0)))
         before.hub, before.away_since_ms = "", now_ms()
         return before
 
-    async def close(self, holder: Holder) -> None:
+    async def close(self, holder: ClientConnection) -> None:
         """Close the session of a connection that has ended: publish its will if due, and store or delete it.
         Retries transient errors until the hub stops. A second call does nothing.
         """
         async with self._named_lock(f"client/{holder.session.id}"):
             await self._close(holder)
 
-    async def _close(self, holder: Holder) -> None:
+    async def _close(self, holder: ClientConnection) -> None:
         session, will = holder.session, holder.will
         if self.connected.get(session.id) is not holder:
             return
         del self.connected[session.id]
-        left = session.stored("", self._log.ends, will)
+        left = session.to_stored("", self._log.ends, will)
         left.away_since_ms = now_ms()
         while not self.is_over:
             try:
                 if left.will is not None and left.will_due_ms == left.away_since_ms:
                     await self._publish_will(left.will)
                     left.will = None  # [MQTT-3.1.2-10]
-                await self.put(session.id, left if session.is_kept else None)
+                await self.put(session.id, left if session.is_persistent else None)
             except MillpondError as error:
                 if not is_transient(error):
                     _log.warning("the session of MQTT client %r could not be stored: %s", session.id, error)
@@ -295,22 +302,22 @@ class Sessions:
                 return
 
     async def expire(self, client_id: str) -> None:
-        """Publish the will of a client that is away, and end its session, as far as that is due."""
+        """Publish an offline client's will if it is due, and delete the session if it has expired."""
         async with self._named_lock(f"client/{client_id}"):
-            left, at_ms = self.stored(client_id), now_ms()
+            left, at_ms = self.stored_session(client_id), now_ms()
             if left is None or left.hub or client_id in self.connected:
                 return
             has_will = left.will is not None
             if left.will is not None and left.will_due_ms is not None and left.will_due_ms <= at_ms:
                 await self._publish_will(left.will)
                 left.will = None
-            if left.ends_ms is not None and left.ends_ms <= at_ms:
+            if left.expires_at_ms is not None and left.expires_at_ms <= at_ms:
                 await self.put(client_id, None)  # [MQTT-4.1.0-2]
             elif has_will and left.will is None:
                 await self.put(client_id, left)
 
-    async def adopt(self) -> None:
-        """Mark the clients of dead hubs as away."""
+    async def adopt_from_dead_hubs(self) -> None:
+        """Mark the sessions of dead hubs as offline, so that their wills and expiries become due."""
         left = [
             key.removeprefix(CLIENT).decode()
             for key, value in self.table.copy().items()
@@ -319,41 +326,41 @@ class Sessions:
         for at in range(0, len(left), TOGETHER):
             async with asyncio.TaskGroup() as tasks:
                 for client_id in left[at : at + TOGETHER]:
-                    tasks.create_task(self._adopt(client_id), name="mqtt-adopt")
+                    tasks.create_task(self._adopt_session(client_id), name="mqtt-adopt")
 
-    async def _adopt(self, client_id: str) -> None:
+    async def _adopt_session(self, client_id: str) -> None:
         async with self._named_lock(f"client/{client_id}"):
-            before = self.stored(client_id)
+            before = self.stored_session(client_id)
             if before is None or not before.hub or client_id in self.connected:
                 return
             if not self._peers.is_alive(before.hub):
-                left = self.orphaned(before)
+                left = self.as_offline_session(before)
                 left.away_since_ms += OBJECT_MS
                 await self.put(client_id, left)
 
     # --- changes by other hubs ----------------------------------------------------------------------------
 
-    def changed(self, client_id: str, value: bytes | None) -> None:
+    def on_session_changed(self, client_id: str, value: bytes | None) -> None:
         """Handle a write to a client's session by any hub. A newer epoch takes the client over."""
         if (event := self._changed.get(client_id)) is not None:
             event.set()
         holder = self.connected.get(client_id)
         if holder is None or (value is not None and value.startswith(self._own)):
             return
-        other = self.stored(client_id)
+        other = self.stored_session(client_id)
         if other is not None and other.epoch > holder.session.epoch:
             del self.connected[client_id]  # the session is no longer ours to store
-            holder.taken_over()
+            holder.end_as_taken_over()
         else:  # a hub wrote it that did not know yet that it had lost the client
             self._background.start(self._save_again(holder), "mqtt-save")
 
-    async def _save_again(self, holder: Holder) -> None:
+    async def _save_again(self, holder: ClientConnection) -> None:
         with suppress(MillpondError):  # the next change stores it, too
             await self.save(holder)
 
-    def wanted(self, client_id: str, hub: bytes | None) -> None:
+    def on_takeover_request(self, client_id: str, hub: bytes | None) -> None:
         """Hand over a session, because another hub has a newer connection of its client."""
         holder = self.connected.get(client_id)
         if holder is not None and hub is not None and hub != self._peers.own.encode():
-            holder.taken_over()
+            holder.end_as_taken_over()
             self._background.start(self.close(holder), "mqtt-hand-over")

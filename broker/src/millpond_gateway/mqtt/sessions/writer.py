@@ -15,7 +15,7 @@ PACKET_BYTES_MAX: Final = 268_435_460
 
 
 class Writer:
-    """Encodes what one connection sends."""
+    """Encodes packets for one client, with its version, Maximum Packet Size and topic aliases."""
 
     __slots__ = ("_alias_max", "_aliases", "_bytes_max", "_is_kept", "_wants_reasons", "is_plain", "version")
 
@@ -30,20 +30,20 @@ class Writer:
         """Whether this client can be sent the same bytes as others: it has no size limit and no aliases."""
         self._wants_reasons = properties.request_problem_information != 0
 
-    def message(self, due: OutgoingMessage, now_ms: int) -> bytes | None:
+    def encode_message(self, due: OutgoingMessage, now_ms: int) -> bytes | None:
         """Encode a PUBLISH. Returns None if it is too large for this client, or the message has expired."""
         try:
-            return self._message(due, now_ms)
+            return self._encode_or_raise(due, now_ms)
         except (ValueError, OverflowError):  # a field of the message does not fit into a packet
             return None
 
-    def _message(self, due: OutgoingMessage, now_ms: int) -> bytes | None:
+    def _encode_or_raise(self, due: OutgoingMessage, now_ms: int) -> bytes | None:
         message = due.message
         left_s = message.expires_in_s(now_ms)
         if left_s is not None and left_s < 1 and not due.is_duplicate:
             return None  # [MQTT-3.3.2-5]
         if self.version is Version.V5_0 and (self._alias_max or due.subscription_ids or left_s is not None):
-            return self._own(due, left_s)
+            return self._encode_for_this_client(due, left_s)
         head, tail = message.encoded(self.version, due.qos, retain=due.retain)
         if len(head) + len(tail) + (2 if due.qos else 0) > self._bytes_max:
             return None  # [MQTT-3.1.2-24] and -25
@@ -53,21 +53,23 @@ class Writer:
             head = bytes((head[0] | 8,)) + head[1:]
         return head + due.packet_id.to_bytes(2) + tail
 
-    def _own(self, due: OutgoingMessage, left_s: int | None) -> bytes | None:
+    def _encode_for_this_client(self, due: OutgoingMessage, left_s: int | None) -> bytes | None:
         """Encode a PUBLISH with this client's own alias, subscription ids or remaining expiry."""
         topic, used = due.message.topic, len(self._aliases)
         alias = self._aliases.get(topic)
         # With QoS 2 it waits until a kept session is stored. Others pass it, and must not rely on its alias.
         may_name = used < self._alias_max and not (due.qos == 2 and self._is_kept)
         if alias is not None or may_name:  # [MQTT-3.1.2-26] and -27
-            data = self._publish(due, left_s, topic if alias is None else "", alias or used + 1)
+            data = self._encode_publish(due, left_s, topic if alias is None else "", alias or used + 1)
             if len(data) <= self._bytes_max:
                 self._aliases.setdefault(topic, used + 1)
                 return data  # otherwise the topic alone may be shorter
-        data = self._publish(due, left_s, topic, None)
+        data = self._encode_publish(due, left_s, topic, None)
         return data if len(data) <= self._bytes_max else None
 
-    def _publish(self, due: OutgoingMessage, left_s: int | None, topic: str, alias: int | None) -> bytes:
+    def _encode_publish(
+        self, due: OutgoingMessage, left_s: int | None, topic: str, alias: int | None
+    ) -> bytes:
         message = due.message
         properties = replace(
             message.properties,
@@ -80,9 +82,9 @@ class Writer:
         )
         return encode(publish, self.version)
 
-    def packet(self, packet: Packet) -> bytes:
-        """Encode any other packet. Its reason string and user properties are left out if the client does not
-        want them, or has no room for them. [MQTT-3.1.2-29], [MQTT-3.4.2-2] and similar rules.
+    def encode_packet(self, packet: Packet) -> bytes:
+        """Encode a packet other than PUBLISH. Its reason string and user properties are left out if the
+        client does not want them, or has no room for them. [MQTT-3.1.2-29], [MQTT-3.4.2-2] and similar rules.
         """
         properties: Properties = getattr(packet, "properties", NO_PROPERTIES)
         data = encode(packet, self.version)

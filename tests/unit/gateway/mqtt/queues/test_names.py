@@ -13,8 +13,8 @@ from millpond_gateway.mqtt.queues.names import (
     Address,
     BadName,
     Verb,
-    address_of,
-    group_of,
+    default_group_of,
+    parse_address,
     topic_of,
 )
 
@@ -91,7 +91,7 @@ def test_a_name_that_is_too_long_is_refused():
     ],
 )
 def test_addresses(topic, address):
-    assert address_of(topic) == address
+    assert parse_address(topic) == address
 
 
 @pytest.mark.parametrize(
@@ -118,12 +118,12 @@ def test_addresses(topic, address):
 )
 def test_what_means_nothing_is_refused(topic):
     with pytest.raises(BadName):
-        address_of(topic)
+        parse_address(topic)
 
 
 def test_a_client_without_a_group_has_that_of_its_id():
     clients = ("mailer-1", "mailer", "", "-7", "{urn:x}-1", "x" * 300)
-    assert [group_of(client) for client in clients] == [
+    assert [default_group_of(client) for client in clients] == [
         "mailer",
         "mailer",
         "mqtt",
