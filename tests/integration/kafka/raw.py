@@ -10,7 +10,7 @@ from typing import Any, Self
 
 from kio.serial import entity_reader, entity_writer
 
-from millpond_gateway.kafka.protocol.messages import _modules
+from millpond_gateway.kafka.protocol.messages import _schema_modules
 
 ANSWER_SECONDS = 30
 
@@ -44,7 +44,7 @@ class RawClient:
 
     def receive(self, key: int, version: int, name: str) -> Any:
         """The next answer."""
-        kind = getattr(_modules(key, version)[1], name)
+        kind = getattr(_schema_modules(key, version)[1], name)
         (size,) = struct.unpack(">i", self._read(4))
         data = self._read(size)
         begin = 4 + kind.__header_schema__.__flexible__
@@ -67,7 +67,7 @@ class RawClient:
 
 def part(key: int, version: int, name: str, /, **fields: Any) -> Any:
     """A request or a part of one. Fields that this version does not have are left out."""
-    kind = getattr(_modules(key, version)[0], name)
+    kind = getattr(_schema_modules(key, version)[0], name)
     return kind(
         **{field.name: fields[field.name] for field in dataclasses.fields(kind) if field.name in fields}
     )

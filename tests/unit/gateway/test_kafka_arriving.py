@@ -128,10 +128,10 @@ async def test_a_request_has_to_arrive_in_time(server, is_crowded: bool, seconds
     client = await connected(server)
     begun = asyncio.get_running_loop().time()
     client.sends(REQUEST[:100])
-    client.link.check(begun + seconds - 1, is_crowded=is_crowded)
+    client.link.enforce_timeouts(begun + seconds - 1, is_crowded=is_crowded)
     client.sends(REQUEST[100:200])
     assert not client.is_closed
-    client.link.check(begun + seconds + 1, is_crowded=is_crowded)
+    client.link.enforce_timeouts(begun + seconds + 1, is_crowded=is_crowded)
     assert client.is_closed
 
 
@@ -139,11 +139,11 @@ async def test_who_waits_for_an_answer_has_time_for_the_next_request(server):
     client = await connected(server)
     late = asyncio.get_running_loop().time() + 2 * ARRIVE_SECONDS
     client.sends(REQUEST + REQUEST[:100])
-    client.link.check(late, is_crowded=True)
+    client.link.enforce_timeouts(late, is_crowded=True)
     await client.answered.wait()
-    client.link.check(late + CROWDED_SECONDS - 1, is_crowded=True)
+    client.link.enforce_timeouts(late + CROWDED_SECONDS - 1, is_crowded=True)
     assert not client.is_closed
-    client.link.check(late + CROWDED_SECONDS + 1, is_crowded=True)
+    client.link.enforce_timeouts(late + CROWDED_SECONDS + 1, is_crowded=True)
     assert client.is_closed
 
 

@@ -15,8 +15,8 @@ def test_clients_go_on_once_there_is_room_again():
     assert not backlog.is_full
     backlog.add(10)
     assert backlog.is_full
-    backlog.wait(go_on)
-    backlog.wait(go_on)
+    backlog.call_when_room(go_on)
+    backlog.call_when_room(go_on)
     backlog.add(5)
     backlog.add(-10)
     assert gone_on == []

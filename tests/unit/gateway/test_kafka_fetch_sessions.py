@@ -27,33 +27,33 @@ def offsets(session):
 
 def test_a_client_names_only_what_changes():
     sessions = Sessions(None)
-    session = sessions.of(request(0, FIRST, [(0, 5), (1, 5)]))
-    assert sessions.of(request(session.id, 1)) is session
+    session = sessions.apply_request(request(0, FIRST, [(0, 5), (1, 5)]))
+    assert sessions.apply_request(request(session.id, 1)) is session
     assert offsets(session) == {0: 5, 1: 5}
-    sessions.of(request(session.id, 2, [(1, 7), (2, 0)], forgotten=[0]))
+    sessions.apply_request(request(session.id, 2, [(1, 7), (2, 0)], forgotten=[0]))
     assert offsets(session) == {1: 7, 2: 0}
 
 
 def test_it_is_told_only_what_is_new_and_partitions_with_records_go_to_the_end():
     sessions = Sessions(None)
-    session = sessions.of(request(0, FIRST, [(0, 0), (1, 0)]))
+    session = sessions.apply_request(request(0, FIRST, [(0, 0), (1, 0)]))
     first, second = PartitionKey("t", 0), PartitionKey("t", 1)
-    assert session.is_new(first, 0, 3, has_more=False)
-    assert not session.is_new(first, 0, 3, has_more=False)
-    assert session.is_new(first, 0, 4, has_more=False)
-    assert session.is_new(first, 0, 4, has_more=True)
+    assert session.should_include(first, 0, 3, has_more=False)
+    assert not session.should_include(first, 0, 3, has_more=False)
+    assert session.should_include(first, 0, 4, has_more=False)
+    assert session.should_include(first, 0, 4, has_more=True)
     assert list(session.partitions) == [second, first]
 
 
 def test_a_session_that_is_not_there_or_not_so_far_is_an_error():
     sessions = Sessions(None)
     with pytest.raises(SessionError) as refused:
-        sessions.of(request(7, 3))
+        sessions.apply_request(request(7, 3))
     assert refused.value.code is ErrorCode.fetch_session_id_not_found
-    session = sessions.of(request(0, FIRST, [(0, 0)]))
+    session = sessions.apply_request(request(0, FIRST, [(0, 0)]))
     with pytest.raises(SessionError) as refused:
-        sessions.of(request(session.id, 5))
+        sessions.apply_request(request(session.id, 5))
     assert refused.value.code is ErrorCode.invalid_fetch_session_epoch
-    assert sessions.of(request(session.id, LAST, [(0, 0)])) is None
+    assert sessions.apply_request(request(session.id, LAST, [(0, 0)])) is None
     with pytest.raises(SessionError):
-        sessions.of(request(session.id, 1))
+        sessions.apply_request(request(session.id, 1))

@@ -7,8 +7,8 @@ from millpond_gateway.kafka.peers import (
     FORGOTTEN_SECONDS,
     Peer,
     Peers,
+    decode_heartbeat,
     peer_at,
-    peer_of,
 )
 from millpond_gateway.shared.membership import DEAD_SECONDS
 
@@ -23,7 +23,7 @@ def key(peer: Peer) -> bytes:
 def meet(own: Peer, *others: Peer) -> Peers:
     peers = Peers(own)
     for peer in (own, *others):
-        peers.changed(key(peer), peer.value(), 0.0)
+        peers.record_heartbeat(key(peer), peer.to_heartbeat(), 0.0)
     return peers
 
 
@@ -33,7 +33,7 @@ def beat(peers: Peers, seconds: float, *others: Peer, start: float = 0.0) -> flo
     while now < start + seconds:
         now += BEAT_SECONDS
         for peer in (peers.own, *others):
-            peers.changed(key(peer), peer.value(), now)
+            peers.record_heartbeat(key(peer), peer.to_heartbeat(), now)
     return now
 
 
@@ -48,7 +48,7 @@ def test_all_gateways_see_the_same_owners_and_each_has_a_share():
 def test_only_what_a_gateway_had_moves_when_it_goes():
     peers = meet(ONE, TWO, THREE)
     before = [peers.owner_of("group", f"g{number}") for number in PARTITIONS]
-    peers.changed(key(THREE), None, 1.0)
+    peers.record_heartbeat(key(THREE), None, 1.0)
     after = [peers.owner_of("group", f"g{number}") for number in PARTITIONS]
     assert peers.all == tuple(sorted((ONE, TWO)))
     assert all(new == old for old, new in zip(before, after, strict=True) if old != THREE)
@@ -57,7 +57,7 @@ def test_only_what_a_gateway_had_moves_when_it_goes():
 
 def test_a_silent_gateway_is_gone_unless_this_one_was_cut_off_itself():
     peers = meet(ONE, TWO, THREE)
-    peers.changed(key(ONE), ONE.value(), 1000.0)  # nothing was read for a long time
+    peers.record_heartbeat(key(ONE), ONE.to_heartbeat(), 1000.0)  # nothing was read for a long time
     assert len(peers.all) == 3
     beat(peers, DEAD_SECONDS + BEAT_SECONDS, TWO, start=1000.0)
     assert peers.all == tuple(sorted((ONE, TWO)))
@@ -65,57 +65,57 @@ def test_a_silent_gateway_is_gone_unless_this_one_was_cut_off_itself():
 
 def test_a_new_gateway_gives_those_that_were_there_a_moment_to_show():
     peers = Peers(ONE)
-    assert not peers.has_met
-    peers.read(key(TWO))
-    peers.changed(key(ONE), ONE.value(), 0.0)
-    assert not peers.has_met
-    peers.changed(key(TWO), TWO.value(), 0.1)
-    assert peers.has_met
+    assert not peers.knows_all_peers
+    peers.record_existing(key(TWO))
+    peers.record_heartbeat(key(ONE), ONE.to_heartbeat(), 0.0)
+    assert not peers.knows_all_peers
+    peers.record_heartbeat(key(TWO), TWO.to_heartbeat(), 0.1)
+    assert peers.knows_all_peers
     cannot_write = Peers(ONE)
-    cannot_write.read(key(TWO))
-    assert cannot_write.may_have_others
-    cannot_write.settle()
-    assert not cannot_write.may_have_others
+    cannot_write.record_existing(key(TWO))
+    assert cannot_write.is_discovering
+    cannot_write.stop_discovering()
+    assert not cannot_write.is_discovering
     others_are_gone = Peers(ONE)
-    others_are_gone.read(key(TWO))
+    others_are_gone.record_existing(key(TWO))
     beat(others_are_gone, 2 * BEAT_SECONDS)
-    assert others_are_gone.has_met
+    assert others_are_gone.knows_all_peers
 
 
 def test_values_of_gateways_that_never_come_back_are_deleted_once():
     peers = Peers(ONE)
-    peers.read(key(TWO))
-    peers.read(key(THREE))
+    peers.record_existing(key(TWO))
+    peers.record_existing(key(THREE))
     now = beat(peers, DEAD_SECONDS, THREE)
     assert TWO not in peers.all
-    assert peers.forgotten() == []
+    assert peers.forget_long_dead() == []
     beat(peers, FORGOTTEN_SECONDS, THREE, start=now)
-    assert peers.forgotten() == [key(TWO)]
-    assert peers.forgotten() == []
+    assert peers.forget_long_dead() == [key(TWO)]
+    assert peers.forget_long_dead() == []
 
 
 def test_a_guessed_address_is_used_only_among_several_gateways():
     peers = Peers(ONE, is_advertised=False)
     assert peers.address_of(ONE, ("localhost", 1)) == ("localhost", 1)
-    peers.changed(key(TWO), TWO.value(), 0.0)
+    peers.record_heartbeat(key(TWO), TWO.to_heartbeat(), 0.0)
     assert peers.address_of(ONE, ("localhost", 1)) == (ONE.host, ONE.port)
     assert peers.address_of(TWO, ("localhost", 1)) == (TWO.host, TWO.port)
 
 
 def test_a_heartbeat_is_stored_as_older_gateways_read_it():
-    assert ONE.value() == b'{"id":816666990,"host":"10.0.0.1","port":9092,"rack":""}'
+    assert ONE.to_heartbeat() == b'{"id":816666990,"host":"10.0.0.1","port":9092,"rack":""}'
 
 
 def test_a_restarted_gateway_does_not_wait_for_its_earlier_run():
     peers = Peers(ONE)
-    peers.read(key(ONE))
-    peers.changed(key(ONE), ONE.value(), 0.0)
-    assert peers.has_met
+    peers.record_existing(key(ONE))
+    peers.record_heartbeat(key(ONE), ONE.to_heartbeat(), 0.0)
+    assert peers.knows_all_peers
     beat(peers, FORGOTTEN_SECONDS)
-    assert (peers.all, peers.forgotten()) == ((ONE,), [])
+    assert (peers.all, peers.forget_long_dead()) == ((ONE,), [])
 
 
 def test_values_in_other_words_are_no_gateway():
-    assert peer_of(ONE.value()) == ONE
+    assert decode_heartbeat(ONE.to_heartbeat()) == ONE
     for value in (b"", b"[]", b"{}", b'{"id": "x", "host": "h", "port": 1}', b"\xff"):
-        assert peer_of(value) is None
+        assert decode_heartbeat(value) is None

@@ -43,4 +43,4 @@ _ALL: Final = (
 )
 
 APIS: Final[Mapping[int, Api]] = MappingProxyType({api.key: api for api in _ALL})
-"""By key. ApiVersions (18) is answered by the connection itself."""
+"""The supported APIs by API key. ApiVersions (18) is answered by the connection itself."""

@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 class Caller:
-    """A connected client, from its first request to the end of its connection."""
+    """A connected Kafka client: its address, credential and per-connection state."""
 
     def __init__(
         self, gateway: Gateway, host: str, reached_at: tuple[str, int], *, is_encrypted: bool
@@ -42,7 +42,7 @@ class Caller:
         self.credential = ANONYMOUS
         self.cluster: Cluster
         """The connection to the cluster, with this client's rights."""
-        self.become(self.credential)
+        self.use_credential(self.credential)
 
     @property
     def must_authenticate(self) -> bool:
@@ -50,7 +50,7 @@ class Caller:
         is_refused = self.credential == ANONYMOUS and self.gateway.clusters.refuses_anonymous
         return self.sign_in is not None or is_refused
 
-    def become(self, credential: Credential) -> None:
+    def use_credential(self, credential: Credential) -> None:
         """Give the client the rights of this credential. If the cluster refuses the credential, `await
         caller.cluster.client()` raises Unauthenticated. Raises the errors of `Pool.use`.
         """
@@ -62,8 +62,8 @@ class Caller:
         self._parts.clear()
 
     def part(self, kind: Callable[[Caller], T]) -> T:
-        """Return the state that a part of the gateway keeps for this client until its identity changes: one
-        `kind(caller)`, created on first use.
+        """Return this client's instance of `kind`, such as its fetch session. It is created as `kind(caller)`
+        on first use, and dropped when the client's identity changes.
         """
         if kind not in self._parts:
             self._parts[kind] = kind(self)
@@ -73,14 +73,14 @@ class Caller:
         """Call `work` when the connection ends or the client's identity changes."""
         self._leaving.callback(work)
 
-    def left(self) -> None:
-        """Release what the client held, once its connection has ended."""
+    def close(self) -> None:
+        """Run the cleanup callbacks and release the pooled connection, once the client has disconnected."""
         self._leaving.close()
 
 
 @dataclass(slots=True)
 class Call:
-    """One request. `types` builds the parts of its answer."""
+    """One decoded request and its client. `types` builds the response in the request's version."""
 
     caller: Caller
     request: Any
@@ -95,8 +95,10 @@ class Call:
         return self.caller.gateway
 
 
-class Later(NamedTuple):
-    """An answer that takes a while. The client's next requests are begun meanwhile, and answered after it."""
+class DeferredAnswer(NamedTuple):
+    """A handler's deferred response. The client's next requests start meanwhile, and are answered after
+    it.
+    """
 
     answer: Awaitable[Any]
 
@@ -109,7 +111,7 @@ A MillpondError that it raises becomes an answer with that error alone, if this 
 
 
 class Api(NamedTuple):
-    """One kind of request, with the versions that the gateway speaks."""
+    """One Kafka API: its key, the range of versions that the gateway supports, and its handler."""
 
     key: int
     lowest: int

@@ -11,9 +11,9 @@ from typing import Any, Final
 from kio.schema.errors import ErrorCode
 
 from millpond.errors import MillpondError
-from millpond_gateway.kafka.calls import Api, Call, Caller, Later
+from millpond_gateway.kafka.calls import Api, Call, Caller, DeferredAnswer
 from millpond_gateway.kafka.handlers import versions
-from millpond_gateway.kafka.handlers.sasl import advance
+from millpond_gateway.kafka.handlers.sasl import handle_sasl_message
 from millpond_gateway.kafka.protocol.errors import code_of
 from millpond_gateway.kafka.protocol.messages import Header, Malformed, Types, header_of, types_of
 from millpond_gateway.shared.listener import Link
@@ -28,8 +28,8 @@ LEFT_SECONDS: Final = 5.0
 _log: Final = logging.getLogger("millpond")
 
 
-class _Slot:
-    """Holds the position of an answer in the order of one client's answers."""
+class _AnswerSlot:
+    """A placeholder for one response, which keeps a client's responses in the order of its requests."""
 
     __slots__ = ("data", "is_done", "size")
 
@@ -48,7 +48,7 @@ class Connection:
         self._caller = caller
         self._loop = asyncio.get_running_loop()
         self._frames: deque[bytes] = deque()
-        self._slots: deque[_Slot] = deque()
+        self._slots: deque[_AnswerSlot] = deque()
         self._bytes = 0
         """The size of all unanswered requests."""
         self._arrived = 0
@@ -61,9 +61,9 @@ class Connection:
         self._changed = asyncio.Event()
         """Set when there is a request, or room to begin one."""
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._start(self._work(), "kafka-client")
+        self._start_task(self._process_requests(), "kafka-client")
 
-    def _start(self, work: Any, name: str) -> None:
+    def _start_task(self, work: Any, name: str) -> None:
         task = self._caller.gateway.background.start(work, name)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -73,17 +73,17 @@ class Connection:
     def received(self, frame: bytes) -> None:
         """Queue a complete request."""
         self._frames.append(frame)
-        self._count(len(frame))
+        self._count_bytes(len(frame))
         self._pause_or_resume_reading()
         self._changed.set()
 
-    def arriving(self, size: int) -> None:
+    def set_partial_bytes(self, size: int) -> None:
         """Record that this many bytes of an incomplete request have arrived."""
         more, self._arrived = size - self._arrived, size
         self._caller.gateway.backlog.add(more)
         self._pause_or_resume_reading()
 
-    def stalled(self, *, is_stalled: bool) -> None:
+    def set_stalled(self, *, is_stalled: bool) -> None:
         """Record that the client has stopped reading, or has resumed."""
         self._is_stalled = is_stalled
         self._pause_or_resume_reading()
@@ -93,23 +93,23 @@ class Connection:
         """Handle the end of the connection. A client that waits for answers will resend its requests. One
         with acks=0 considers its records delivered, so they are still written.
         """
-        self.arriving(0)
+        self.set_partial_bytes(0)
         self._is_lost = True
         if self._caller.wants_answers or self.is_idle:
-            self._end()
+            self._cancel_and_release()
         else:
-            self._ending = self._loop.call_later(LEFT_SECONDS, self._end)
-            self.stalled(is_stalled=False)
+            self._ending = self._loop.call_later(LEFT_SECONDS, self._cancel_and_release)
+            self.set_stalled(is_stalled=False)
 
-    def _end(self) -> None:
+    def _cancel_and_release(self) -> None:
         """Cancel the requests in progress, and release the client."""
         if self._ending is not None:
             self._ending.cancel()
         for task in self._tasks:
             task.cancel()
-        self._count(-self._bytes)
+        self._count_bytes(-self._bytes)
         self._slots.clear()
-        self._caller.left()
+        self._caller.close()
 
     @property
     def is_idle(self) -> bool:
@@ -121,7 +121,8 @@ class Connection:
         """Whether the client has to sign in before anything else is served."""
         return self._caller.must_authenticate
 
-    def _count(self, size: int) -> None:
+    def _count_bytes(self, size: int) -> None:
+        """Add to the bytes of unanswered requests, for this client and for the gateway's backlog."""
         self._bytes += size
         self._caller.gateway.backlog.add(size)
 
@@ -144,33 +145,33 @@ class Connection:
         is_arriving = self._arrived > 0 and not is_busy
         if is_arriving is not self._is_in_line:
             self._is_in_line = is_arriving
-            (backlog.begin if is_arriving else backlog.end)(self._pause_or_resume_reading)
+            (backlog.add_partial if is_arriving else backlog.remove_partial)(self._pause_or_resume_reading)
         has_to_wait = bool(self._bytes or self._arrived) and not backlog.has_room_for(
             self._pause_or_resume_reading
         )
         if has_to_wait:
-            backlog.wait(self._pause_or_resume_reading)
+            backlog.call_when_room(self._pause_or_resume_reading)
         self._link.set_reading(is_wanted=not (is_busy or has_to_wait))
 
-    async def _work(self) -> None:
-        """Begin requests in their order."""
+    async def _process_requests(self) -> None:
+        """Start the queued requests in order, whenever there is room for another."""
         while True:
             while not (self._frames and self._has_room):
                 self._changed.clear()
                 await self._changed.wait()
             frame = self._frames.popleft()
-            slot = _Slot(len(frame))
+            slot = _AnswerSlot(len(frame))
             self._slots.append(slot)
             try:
                 if self._caller.sign_in is not None and self._caller.sign_in.is_bare:
-                    answer = await advance(self._caller, self._caller.sign_in, frame)
+                    answer = await handle_sasl_message(self._caller, self._caller.sign_in, frame)
                     self._complete_slot(slot, len(answer).to_bytes(4) + answer)
                     continue
                 header = header_of(frame)
                 self._caller.client_id = header.client_id
-                await self._answer(slot, header, frame)
+                await self._handle_request(slot, header, frame)
             except (Malformed, MillpondError) as error:
-                self._caller.gateway.closed(self._caller.host, error)
+                self._caller.gateway.log_closed_connection(self._caller.host, error)
                 self._link.close()
                 return
             except Exception:  # a fault of ours, which must not leave the client without an answer for ever
@@ -178,9 +179,9 @@ class Connection:
                 self._link.close()
                 return
 
-    async def _answer(self, slot: _Slot, header: Header, frame: bytes) -> None:
+    async def _handle_request(self, slot: _AnswerSlot, header: Header, frame: bytes) -> None:
         if header.key == versions.KEY:
-            self._finish(slot, header.correlation_id, *self._versions(header, frame))
+            self._send_answer(slot, header.correlation_id, *self._answer_api_versions(header, frame))
             return
         api = self._apis.get(header.key)
         if api is None or not api.lowest <= header.version <= api.highest:
@@ -189,35 +190,40 @@ class Connection:
             raise Malformed(f"request {header.key} came before the client had signed in")
         types = types_of(header.key, header.version)
         call = Call(self._caller, types.read(frame, header.end), header.version, types, self._loop.time())
-        answer = await self._outcome(call, api.handle(call))
-        if isinstance(answer, Later):
-            self._start(self._later(slot, header, call, answer.answer), "kafka-answer")
+        answer = await self._answer_or_error_response(call, api.handle(call))
+        if isinstance(answer, DeferredAnswer):
+            self._start_task(self._finish_deferred(slot, header, call, answer.answer), "kafka-answer")
         else:
-            self._finish(slot, header.correlation_id, types, answer)
+            self._send_answer(slot, header.correlation_id, types, answer)
             if self._caller.is_refused:
                 self._link.close()
 
-    async def _later(self, slot: _Slot, header: Header, call: Call, answer: Awaitable[Any]) -> None:
+    async def _finish_deferred(
+        self, slot: _AnswerSlot, header: Header, call: Call, answer: Awaitable[Any]
+    ) -> None:
         try:
-            self._finish(slot, header.correlation_id, call.types, await self._outcome(call, answer))
+            self._send_answer(
+                slot, header.correlation_id, call.types, await self._answer_or_error_response(call, answer)
+            )
         except MillpondError as error:
-            self._caller.gateway.closed(self._caller.host, error)
+            self._caller.gateway.log_closed_connection(self._caller.host, error)
             self._link.close()
         except Exception:  # a fault of ours, which must not leave the client without an answer for ever
             _log.exception("a request of a Kafka client at %s failed", self._caller.host)
             self._link.close()
 
-    async def _outcome(self, call: Call, answer: Awaitable[Any]) -> Any:
+    async def _answer_or_error_response(self, call: Call, answer: Awaitable[Any]) -> Any:
         """Await a handler's answer. An error of the cluster becomes an error response if the API has one."""
         try:
             return await answer
         except MillpondError as error:
-            refusal = call.types.refusal(code_of(error))
+            refusal = call.types.error_response(code_of(error))
             if refusal is None:
                 raise
             return refusal
 
-    def _versions(self, header: Header, frame: bytes) -> tuple[Types, Any]:
+    def _answer_api_versions(self, header: Header, frame: bytes) -> tuple[Types, Any]:
+        """Answer ApiVersions. An unsupported version gets an error in version 0."""
         if 0 <= header.version <= versions.HIGHEST:
             types = types_of(versions.KEY, header.version)
             types.read(frame, header.end)
@@ -225,19 +231,19 @@ class Connection:
         types = types_of(versions.KEY, 0)
         return types, versions.api_versions(types, self._apis, ErrorCode.unsupported_version)
 
-    def _finish(self, slot: _Slot, correlation_id: int, types: Types, answer: Any) -> None:
-        """Send an answer, when those before it are sent."""
+    def _send_answer(self, slot: _AnswerSlot, correlation_id: int, types: Types, answer: Any) -> None:
+        """Encode a response, and send it once all earlier ones are sent."""
         self._complete_slot(slot, b"" if answer is None else types.write(correlation_id, answer))
 
-    def _complete_slot(self, slot: _Slot, data: bytes) -> None:
+    def _complete_slot(self, slot: _AnswerSlot, data: bytes) -> None:
         slot.data, slot.is_done = data, True
         slots = self._slots
         while slots and slots[0].is_done:
             first = slots.popleft()
-            self._count(-first.size)
+            self._count_bytes(-first.size)
             if first.data:
                 self._link.write(first.data)
         if self._is_lost and self.is_idle:
-            self._end()
+            self._cancel_and_release()
         self._pause_or_resume_reading()
         self._changed.set()

@@ -1,6 +1,4 @@
-"""Cuts the bytes of a Kafka client into requests, each of which begins with its size, and closes the links of
-clients that are too slow.
-"""
+"""Splits a Kafka client's bytes into size-prefixed requests, and disconnects clients that are too slow."""
 
 from __future__ import annotations
 
@@ -74,15 +72,15 @@ class KafkaLink(Link):
             return
         self._received_at = self._loop.time()
         if not self._partial:
-            self._cut(self._connection, data)
+            self._split_requests(self._connection, data)
             return
         self._partial += data
         if len(self._partial) >= self._needed_bytes:
-            self._cut(self._connection, bytes(self._partial))
+            self._split_requests(self._connection, bytes(self._partial))
         else:
-            self._connection.arriving(len(self._partial))
+            self._connection.set_partial_bytes(len(self._partial))
 
-    def _cut(self, connection: Connection, data: bytes) -> None:
+    def _split_requests(self, connection: Connection, data: bytes) -> None:
         """Pass on the complete requests in `data`, and keep the rest."""
         at = 0
         self._needed_bytes = 4
@@ -90,7 +88,7 @@ class KafkaLink(Link):
             size = int.from_bytes(data[at : at + 4], signed=True)
             is_early = size > UNAUTHENTICATED_BYTES_MAX and connection.must_authenticate
             if is_early or not 0 <= size <= REQUEST_BYTES_MAX:
-                self._gateway.closed(self._host, f"its request would have {size} bytes")
+                self._gateway.log_closed_connection(self._host, f"its request would have {size} bytes")
                 self.close()
                 return
             if len(data) - at < 4 + size:
@@ -101,25 +99,25 @@ class KafkaLink(Link):
         if self._partial or at < len(data):
             self._partial = bytearray(data[at:])
             self._partial_since = self._received_at
-            connection.arriving(len(self._partial))
+            connection.set_partial_bytes(len(self._partial))
 
     def pause_writing(self) -> None:
         self._stalled_at = self._loop.time()
         if self._connection is not None:
-            self._connection.stalled(is_stalled=True)
+            self._connection.set_stalled(is_stalled=True)
 
     def resume_writing(self) -> None:
         self._stalled_at = None
         if self._connection is not None:
-            self._connection.stalled(is_stalled=False)
+            self._connection.set_stalled(is_stalled=False)
 
     def close(self) -> None:
         super().close()
         self._partial = bytearray()
         if self._connection is not None:
-            self._connection.arriving(0)
+            self._connection.set_partial_bytes(0)
 
-    def check(self, now: float, *, is_crowded: bool) -> None:
+    def enforce_timeouts(self, now: float, *, is_crowded: bool) -> None:
         """Close the link if its client is idle, does not read, or does not finish a request in time.
 
         `is_crowded`: other clients are waiting for room in the backlog.
@@ -133,7 +131,7 @@ class KafkaLink(Link):
         elif self._partial and now > self._partial_since + (
             CROWDED_SECONDS if is_crowded else ARRIVE_SECONDS
         ):
-            self._gateway.closed(self._host, "its request did not arrive in time")
+            self._gateway.log_closed_connection(self._host, "its request did not arrive in time")
             self.close()
         elif now > self._received_at + IDLE_SECONDS:
             self.close()
@@ -146,4 +144,4 @@ async def check_links(gateway: Gateway, links: Collection[KafkaLink]) -> None:
         now = asyncio.get_running_loop().time()
         is_crowded = gateway.backlog.is_full  # read before closing a link makes room
         for link in list(links):
-            link.check(now, is_crowded=is_crowded)
+            link.enforce_timeouts(now, is_crowded=is_crowded)

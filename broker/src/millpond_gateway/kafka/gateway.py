@@ -1,4 +1,4 @@
-"""What all clients of one Kafka gateway share."""
+"""The options and state that all clients of one Kafka gateway share."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Options:
     creates_topics: bool = True
     """Whether a missing topic is created when a client asks for that."""
     delivery_s: float = 5.0
-    """How long the gateway itself tries to write something. Clients say how long they wait."""
+    """The delivery timeout of the gateway's own producer. Clients' requests have their own timeouts."""
     rack: str = ""
     """The rack that this gateway advertises."""
     is_on_demand: bool = False
@@ -64,11 +64,11 @@ class Backlog:
             for go_on in waiting:
                 go_on()
 
-    def begin(self, go_on: Callable[[], None]) -> None:
+    def add_partial(self, go_on: Callable[[], None]) -> None:
         """Register a request that has arrived in part."""
         self._arriving[go_on] = None
 
-    def end(self, go_on: Callable[[], None]) -> None:
+    def remove_partial(self, go_on: Callable[[], None]) -> None:
         """Remove a partial request that is complete or abandoned. In a full backlog, the next one resumes."""
         del self._arriving[go_on]
         if self.is_full and self._arriving:
@@ -78,7 +78,7 @@ class Backlog:
         """Whether to keep reading from a client that has bytes in the backlog."""
         return not self.is_full or go_on == next(iter(self._arriving), None)
 
-    def wait(self, go_on: Callable[[], None]) -> None:
+    def call_when_room(self, go_on: Callable[[], None]) -> None:
         """Register `go_on` to be called when the backlog has room again."""
         self._waiting[go_on] = None
 
@@ -101,7 +101,7 @@ class Gateway:
         """Set when the first client has connected."""
         self._parts: dict[Callable[[Gateway], Any], Any] = {}
 
-    def closed(self, host: str, reason: object) -> None:
+    def log_closed_connection(self, host: str, reason: object) -> None:
         """Log why a client's connection was closed. The rate is limited, since clients reconnect at once."""
         self._closed += 1
         now = asyncio.get_running_loop().time()
@@ -111,8 +111,8 @@ class Gateway:
             self._closed, self._closed_at = 0, now
 
     def part(self, kind: Callable[[Gateway], T]) -> T:
-        """Return the state that a part of the gateway, such as its groups, keeps for all clients: one
-        `kind(gateway)`, created on first use.
+        """Return the gateway's single instance of `kind`, such as its registry of groups. It is created as
+        `kind(gateway)` on first use.
         """
         if kind not in self._parts:
             self._parts[kind] = kind(self)

@@ -27,7 +27,9 @@ _log: Final = logging.getLogger("millpond")
 
 
 class Heartbeats:
-    """Writes this gateway's heartbeats with its own rights, and passes all that it reads to `Peers`."""
+    """Writes this gateway's heartbeats with its own rights, and passes every heartbeat it reads to
+    `Peers`.
+    """
 
     def __init__(self, clusters: Pool[Cluster], peers: Peers) -> None:
         self._clusters = clusters
@@ -49,34 +51,34 @@ class Heartbeats:
         while not self._is_stopping:
             try:
                 with self._clusters.use(ANONYMOUS) as cluster:
-                    await self._exchange(await cluster.client())
+                    await self._exchange_heartbeats(await cluster.client())
             except MillpondError as error:
                 if not self._has_warned and not self._is_stopping:
                     self._has_warned = True
                     _log.warning("Kafka gateways do not know of each other for now: %s", error)
-                await self._pause(RETRY_SECONDS)
+                await self._sleep_unless_woken(RETRY_SECONDS)
 
-    async def _pause(self, seconds: float) -> None:
+    async def _sleep_unless_woken(self, seconds: float) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._wake.wait()
         if not self._is_stopping:
             self._wake.clear()
 
-    async def _exchange(self, client: millpond.Client) -> None:
+    async def _exchange_heartbeats(self, client: millpond.Client) -> None:
         await client.admin.create_topic(GATEWAYS, partitions=1, config=CONFIG, exist_ok=True)
         table: Any = client.table(GATEWAYS, on_change=self._on_heartbeat)
         try:
             await table
             for key in table:
-                self._peers.read(key)
+                self._peers.record_existing(key)
             self._has_warned = False
-            self._loop.call_later(SETTLE_SECONDS, self._peers.settle)
+            self._loop.call_later(SETTLE_SECONDS, self._peers.stop_discovering)
             while not self._is_stopping:
-                await table.set(self._key, self._peers.own.value(), timeout=WRITE_SECONDS)
-                for key in self._peers.forgotten():
+                await table.set(self._key, self._peers.own.to_heartbeat(), timeout=WRITE_SECONDS)
+                for key in self._peers.forget_long_dead():
                     await table.delete(key, timeout=WRITE_SECONDS)
-                await self._pause(BEAT_SECONDS)
+                await self._sleep_unless_woken(BEAT_SECONDS)
             with suppress(MillpondError):  # the others will notice the silence
                 await table.delete(self._key, timeout=LEAVE_SECONDS)
         finally:
@@ -85,7 +87,7 @@ class Heartbeats:
 
     def _on_heartbeat(self, key: bytes, value: bytes | None) -> None:
         before = self._peers.all
-        self._peers.changed(key, value, self._loop.time())
+        self._peers.record_heartbeat(key, value, self._loop.time())
         if set(self._peers.all) - set(before):
             self._wake.set()  # answer a new gateway at once
         if self._peers.all != before:

@@ -22,14 +22,14 @@ FORGOTTEN_SECONDS: Final = 300.0
 
 
 class Peer(NamedTuple):
-    """A gateway, as clients know it."""
+    """A gateway as Kafka clients see it: a broker with an id, an address and a rack."""
 
     id: int
     host: str
     port: int
     rack: str = ""
 
-    def value(self) -> bytes:
+    def to_heartbeat(self) -> bytes:
         """Encode this gateway's heartbeat."""
         return json.dumps(self._asdict(), separators=(",", ":")).encode()
 
@@ -40,7 +40,7 @@ def peer_at(host: str, port: int, rack: str = "") -> Peer:
     return Peer(1 + int.from_bytes(digest) % (ID_MAX - 1), host, port, rack)
 
 
-def peer_of(value: bytes) -> Peer | None:
+def decode_heartbeat(value: bytes) -> Peer | None:
     """Decode a heartbeat. Returns None for an unknown format, which a later version may write."""
     try:
         found = json.loads(value)
@@ -50,7 +50,7 @@ def peer_of(value: bytes) -> Peer | None:
 
 
 class Peers:
-    """The gateways that are alive, and what each of them owns. `own` is this gateway."""
+    """The live gateways, and which of them owns each partition, group and transaction. `own` is this one."""
 
     def __init__(self, own: Peer, *, is_advertised: bool = True) -> None:
         """`is_advertised`: clients can reach this gateway at its address. Otherwise the address is a guess,
@@ -65,13 +65,13 @@ class Peers:
 
     # --- membership ---------------------------------------------------------------------------------------
 
-    def read(self, key: bytes) -> None:
+    def record_existing(self, key: bytes) -> None:
         """Record a key that was in the topic when this gateway opened it."""
         self._members.record_existing(key, None)
 
-    def changed(self, key: bytes, value: bytes | None, now: float) -> None:
+    def record_heartbeat(self, key: bytes, value: bytes | None, now: float) -> None:
         """Record a heartbeat, or with None that a gateway has left. `now` is monotonic time."""
-        peer = None if value is None else peer_of(value)
+        peer = None if value is None else decode_heartbeat(value)
         if peer is None:
             self._members.remove(key)
         elif peer.id == self.own.id:
@@ -84,20 +84,20 @@ class Peers:
         )
 
     @property
-    def has_met(self) -> bool:
+    def knows_all_peers(self) -> bool:
         """Whether this gateway has joined, and knows all others that are alive."""
-        return self._members.joined_at is not None and not self.may_have_others
+        return self._members.joined_at is not None and not self.is_discovering
 
     @property
-    def may_have_others(self) -> bool:
+    def is_discovering(self) -> bool:
         """Whether gateways that were found in the topic still have time to show that they are alive."""
         return self._members.clock < BEAT_SECONDS and not self._is_settled and self._members.has_unconfirmed
 
-    def settle(self) -> None:
-        """Stop waiting for those gateways, even if this one has not been able to write a heartbeat."""
+    def stop_discovering(self) -> None:
+        """Stop waiting for unconfirmed gateways, even if this one has not been able to write a heartbeat."""
         self._is_settled = True
 
-    def forgotten(self) -> list[bytes]:
+    def forget_long_dead(self) -> list[bytes]:
         """Forget the gateways that have long been dead, and return their keys."""
         keys = self._members.members_silent_for(FORGOTTEN_SECONDS)
         for key in keys:
@@ -122,12 +122,12 @@ class Peers:
             return self.own
         # Rendezvous hashing: when a gateway joins or leaves, only its own share moves.
         key = f"{kind}/{name}/{partition}/"
-        return max(self.all, key=lambda peer: _weight(f"{key}{peer.id}"))
+        return max(self.all, key=lambda peer: _rendezvous_weight(f"{key}{peer.id}"))
 
-    def is_own(self, kind: str, name: str, partition: int = 0) -> bool:
+    def owns(self, kind: str, name: str, partition: int = 0) -> bool:
         """Whether this gateway owns a partition, group or transaction."""
         return self.owner_of(kind, name, partition).id == self.own.id
 
 
-def _weight(key: str) -> bytes:
+def _rendezvous_weight(key: str) -> bytes:
     return hashlib.blake2b(key.encode(), digest_size=8).digest()

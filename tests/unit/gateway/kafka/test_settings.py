@@ -9,14 +9,14 @@ import pytest
 from millpond.errors import InvalidConfig
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_gateway.kafka.handlers.topic_settings import (
-    OF_FILES,
-    ONLY,
+    FILE_LAYOUT_SETTINGS,
+    FIXED_SETTINGS,
     OWN,
     SETTINGS,
     UNLIMITED,
     from_kafka,
-    in_kafkas_words,
     to_kafka,
+    with_kafka_setting_name,
 )
 
 DEFAULTS = {
@@ -91,12 +91,14 @@ def test_what_has_no_counterpart_is_refused_by_its_name(name: str, value: str):
 
 
 def test_what_the_cluster_refuses_has_the_name_that_the_client_gave():
-    assert in_kafkas_words(InvalidConfig(key="segment_bytes", reason="x")).key == "segment.bytes"
-    assert in_kafkas_words(InvalidConfig(key="schema", reason="x")).key == "millpond.schema"
+    assert with_kafka_setting_name(InvalidConfig(key="segment_bytes", reason="x")).key == "segment.bytes"
+    assert with_kafka_setting_name(InvalidConfig(key="schema", reason="x")).key == "millpond.schema"
 
-    assert in_kafkas_words(InvalidConfig(key="segment.ms", reason="x")).key == "segment.ms"
+    assert with_kafka_setting_name(InvalidConfig(key="segment.ms", reason="x")).key == "segment.ms"
 
 
 def test_each_name_has_one_meaning():
     names = [setting.name for setting in SETTINGS]
-    assert len({*names, *ONLY, *OF_FILES}) == len(names) + len(ONLY) + len(OF_FILES)
+    assert len({*names, *FIXED_SETTINGS, *FILE_LAYOUT_SETTINGS}) == len(names) + len(FIXED_SETTINGS) + len(
+        FILE_LAYOUT_SETTINGS
+    )

@@ -1,4 +1,4 @@
-"""Requests of Kafka's tools about groups. They see the groups of the SDK's clients too."""
+"""Kafka's admin requests that list, describe and delete groups. They cover the SDK's groups too."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from kio.schema.errors import ErrorCode
 from millpond import TopicPartition
 from millpond.errors import MillpondError, UnknownGroup
 from millpond.gateways import committed_offsets, set_offsets, view_of
-from millpond_gateway.kafka.calls import Call, Later
+from millpond_gateway.kafka.calls import Call, DeferredAnswer
 from millpond_gateway.kafka.groups.all_groups import groups_of
 from millpond_gateway.kafka.groups.group import Group
 from millpond_gateway.kafka.groups.members import Code, State
-from millpond_gateway.kafka.groups.offsets import without_offsets
-from millpond_gateway.kafka.groups.protocol import CONSUMER, assignment_of
+from millpond_gateway.kafka.groups.offsets import commits_hiding_offsets
+from millpond_gateway.kafka.groups.protocol import CONSUMER, encode_assignment
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 
@@ -37,16 +37,16 @@ _STATES: Final[Mapping[str, State]] = MappingProxyType(
 
 async def list_groups(call: Call) -> Any:
     """ListGroups: the groups that this gateway coordinates, with or without members."""
-    return Later(_list(call))
+    return DeferredAnswer(_list_groups(call))
 
 
-async def _list(call: Call) -> Any:
+async def _list_groups(call: Call) -> Any:
     request, types, groups = call.request, call.types, groups_of(call)
     client = await call.caller.cluster.client()
     listed = {
         each.group: (CONSUMER, _STATES.get(each.state, State.STABLE))
         for each in await client.admin.list_groups(timeout=ASK_SECONDS)
-        if groups.refusal(each.group) is Code.NONE
+        if groups.check_coordinator(each.group) is Code.NONE
     }
     for name, group in groups.active.items():
         listed[name] = group.machine.protocol_type or CONSUMER, group.machine.state
@@ -68,17 +68,17 @@ async def _list(call: Call) -> Any:
 
 async def describe_groups(call: Call) -> Any:
     """DescribeGroups: the members of groups, and their assignments."""
-    return Later(_describe_all(call))
+    return DeferredAnswer(_describe_groups(call))
 
 
-async def _describe_all(call: Call) -> Any:
-    found = await asyncio.gather(*(_describe(call, name) for name in call.request.groups))
+async def _describe_groups(call: Call) -> Any:
+    found = await asyncio.gather(*(_describe_group(call, name) for name in call.request.groups))
     return call.types.DescribeGroupsResponse(throttle_time=NO_TIME, groups=tuple(found))
 
 
-async def _describe(call: Call, name: str) -> Any:
+async def _describe_group(call: Call, name: str) -> Any:
     groups = groups_of(call)
-    if (refusal := groups.refusal(name)) is not Code.NONE:
+    if (refusal := groups.check_coordinator(name)) is not Code.NONE:
         return _group_description(call, name, "", code=ErrorCode(refusal))
     group = groups.find(name)
     if group is not None and group.machine.members:
@@ -88,7 +88,7 @@ async def _describe(call: Call, name: str) -> Any:
             group.machine.state,
             group.machine.protocol_type or "",
             protocol=group.machine.protocol or "",
-            members=_members(call, group),
+            members=_describe_members(call, group),
         )
     try:
         client = await call.caller.cluster.client()
@@ -105,14 +105,14 @@ async def _describe(call: Call, name: str) -> Any:
             client_id=member.client_id,
             client_host=f"/{member.address.rpartition(':')[0]}",
             member_metadata=b"",
-            member_assignment=assignment_of(member.partitions),
+            member_assignment=encode_assignment(member.partitions),
         )
         for member in ours.members
     )
     return _group_description(call, name, _STATES.get(ours.state, State.STABLE), CONSUMER, members=members)
 
 
-def _members(call: Call, group: Group) -> tuple[Any, ...]:
+def _describe_members(call: Call, group: Group) -> tuple[Any, ...]:
     is_stable = group.machine.state is State.STABLE  # Kafka shows nothing of an assignment that changes
     return tuple(
         call.types.DescribedGroupMember(
@@ -153,13 +153,13 @@ def _group_description(
 
 
 async def delete_groups(call: Call) -> Any:
-    """Delete groups without members, and their offsets."""
-    return Later(_delete_all(call))
+    """DeleteGroups: delete groups without members, and their offsets."""
+    return DeferredAnswer(_delete_groups(call))
 
 
-async def _delete_all(call: Call) -> Any:
+async def _delete_groups(call: Call) -> Any:
     names = call.request.groups_names
-    codes = await asyncio.gather(*(_delete(call, name) for name in names))
+    codes = await asyncio.gather(*(_delete_group(call, name) for name in names))
     return call.types.DeleteGroupsResponse(
         throttle_time=NO_TIME,
         results=tuple(
@@ -169,12 +169,12 @@ async def _delete_all(call: Call) -> Any:
     )
 
 
-async def _delete(call: Call, name: str) -> ErrorCode:
-    if (refusal := groups_of(call).refusal(name)) is not Code.NONE:
+async def _delete_group(call: Call, name: str) -> ErrorCode:
+    if (refusal := groups_of(call).check_coordinator(name)) is not Code.NONE:
         return ErrorCode(refusal)
     try:
         client = await call.caller.cluster.client()
-        await groups_of(call).has_ended(name)
+        await groups_of(call).wait_for_leaving_delegates(name)
         await client.admin.delete_group(name, timeout=ASK_SECONDS)
     except MillpondError as error:
         return code_of(error)
@@ -185,7 +185,7 @@ async def offset_delete(call: Call) -> Any:
     """OffsetDelete. Brokers can only delete all offsets of a group together, so single ones are hidden from
     Kafka clients instead.
     """
-    return Later(_delete_offsets(call))
+    return DeferredAnswer(_delete_offsets(call))
 
 
 async def _delete_offsets(call: Call) -> Any:
@@ -195,10 +195,10 @@ async def _delete_offsets(call: Call) -> Any:
         for topic in request.topics
         for each in topic.partitions
     }
-    code = await _forget(call, request.group_id, wanted)
+    code = await _hide_offsets(call, request.group_id, wanted)
     known = view_of(await call.caller.cluster.client()).topics if code is NONE else {}
 
-    def answer(topic: str, number: int) -> Any:
+    def partition_response(topic: str, number: int) -> Any:
         exists = topic in known and 0 <= number < len(known[topic].partitions)
         return types.OffsetDeleteResponsePartition(
             partition_index=number, error_code=NONE if exists else ErrorCode.unknown_topic_or_partition
@@ -212,15 +212,20 @@ async def _delete_offsets(call: Call) -> Any:
         else tuple(
             types.OffsetDeleteResponseTopic(
                 name=topic.name,
-                partitions=tuple(answer(topic.name, each.partition_index) for each in topic.partitions),
+                partitions=tuple(
+                    partition_response(topic.name, each.partition_index) for each in topic.partitions
+                ),
             )
             for topic in request.topics
         ),
     )
 
 
-async def _forget(call: Call, name: str, partitions: Iterable[TopicPartition]) -> ErrorCode:
-    if (refusal := groups_of(call).refusal(name)) is not Code.NONE:
+async def _hide_offsets(call: Call, name: str, partitions: Iterable[TopicPartition]) -> ErrorCode:
+    """Hide a group's offsets in these partitions from Kafka clients. Deletes the group if it has no
+    others.
+    """
+    if (refusal := groups_of(call).check_coordinator(name)) is not Code.NONE:
         return ErrorCode(refusal)
     try:
         client = await call.caller.cluster.client()
@@ -230,8 +235,10 @@ async def _forget(call: Call, name: str, partitions: Iterable[TopicPartition]) -
         if offsets.keys().isdisjoint(partitions):
             return NONE
         if not offsets.keys() - set(partitions):
-            return await _delete(call, name)
-        await set_offsets(client, name, await without_offsets(client, name, partitions), timeout=ASK_SECONDS)
+            return await _delete_group(call, name)
+        await set_offsets(
+            client, name, await commits_hiding_offsets(client, name, partitions), timeout=ASK_SECONDS
+        )
     except MillpondError as error:
         return code_of(error)
     return NONE

@@ -15,7 +15,7 @@ from millpond.gateways import GroupDelegate, group_delegate
 from millpond_gateway.kafka.calls import Call
 from millpond_gateway.kafka.groups.group import Delegate, Group
 from millpond_gateway.kafka.groups.members import Code
-from millpond_gateway.kafka.groups.served import is_served
+from millpond_gateway.kafka.groups.served import is_kip848_member_id
 from millpond_gateway.kafka.groups.served_groups import ServedGroups
 from millpond_gateway.kafka.peers import Peers
 from millpond_gateway.shared.cluster import Cluster
@@ -45,30 +45,30 @@ class AllGroups:
         self._known_peers = peers.all
         self._loop = asyncio.get_running_loop()
         self._takes_over_until = self._loop.time() + TAKE_OVER_SECONDS
-        self.served: Final = ServedGroups(cluster, background, lambda: self.takes_over)
+        self.served: Final = ServedGroups(cluster, background, lambda: self.is_taking_over)
         """The KIP-848 groups, in which the cluster assigns. They may have the same names as classic ones."""
 
     @property
-    def takes_over(self) -> bool:
+    def is_taking_over(self) -> bool:
         """Whether members of another gateway may still arrive."""
         return self._loop.time() < self._takes_over_until
 
     @property
     def active(self) -> Mapping[str, Group]:
-        """Groups that have members, or are getting some."""
+        """The classic groups that have members, or that members are joining."""
         return self._groups
 
-    def refusal(self, name: str) -> Code:
+    def check_coordinator(self, name: str) -> Code:
         """Return why this gateway does not coordinate a group, or NONE if it does."""
         if not name:
             return Code.INVALID_GROUP_ID
-        return Code.NONE if self._peers.is_own("group", name) else Code.NOT_COORDINATOR
+        return Code.NONE if self._peers.owns("group", name) else Code.NOT_COORDINATOR
 
     def find(self, name: str) -> Group | None:
-        """The group, if it has members."""
+        """Return the classic group of this name if it is active here, or None."""
         return self._groups.get(name)
 
-    def is_nobody(self, name: str, member_id: str, generation: int) -> bool:
+    def is_non_member(self, name: str, member_id: str, generation: int) -> bool:
         """Whether a commit comes from a client that is not a member. With `group.protocol=consumer`,
         librdkafka sends an id although it has never joined, which Kafka accepts while a group is empty.
         """
@@ -76,7 +76,7 @@ class AllGroups:
             return generation < 0
         group = self.find(name)
         has_members = name in self.served.active or (group is not None and bool(group.machine.members))
-        return is_served(member_id) and not has_members
+        return is_kip848_member_id(member_id) and not has_members
 
     def delegate_of(self, name: str) -> Delegate | None:
         """Return any delegate that this gateway has in the group, or None."""
@@ -86,36 +86,36 @@ class AllGroups:
         served = self.served.active.get(name)
         return None if served is None else served.any_delegate
 
-    def get(self, name: str) -> Group | None:
+    def get_or_create(self, name: str) -> Group | None:
         """Return a group, and create it if necessary. Returns None if there are too many."""
         group = self._groups.get(name)
         if group is None and len(self._groups) < GROUPS_MAX:
 
             async def open_delegate(on_change: Callable[[], None]) -> GroupDelegate:
-                await self.has_ended(name)  # otherwise the two would share the partitions
+                await self.wait_for_leaving_delegates(name)  # otherwise the two would share the partitions
                 return await group_delegate(await self._cluster.client(), name, on_change=on_change)
 
             group = self._groups[name] = Group(name, open_delegate, self._on_group_empty)
         return group
 
-    def returning(self, name: str, member_id: str, generation: int) -> Group | None:
+    def expect_returning_member(self, name: str, member_id: str, generation: int) -> Group | None:
         """Return the group if this is a member from another gateway that may rejoin, and otherwise None."""
-        if not (member_id and self.takes_over) or is_served(member_id):
+        if not (member_id and self.is_taking_over) or is_kip848_member_id(member_id):
             return None
-        group = self.get(name)
-        return group if group is not None and group.expect(member_id, generation) else None
+        group = self.get_or_create(name)
+        return group if group is not None and group.expect_member(member_id, generation) else None
 
-    async def has_ended(self, name: str) -> None:
+    async def wait_for_leaving_delegates(self, name: str) -> None:
         """Wait until a group whose last member has left is empty for brokers, too."""
         if (leaving := self._ending.get(name)) is not None:
             await asyncio.wait((leaving,))
-        await self.served.has_ended(name)
+        await self.served.wait_for_leaving_delegates(name)
 
     def _on_group_empty(self, group: Group) -> None:
         if self._groups.get(group.name) is group:
-            self._end(group, Code.UNKNOWN_MEMBER_ID)
+            self._end_group(group, Code.UNKNOWN_MEMBER_ID)
 
-    def _end(self, group: Group, code: Code) -> None:
+    def _end_group(self, group: Group, code: Code) -> None:
         """Dismiss a group's members, and close its delegate in the background."""
         name = group.name
         del self._groups[name]
@@ -127,12 +127,12 @@ class AllGroups:
                 await asyncio.wait((before,))
             await group.close()
 
-        def ended(done: asyncio.Task[None]) -> None:
+        def forget_task(done: asyncio.Task[None]) -> None:
             if self._ending.get(name) is done:
                 del self._ending[name]
 
         self._ending[name] = task = self._background.start(close(), "kafka-group-end")
-        task.add_done_callback(ended)
+        task.add_done_callback(forget_task)
 
     async def watch(self) -> None:
         """Give up the groups that have moved to other gateways, and all groups when the connection stops."""
@@ -140,19 +140,19 @@ class AllGroups:
             if self._peers.all != self._known_peers:
                 self._known_peers = self._peers.all
                 self._takes_over_until = self._loop.time() + TAKE_OVER_SECONDS
-            for group in [group for name, group in self._groups.items() if self.refusal(name)]:
-                self._end(group, Code.NOT_COORDINATOR)
-            self.served.look(self.refusal)
+            for group in [group for name, group in self._groups.items() if self.check_coordinator(name)]:
+                self._end_group(group, Code.NOT_COORDINATOR)
+            self.served.expire_and_hand_over(self.check_coordinator)
             with suppress(TimeoutError):
                 async with asyncio.timeout(POLL_SECONDS):
                     await self._cluster.stopping.wait()
         for group in list(self._groups.values()):
-            self._end(group, Code.NOT_COORDINATOR)
-        self.served.look(lambda _: Code.NOT_COORDINATOR)
+            self._end_group(group, Code.NOT_COORDINATOR)
+        self.served.expire_and_hand_over(lambda _: Code.NOT_COORDINATOR)
 
 
-class _Registry:
-    """Keeps the groups of each credential. It is a part of the gateway."""
+class _GroupsByCredential:
+    """The gateway's `AllGroups`, one for each credential."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
@@ -174,5 +174,5 @@ class _Registry:
 
 
 def groups_of(call: Call) -> AllGroups:
-    """The groups of the client that sent a request."""
-    return call.gateway.part(_Registry).of(call.caller.cluster)
+    """Return the groups of the credential with which a request was sent."""
+    return call.gateway.part(_GroupsByCredential).of(call.caller.cluster)

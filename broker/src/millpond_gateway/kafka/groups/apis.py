@@ -1,4 +1,4 @@
-"""The requests about groups, for the table of all requests."""
+"""The group APIs and their supported versions, for the table in `kafka.apis`."""
 
 from __future__ import annotations
 

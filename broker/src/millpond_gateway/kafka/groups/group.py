@@ -1,4 +1,4 @@
-"""One group of Kafka clients, and its member in the group of the same name that brokers know.
+"""A classic group of Kafka clients, and the delegate that represents it in the brokers' group of that name.
 
 Kafka's clients work out their assignment themselves, so one gateway coordinates all of them. For brokers it
 is a single member, the delegate, and its hold on the partitions is what everything rests on:
@@ -35,7 +35,7 @@ from millpond.errors import (
 from millpond.gateways import GroupOffset, TransactionName
 from millpond_gateway.kafka.groups import protocol
 from millpond_gateway.kafka.groups.machine import GroupMachine
-from millpond_gateway.kafka.groups.members import Code, Join, Joined, State, Sync, Synced
+from millpond_gateway.kafka.groups.members import Code, Join, JoinResult, State, Sync, SyncResult
 
 OPEN_SECONDS: Final = 10.0
 """How long members wait until the delegate is in the group."""
@@ -88,7 +88,7 @@ OpenDelegate = Callable[[Callable[[], None]], Awaitable[Delegate]]
 
 
 def code_of(error: MillpondError) -> Code:
-    """Kafka's code for why a group cannot be joined."""
+    """Return Kafka's error code for a failure to join a group."""
     if isinstance(error, Forbidden | Unauthenticated):
         return Code.GROUP_AUTHORIZATION_FAILED
     if isinstance(error, InvalidGroupName):
@@ -133,23 +133,27 @@ class Group:
 
     # --- members ----------------------------------------------------------------------------------------
 
-    async def join(self, request: Join) -> Joined:
+    async def join(self, request: Join) -> JoinResult:
         """Handle JoinGroup. Returns once all members have joined, or the missing ones have timed out."""
         with self._in_use():
             if request.member_id or request.instance_id is not None or not request.knows_ids:
-                self.machine.keep(request.member_id, self._loop.time() + OPEN_SECONDS + HOLD_SECONDS)
+                self.machine.extend_pending(
+                    request.member_id, self._loop.time() + OPEN_SECONDS + HOLD_SECONDS
+                )
                 try:
-                    await self._open()
+                    await self._ensure_delegate()
                 except MillpondError as error:
-                    return Joined(code_of(error), request.member_id)
+                    return JoinResult(code_of(error), request.member_id)
             if self.is_closed:
-                return Joined(Code.NOT_COORDINATOR, request.member_id)
+                return JoinResult(Code.NOT_COORDINATOR, request.member_id)
             waiter = self._loop.create_future()
             if request.protocol_type == protocol.CONSUMER and request.protocols:
                 # Subscribe first, so that a sole member waits for the delegate's partitions.
-                self._subscribe(self._topics | protocol.subscription_of(request.protocols[0].metadata).topics)
+                self._subscribe(
+                    self._topics | protocol.decode_subscription(request.protocols[0].metadata).topics
+                )
             self.machine.join(waiter, request, self._loop.time())
-            return cast(Joined, await self._wait_for_answer(waiter))
+            return cast(JoinResult, await self._wait_for_answer(waiter))
 
     @contextmanager
     def _in_use(self) -> Iterator[None]:
@@ -158,33 +162,35 @@ class Group:
             yield
         finally:
             self._users -= 1
-            self._look_for_end()
+            self._report_if_empty()
 
-    async def sync(self, request: Sync) -> Synced:
+    async def sync(self, request: Sync) -> SyncResult:
         """Handle SyncGroup. Returns once the leader has sent the assignment."""
         waiter = self._loop.create_future()
         is_leader = request.member_id == self.machine.leader and self.machine.state is State.COMPLETING
         if self.machine.protocol_type == protocol.CONSUMER and is_leader and self.delegate is not None:
-            assignments, withheld = protocol.restrict_all(request.assignments, self.delegate.held)
+            assignments, withheld = protocol.restrict_assignments(request.assignments, self.delegate.held)
             request = request._replace(assignments=assignments)
         else:
             withheld = frozenset()
         self.machine.sync(waiter, request, self._loop.time())
         if is_leader and self.machine.state is State.STABLE:
             self._withheld = withheld
-            self._read = self._read.union(*map(protocol.partitions_of, request.assignments.values()))
-            self._changed()  # the delegate may have gained partitions since
+            self._read = self._read.union(*map(protocol.decode_assignment, request.assignments.values()))
+            self._on_delegate_changed()  # the delegate may have gained partitions since
             if withheld:  # of a topic that this gateway has yet to hear of
-                self._loop.call_later(HOLD_SECONDS, self._changed)
-        return cast(Synced, await self._wait_for_answer(waiter))
+                self._loop.call_later(HOLD_SECONDS, self._on_delegate_changed)
+        return cast(SyncResult, await self._wait_for_answer(waiter))
 
-    async def _wait_for_answer(self, waiter: asyncio.Future[Joined | Synced]) -> Joined | Synced:
-        self._settle()
+    async def _wait_for_answer(
+        self, waiter: asyncio.Future[JoinResult | SyncResult]
+    ) -> JoinResult | SyncResult:
+        self._flush_answers()
         try:
             return await waiter  # the machine answers in the end, whatever the others do
         except asyncio.CancelledError:  # the connection is gone
-            self.machine.lost(waiter, self._loop.time())
-            self._settle()
+            self.machine.forget_waiter(waiter, self._loop.time())
+            self._flush_answers()
             raise
 
     def heartbeat(self, member_id: str, instance_id: str | None, generation: int) -> Code:
@@ -197,16 +203,16 @@ class Group:
     def leave(self, member_id: str, instance_id: str | None) -> Code:
         """Remove a member, at its own request or an administrator's."""
         code = self.machine.leave(member_id, instance_id, self._loop.time())
-        self._settle()
-        self._look_for_end()
+        self._flush_answers()
+        self._report_if_empty()
         return code
 
     # --- offsets ----------------------------------------------------------------------------------------
 
-    def expect(self, member_id: str, generation: int) -> bool:
+    def expect_member(self, member_id: str, generation: int) -> bool:
         """Expect a member from another gateway. Returns whether it may rejoin and keep its partitions."""
-        is_expected = self.machine.expect(member_id, generation, self._loop.time())
-        self._settle()
+        is_expected = self.machine.expect_member(member_id, generation, self._loop.time())
+        self._flush_answers()
         return is_expected
 
     async def commit_returning(
@@ -216,7 +222,7 @@ class Group:
         gateway does not know whether the member was the last to read these partitions.
         """
         with self._in_use():
-            if (delegate := await self._hold(offsets, RETURN_SECONDS)) is None:
+            if (delegate := await self._wait_for_partitions(offsets, RETURN_SECONDS)) is None:
                 return offsets.keys()
             known = await delegate.committed(offsets, timeout=COMMIT_SECONDS)
             newer = {
@@ -224,11 +230,12 @@ class Group:
             }
             return await delegate.commit(newer, timeout=COMMIT_SECONDS)
 
-    async def stage(
+    async def commit_in_transaction(
         self, offsets: Mapping[TopicPartition, GroupOffset], name: TransactionName
     ) -> Collection[TopicPartition]:
-        """Like `commit`, but in a transaction. Check the member again afterwards: if it was removed
-        meanwhile, the transaction must not commit, since its successor may not have waited for it.
+        """Commit offsets in a transaction, and return the refused partitions. Check the member again
+        afterwards: if it was removed meanwhile, the transaction must not commit, since its successor may not
+        have waited for it.
         """
         assert self.delegate is not None, "it was checked"
         is_staged = await self.delegate.commit_in_transaction(*name, offsets, timeout=COMMIT_SECONDS)
@@ -239,20 +246,22 @@ class Group:
     ) -> Collection[TopicPartition]:
         """Commit for a client that need not be a member, in the transaction `name` if one is given."""
         with self._in_use():
-            if (delegate := await self._hold(offsets, GUEST_SECONDS)) is None:
+            if (delegate := await self._wait_for_partitions(offsets, GUEST_SECONDS)) is None:
                 return offsets.keys()
             self._guests_until = self._loop.time() + GUEST_SECONDS
-            self._settle()
+            self._flush_answers()
             if name is None:
                 return await delegate.commit(offsets, timeout=COMMIT_SECONDS)
             is_staged = await delegate.commit_in_transaction(*name, offsets, timeout=COMMIT_SECONDS)
             return () if is_staged else offsets.keys()
 
-    async def _hold(self, partitions: Iterable[TopicPartition], seconds: float) -> Delegate | None:
-        """Return the delegate once it holds these partitions, or the time is up. None: the group is
-        closed.
+    async def _wait_for_partitions(
+        self, partitions: Iterable[TopicPartition], seconds: float
+    ) -> Delegate | None:
+        """Subscribe the delegate, and return it once it holds these partitions or the time is up. Returns
+        None if the group is closed.
         """
-        await self._open()
+        await self._ensure_delegate()
         if (delegate := self.delegate) is None:
             return None
         wanted = frozenset(partitions)
@@ -275,12 +284,12 @@ class Group:
 
     # --- the delegate -----------------------------------------------------------------------------------
 
-    async def _open(self) -> None:
+    async def _ensure_delegate(self) -> None:
         async with self._opening:
             if self.delegate is None and not self.is_closed:
                 try:
                     async with asyncio.timeout(OPEN_SECONDS):
-                        self.delegate = await self._open_delegate(self._changed)
+                        self.delegate = await self._open_delegate(self._on_delegate_changed)
                 except TimeoutError as error:
                     if isinstance(error, MillpondError):
                         raise
@@ -293,9 +302,11 @@ class Group:
         self._topics = topics
         self.delegate.subscribe(topics)
         if not self.delegate.is_whole(topics):
-            self.machine.hold(self._loop.time() + (RETURN_SECONDS if self.machine.goes_on else HOLD_SECONDS))
+            self.machine.delay_joins_until(
+                self._loop.time() + (RETURN_SECONDS if self.machine.is_taking_over else HOLD_SECONDS)
+            )
 
-    def _changed(self) -> None:
+    def _on_delegate_changed(self) -> None:
         """React to a change of the delegate: partitions gained or revoked, fencing, or a failure."""
         delegate, now = self.delegate, self._loop.time()
         self._moved.set()
@@ -308,37 +319,37 @@ class Group:
             self._read = self._withheld = frozenset()
             self.machine.dismiss(code)
         if revoked := delegate.revoked:
-            self._give_up(delegate, revoked, now)
+            self._release_revoked(delegate, revoked, now)
         if self._withheld & delegate.held:
             self._withheld = frozenset()
             self.machine.rebalance(now)
         if delegate.is_whole(self._topics):
-            self.machine.hold(now)
+            self.machine.delay_joins_until(now)
             self.machine.tick(now)
-        self._settle()
+        self._flush_answers()
         if delegate.failure is not None:  # end this delegate, so that a new one can try
             self._guests_until = 0.0
-            self._look_for_end()
+            self._report_if_empty()
 
-    def _give_up(self, delegate: Delegate, revoked: frozenset[TopicPartition], now: float) -> None:
+    def _release_revoked(self, delegate: Delegate, revoked: frozenset[TopicPartition], now: float) -> None:
         """Release the revoked partitions that no member reads, and start a rebalance for the others."""
         delegate.release(revoked - self._read)
         wanted = revoked & self._read
         if not wanted:
-            self.machine.wait(math.inf)
+            self.machine.set_rebalance_deadline(math.inf)
         elif not self._asked_back:
-            self.machine.wait(now + REVOKE_SECONDS)
+            self.machine.set_rebalance_deadline(now + REVOKE_SECONDS)
         if wanted - self._asked_back:
             self.machine.rebalance(now)
         self._asked_back = wanted
 
     # --- the machine ------------------------------------------------------------------------------------
 
-    def _settle(self) -> None:
+    def _flush_answers(self) -> None:
         """Send the state machine's answers, and set the timer for its next tick."""
-        while answers := self.machine.take():
+        while answers := self.machine.take_answers():
             for waiter, reply in answers:
-                future = cast("asyncio.Future[Joined | Synced]", waiter)
+                future = cast("asyncio.Future[JoinResult | SyncResult]", waiter)
                 if not future.done():
                     future.set_result(reply)
             if self.machine.generation != self._generation:
@@ -347,7 +358,7 @@ class Group:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        due_at = self.machine.due_at()
+        due_at = self.machine.next_tick_at()
         if self._guests_until > self._loop.time():
             due_at = min(due_at, self._guests_until)
         if due_at < math.inf and not self.is_closed:
@@ -356,22 +367,25 @@ class Group:
     def _tick(self) -> None:
         self._timer = None
         self.machine.tick(self._loop.time())
-        self._settle()
-        self._look_for_end()
+        self._flush_answers()
+        self._report_if_empty()
 
     def _begin_generation(self) -> None:
         """Begin a generation: take the subscriptions and owned partitions from the members' joins."""
         if self.machine.protocol_type == protocol.CONSUMER:
             members = self.machine.members.values()
-            said = [protocol.subscription_of(member.metadata(self.machine.protocol)) for member in members]
+            said = [
+                protocol.decode_subscription(member.metadata(self.machine.protocol)) for member in members
+            ]
             self._subscribe(frozenset[str]().union(*(each.topics for each in said)))
             here = (each.owned for each, member in zip(said, members, strict=True) if member.has_joined)
             self._read = frozenset[TopicPartition]().union(*here)
         if self.delegate is not None and (revoked := self.delegate.revoked):
-            self._give_up(self.delegate, revoked, self._loop.time())
+            self._release_revoked(self.delegate, revoked, self._loop.time())
 
-    def _look_for_end(self) -> None:
-        is_empty = self.machine.state is State.EMPTY and not self.machine.has_promised
+    def _report_if_empty(self) -> None:
+        """Call `on_empty` if the group has no members, pending members, guests or requests in progress."""
+        is_empty = self.machine.state is State.EMPTY and not self.machine.has_pending_members
         is_empty &= self._guests_until <= self._loop.time()
         if is_empty and not self._users and not self.is_closed:
             self._on_empty(self)
@@ -380,10 +394,10 @@ class Group:
         """Remove all members, and accept no more."""
         self.is_closed = True
         self.machine.dismiss(code)
-        self._settle()
+        self._flush_answers()
 
     async def close(self) -> None:
-        """Leave the group that brokers know."""
+        """Dismiss all members, and make the delegate leave the brokers' group."""
         self.dismiss(Code.NOT_COORDINATOR)
         async with self._opening:
             delegate, self.delegate = self.delegate, None

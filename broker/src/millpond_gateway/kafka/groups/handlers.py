@@ -1,4 +1,4 @@
-"""Requests of the members of groups, and which gateway coordinates what."""
+"""FindCoordinator, and the classic group protocol's JoinGroup, SyncGroup, Heartbeat and LeaveGroup."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import Any, Final
 from kio.schema.errors import ErrorCode
 
 from millpond.errors import MillpondError
-from millpond_gateway.kafka.calls import Call, Later
+from millpond_gateway.kafka.calls import Call, DeferredAnswer
 from millpond_gateway.kafka.groups.all_groups import AllGroups, groups_of
-from millpond_gateway.kafka.groups.members import Code, Join, Joined, Protocol, Sync, Synced
+from millpond_gateway.kafka.groups.members import Code, Join, JoinResult, Protocol, Sync, SyncResult
 from millpond_gateway.kafka.handlers.metadata import address_of
 from millpond_gateway.kafka.peers import Peer
 from millpond_gateway.kafka.protocol.errors import NONE
@@ -28,11 +28,11 @@ async def find_coordinator(call: Call) -> Any:
     kind = getattr(request, "key_type", 0)
     keys = request.coordinator_keys if call.version >= MANY else (request.key,)
     code = NONE if kind in (GROUP, TRANSACTION) else ErrorCode.invalid_request
-    if code is NONE and call.gateway.peers.may_have_others:  # a moment later it may be another one
+    if code is NONE and call.gateway.peers.is_discovering:  # a moment later it may be another one
         code = ErrorCode.coordinator_not_available
     elif kind == TRANSACTION:
         try:
-            await call.gateway.part(TransactionDirectory).seen(call.caller.client_id)
+            await call.gateway.part(TransactionDirectory).register_client(call.caller.client_id)
         except MillpondError:
             code = ErrorCode.coordinator_not_available
     found: list[dict[str, Any]] = []
@@ -50,7 +50,7 @@ async def find_coordinator(call: Call) -> Any:
 
 
 def _coordinator_of(call: Call, kind: int, key: str) -> Peer:
-    """Choose the coordinator. For transactions that goes by client id, as all batches must reach it too."""
+    """Return the coordinator for a key. Transactions go by client id, since all batches must reach it too."""
     if kind == TRANSACTION:
         return call.gateway.part(TransactionDirectory).coordinator_of(call.caller.client_id)
     return call.gateway.peers.owner_of("group", key)
@@ -72,23 +72,23 @@ async def join_group(call: Call) -> Any:
         knows_ids=call.version >= 4,
         can_skip=call.version >= 9,
     )
-    return Later(_join(call, join))
+    return DeferredAnswer(_join(call, join))
 
 
 async def _join(call: Call, join: Join) -> Any:
     name = call.request.group_id
     groups = groups_of(call)
-    code = groups.refusal(name)
+    code = groups.check_coordinator(name)
     if code is not Code.NONE:
-        return _join_response(call, Joined(code, join.member_id))
-    groups.returning(name, join.member_id, 0)
-    group = groups.get(name)
+        return _join_response(call, JoinResult(code, join.member_id))
+    groups.expect_returning_member(name, join.member_id, 0)
+    group = groups.get_or_create(name)
     if group is None:
-        return _join_response(call, Joined(Code.COORDINATOR_NOT_AVAILABLE, join.member_id))
+        return _join_response(call, JoinResult(Code.COORDINATOR_NOT_AVAILABLE, join.member_id))
     return _join_response(call, await group.join(join))
 
 
-def _join_response(call: Call, joined: Joined) -> Any:
+def _join_response(call: Call, joined: JoinResult) -> Any:
     types = call.types
     return types.JoinGroupResponse(
         throttle_time=NO_TIME,
@@ -110,15 +110,15 @@ def _join_response(call: Call, joined: Joined) -> Any:
 
 async def sync_group(call: Call) -> Any:
     """SyncGroup: it is answered once the leader has sent the assignment."""
-    return Later(_sync(call))
+    return DeferredAnswer(_sync(call))
 
 
 async def _sync(call: Call) -> Any:
     request = call.request
     groups = groups_of(call)
-    code, group = groups.refusal(request.group_id), groups.find(request.group_id)
+    code, group = groups.check_coordinator(request.group_id), groups.find(request.group_id)
     if code is not Code.NONE or group is None:
-        synced = Synced(Code.UNKNOWN_MEMBER_ID if code is Code.NONE else code)
+        synced = SyncResult(Code.UNKNOWN_MEMBER_ID if code is Code.NONE else code)
     else:
         synced = await group.sync(
             Sync(
@@ -143,10 +143,10 @@ async def heartbeat(call: Call) -> Any:
     """Heartbeat: renew a member's session, and tell it whether to join again."""
     request = call.request
     groups = groups_of(call)
-    code = groups.refusal(request.group_id)
+    code = groups.check_coordinator(request.group_id)
     if code is Code.NONE:
         code = Code.UNKNOWN_MEMBER_ID
-        groups.returning(request.group_id, request.member_id, request.generation_id)
+        groups.expect_returning_member(request.group_id, request.member_id, request.generation_id)
         if (group := groups.find(request.group_id)) is not None:
             instance_id = getattr(request, "group_instance_id", None)
             code = group.heartbeat(request.member_id, instance_id, request.generation_id)
@@ -157,7 +157,7 @@ async def leave_group(call: Call) -> Any:
     """LeaveGroup: members leave, or an administrator removes them."""
     request, types = call.request, call.types
     groups = groups_of(call)
-    code = groups.refusal(request.group_id)
+    code = groups.check_coordinator(request.group_id)
     if code is not Code.NONE:
         return types.LeaveGroupResponse(throttle_time=NO_TIME, error_code=ErrorCode(code), members=())
     if not hasattr(request, "members"):

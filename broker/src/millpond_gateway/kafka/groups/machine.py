@@ -2,8 +2,8 @@
 
 Members join, the first of them is told about all members, and it supplies the assignment that each one gets
 when it asks. The machine knows nothing about topics: what members and their leader tell each other is opaque
-bytes. It does no I/O and has no clock; times are seconds of a monotonic clock. After each call, `take`
-returns the answers to send, and `due_at` is the latest time at which to call `tick`.
+bytes. It does no I/O and has no clock; times are seconds of a monotonic clock. After each call,
+`take_answers` returns the answers to send, and `next_tick_at` is the latest time at which to call `tick`.
 
 The owner of this machine forgets a group that has no members; offsets are not kept here.
 """
@@ -19,13 +19,13 @@ from millpond_gateway.kafka.groups.members import (
     Answer,
     Code,
     Join,
-    Joined,
+    JoinResult,
     Member,
     MemberRow,
     Protocol,
     State,
     Sync,
-    Synced,
+    SyncResult,
     size_of,
 )
 
@@ -59,8 +59,8 @@ def _is_equal(one: bytes, other: bytes) -> bool:
 
 
 class GroupMachine:
-    """The state of one group. `draw_id` returns random text. `same_subscription` says whether two versions of
-    a member's metadata ask for the same topics.
+    """The rebalance state machine of one classic group. `draw_id` returns random text for member ids.
+    `same_subscription` says whether two versions of a member's metadata ask for the same topics.
     """
 
     def __init__(self, draw_id: Callable[[], str], same_subscription: SameSubscription = _is_equal) -> None:
@@ -91,29 +91,29 @@ class GroupMachine:
         self._has_begun = False
         """Whether the group has completed a generation at this gateway."""
 
-    def take(self) -> list[Answer]:
+    def take_answers(self) -> list[Answer]:
         """Return the answers that have accumulated since the last call."""
         answers, self._answers = self._answers, []
         return answers
 
     @property
-    def has_promised(self) -> bool:
+    def has_pending_members(self) -> bool:
         """Whether any pending member may still join."""
         return bool(self._promised)
 
     @property
-    def goes_on(self) -> bool:
+    def is_taking_over(self) -> bool:
         """Whether the group's first members come from another gateway."""
         return self._returns_until > 0.0 and not self._has_begun
 
-    def expect(self, member_id: str, generation: int, now: float) -> bool:
+    def expect_member(self, member_id: str, generation: int, now: float) -> bool:
         """Expect a member from another gateway. Returns whether it may rejoin.
 
         It may if nothing has been assigned here yet. Then all members rejoin with the partitions that they
         own, and none loses any.
         """
         if member_id in self._promised:  # it may wait until brokers have given up on the other gateway
-            self.keep(member_id, now + SESSION_SECONDS_MIN)
+            self.extend_pending(member_id, now + SESSION_SECONDS_MIN)
             return True
         if self._has_begun or len(self.members) + len(self._promised) >= MEMBERS_MAX:
             return False
@@ -124,7 +124,7 @@ class GroupMachine:
         self.generation = max(self.generation, min(generation, GENERATION_MAX))
         return True
 
-    def keep(self, member_id: str, until: float) -> None:
+    def extend_pending(self, member_id: str, until: float) -> None:
         """Extend the deadline of a pending member that has arrived but cannot join yet."""
         if member_id in self._promised:
             self._promised[member_id] = max(self._promised[member_id], until)
@@ -133,31 +133,31 @@ class GroupMachine:
 
     def join(self, waiter: object, request: Join, now: float) -> None:
         """Handle JoinGroup. It is answered once all members have joined."""
-        code = self._refusal(request)
+        code = self._check_join(request)
         if code is Code.NONE and request.instance_id is not None and not request.member_id:
             known = self._static.get(request.instance_id)
             if known is not None:
-                self._replace_static(self.members[known], waiter, request, now)
+                self._replace_static_member(self.members[known], waiter, request, now)
                 return
         if code is Code.NONE and request.member_id and request.member_id not in self._promised:
-            code = self._refusal_of(request.member_id, request.instance_id)
+            code = self._check_member(request.member_id, request.instance_id)
             if code is Code.NONE:
-                self._join_again(self.members[request.member_id], waiter, request, now)
+                self._rejoin(self.members[request.member_id], waiter, request, now)
                 return
         if code is not Code.NONE:
-            self._answers.append(Answer(waiter, Joined(code, request.member_id)))
+            self._answers.append(Answer(waiter, JoinResult(code, request.member_id)))
             return
         member_id = (
             request.member_id or f"{(request.instance_id or request.client_id)[:200]}-{self._draw_id()}"
         )
         if not request.member_id and request.instance_id is None and request.knows_ids:
             self._promised[member_id] = now + SESSION_SECONDS_MIN
-            self._answers.append(Answer(waiter, Joined(Code.MEMBER_ID_REQUIRED, member_id)))
+            self._answers.append(Answer(waiter, JoinResult(Code.MEMBER_ID_REQUIRED, member_id)))
             return
         self._promised.pop(member_id, None)
-        self._add(member_id, waiter, request, now)
+        self._add_member(member_id, waiter, request, now)
 
-    def _refusal(self, request: Join) -> Code:
+    def _check_join(self, request: Join) -> Code:
         """Check a join's session timeout, protocols and size."""
         if not SESSION_SECONDS_MIN <= request.session_s <= SESSION_SECONDS_MAX:
             return Code.INVALID_SESSION_TIMEOUT
@@ -179,7 +179,7 @@ class GroupMachine:
             return Code.GROUP_MAX_SIZE_REACHED
         return Code.NONE
 
-    def _refusal_of(self, member_id: str, instance_id: str | None) -> Code:
+    def _check_member(self, member_id: str, instance_id: str | None) -> Code:
         """Check that these ids belong to a current member."""
         if instance_id is not None:
             known = self._static.get(instance_id)
@@ -188,7 +188,7 @@ class GroupMachine:
             return Code.NONE if known == member_id else Code.FENCED_INSTANCE_ID
         return Code.NONE if member_id in self.members else Code.UNKNOWN_MEMBER_ID
 
-    def _add(self, member_id: str, waiter: object, request: Join, now: float) -> None:
+    def _add_member(self, member_id: str, waiter: object, request: Join, now: float) -> None:
         if self.state is State.EMPTY:
             self._gathers_until = now + GATHER_SECONDS
         member = Member(
@@ -206,12 +206,12 @@ class GroupMachine:
             self._static[request.instance_id] = member_id
         self.leader = self.leader or member_id
         was_preparing = self.state is State.PREPARING
-        self._await(member, waiter, request, now)
+        self._record_join(member, waiter, request, now)
         if was_preparing and self._gathers_until > now:
             self._gathers_until = min(now + GATHER_SECONDS, self._began_at + GATHER_SECONDS_MAX)
-        self._complete(now)
+        self._try_complete_rebalance(now)
 
-    def _join_again(self, member: Member, waiter: object, request: Join, now: float) -> None:
+    def _rejoin(self, member: Member, waiter: object, request: Join, now: float) -> None:
         is_same = member.protocols == request.protocols
         if is_same and (
             self.state is State.COMPLETING or (self.state is State.STABLE and member.id != self.leader)
@@ -220,10 +220,10 @@ class GroupMachine:
             member.expires_at = now + member.session_s
             self._answers.append(Answer(waiter, self._join_answer(member)))
             return
-        self._await(member, waiter, request, now)
-        self._complete(now)
+        self._record_join(member, waiter, request, now)
+        self._try_complete_rebalance(now)
 
-    def _replace_static(self, member: Member, waiter: object, request: Join, now: float) -> None:
+    def _replace_static_member(self, member: Member, waiter: object, request: Join, now: float) -> None:
         """Give a restarted static member a new id, and fence its old one."""
         self._answer_waiters(member, Code.FENCED_INSTANCE_ID)
         before, member.id = member.id, f"{request.instance_id or ''}-{self._draw_id()}"
@@ -233,10 +233,10 @@ class GroupMachine:
         if was_leader:
             self.leader = member.id
         told = member.metadata(self.protocol)
-        self._set(member, request)
+        self._update_member(member, request)
         if (
             self.state is State.STABLE
-            and self._choose() == self.protocol
+            and self._choose_protocol() == self.protocol
             and self._same_subscription(told, member.metadata(self.protocol))
         ):
             member.expires_at = now + member.session_s
@@ -247,27 +247,27 @@ class GroupMachine:
                 joined = joined._replace(leader=before, members=())
             self._answers.append(Answer(waiter, joined))
             return
-        self._await(member, waiter, request, now)
-        self._complete(now)
+        self._record_join(member, waiter, request, now)
+        self._try_complete_rebalance(now)
 
-    def _set(self, member: Member, request: Join) -> None:
-        self._supports(member, request.protocols)
+    def _update_member(self, member: Member, request: Join) -> None:
+        self._set_protocols(member, request.protocols)
         member.session_s = request.session_s
         member.rebalance_s = min(max(request.rebalance_s, HURRY_SECONDS), REBALANCE_SECONDS_MAX)
         member.client_id, member.host = request.client_id, request.host
         self.protocol_type = request.protocol_type
 
-    def _supports(self, member: Member, protocols: tuple[Protocol, ...]) -> None:
+    def _set_protocols(self, member: Member, protocols: tuple[Protocol, ...]) -> None:
         self._supporting.subtract({each.name for each in member.protocols})
         self._supporting.update({each.name for each in protocols})
         self._supporting = +self._supporting
         self._size += size_of(protocols) - size_of(member.protocols)
         member.protocols = protocols
 
-    def _await(self, member: Member, waiter: object, request: Join, now: float) -> None:
+    def _record_join(self, member: Member, waiter: object, request: Join, now: float) -> None:
         """Record a member's join, and start a rebalance unless one is in progress."""
         self._answer_waiters(member, Code.REBALANCE_IN_PROGRESS)  # it has asked again
-        self._set(member, request)
+        self._update_member(member, request)
         member.joining = waiter
         member.expires_at = now + member.session_s
         if self.state is not State.PREPARING:
@@ -280,39 +280,39 @@ class GroupMachine:
         self.state, self._began_at = State.PREPARING, now
         for member in self.members.values():
             if member.syncing is not None:
-                self._answers.append(Answer(member.syncing, Synced(Code.REBALANCE_IN_PROGRESS)))
+                self._answers.append(Answer(member.syncing, SyncResult(Code.REBALANCE_IN_PROGRESS)))
                 member.syncing, member.expires_at = None, now + member.session_s
 
-    def hold(self, until: float) -> None:
-        """Answer no join before this time, even if all members have joined."""
+    def delay_joins_until(self, until: float) -> None:
+        """Answer no JoinGroup before this time, even if all members have joined."""
         self._held_until = until
 
-    def wait(self, until: float) -> None:
+    def set_rebalance_deadline(self, until: float) -> None:
         """Limit how long a rebalance waits for members. With `math.inf`, their own timeouts apply."""
         self._waits_until = until
 
     @property
-    def _deadline(self) -> float:
+    def _rebalance_deadline(self) -> float:
         """The deadline for members to rejoin, or to ask for their assignment."""
         longest = max((member.rebalance_s for member in self.members.values()), default=0.0)
         return self._began_at + min(longest, max(self._waits_until - self._began_at, HURRY_SECONDS))
 
     @property
-    def _ready_at(self) -> float:
+    def _earliest_join_answer_at(self) -> float:
         """The earliest time at which joins are answered."""
         return max(self._gathers_until, self._held_until, self._returns_until)
 
-    def _complete(self, now: float) -> None:
+    def _try_complete_rebalance(self, now: float) -> None:
         """Begin the next generation if all members have joined, or the missing ones have timed out."""
-        if self.state is not State.PREPARING or now < self._ready_at:
+        if self.state is not State.PREPARING or now < self._earliest_join_answer_at:
             return
         missing = [member for member in self.members.values() if member.joining is None]
-        if (missing or self._promised) and now < self._deadline:
+        if (missing or self._promised) and now < self._rebalance_deadline:
             return
         self._promised.clear()
         for member in missing:
             if member.instance_id is None:
-                self._drop(member)
+                self._drop_member(member)
         if not self.members:
             self._become_empty()
             return
@@ -323,7 +323,7 @@ class GroupMachine:
             self.leader = next(member.id for member in self.members.values() if member.joining is not None)
         self.generation += 1
         self._has_begun = True
-        self.protocol = self._choose()
+        self.protocol = self._choose_protocol()
         self.state, self._began_at = State.COMPLETING, now
         for member in self.members.values():
             member.has_synced, member.has_joined = False, member.joining is not None
@@ -331,8 +331,8 @@ class GroupMachine:
                 self._answers.append(Answer(member.joining, self._join_answer(member)))
                 member.joining, member.expires_at = None, now + member.session_s
 
-    def _choose(self) -> str:
-        """The protocol that most members like best, of those that all support."""
+    def _choose_protocol(self) -> str:
+        """Return the assignment protocol that most members prefer, of those that all support."""
         first = next(iter(self.members.values()))
         common = [each.name for each in first.protocols if self._supporting[each.name] == len(self.members)]
         votes = Counter(
@@ -341,9 +341,9 @@ class GroupMachine:
         )
         return max(common, key=votes.__getitem__)
 
-    def _join_answer(self, member: Member) -> Joined:
+    def _join_answer(self, member: Member) -> JoinResult:
         rows: Iterable[Member] = self.members.values() if member.id == self.leader else ()
-        return Joined(
+        return JoinResult(
             Code.NONE,
             member.id,
             self.generation,
@@ -357,7 +357,7 @@ class GroupMachine:
 
     def sync(self, waiter: object, request: Sync, now: float) -> None:
         """Handle SyncGroup. It is answered once the leader has sent the assignment."""
-        code = self._refusal_of(request.member_id, request.instance_id)
+        code = self._check_member(request.member_id, request.instance_id)
         if code is Code.NONE and request.generation != self.generation:
             code = Code.ILLEGAL_GENERATION
         elif code is Code.NONE and (
@@ -368,23 +368,23 @@ class GroupMachine:
         elif code is Code.NONE and self.state is State.PREPARING:
             code = Code.REBALANCE_IN_PROGRESS
         if code is not Code.NONE:
-            self._answers.append(Answer(waiter, Synced(code)))
+            self._answers.append(Answer(waiter, SyncResult(code)))
             return
         member = self.members[request.member_id]
         if member.syncing is not None:  # it has asked again
-            self._answers.append(Answer(member.syncing, Synced(Code.REBALANCE_IN_PROGRESS)))
+            self._answers.append(Answer(member.syncing, SyncResult(Code.REBALANCE_IN_PROGRESS)))
         member.syncing, member.has_synced, member.expires_at = waiter, True, now + member.session_s
         if self.state is State.COMPLETING and member.id == self.leader:
             for each in self.members.values():
                 each.assignment = request.assignments.get(each.id, b"")
             self.state = State.STABLE
         if self.state is State.STABLE:
-            self._hand_out(now)
+            self._send_assignments(now)
 
-    def _hand_out(self, now: float) -> None:
+    def _send_assignments(self, now: float) -> None:
         for member in self.members.values():
             if member.syncing is not None:
-                reply = Synced(Code.NONE, self.protocol_type, self.protocol, member.assignment)
+                reply = SyncResult(Code.NONE, self.protocol_type, self.protocol, member.assignment)
                 self._answers.append(Answer(member.syncing, reply))
                 member.syncing, member.expires_at = None, now + member.session_s
 
@@ -394,7 +394,7 @@ class GroupMachine:
         """Renew a member's session, and return whether it has to join again."""
         if member_id in self._promised:
             return Code.REBALANCE_IN_PROGRESS
-        code = self._refusal_of(member_id, instance_id)
+        code = self._check_member(member_id, instance_id)
         if code is Code.NONE and generation != self.generation:
             return Code.ILLEGAL_GENERATION
         if code is Code.NONE:
@@ -416,16 +416,16 @@ class GroupMachine:
     def leave(self, member_id: str, instance_id: str | None, now: float) -> Code:
         """Remove a member. An administrator can remove a static one by its instance id."""
         if instance_id is None and self._promised.pop(member_id, None) is not None:
-            self._complete(now)
+            self._try_complete_rebalance(now)
             return Code.NONE
         if instance_id is not None and not member_id:
             member_id = self._static.get(instance_id, "")
-        code = self._refusal_of(member_id, instance_id)
+        code = self._check_member(member_id, instance_id)
         if code is Code.NONE:
             self._remove_members([self.members[member_id]], now)
         return code
 
-    def lost(self, waiter: object, now: float) -> None:
+    def forget_waiter(self, waiter: object, now: float) -> None:
         """Forget a waiter whose connection has ended."""
         for member in self.members.values():
             if member.joining == waiter:
@@ -440,7 +440,7 @@ class GroupMachine:
         """Remove all members, and answer those that wait with this code."""
         for member in list(self.members.values()):
             self._answer_waiters(member, code)
-            self._drop(member)
+            self._drop_member(member)
         self._promised.clear()
         self._has_begun = True
         self._become_empty()
@@ -451,7 +451,7 @@ class GroupMachine:
         dead = [
             member for member in self.members.values() if not member.is_waiting and member.expires_at <= now
         ]
-        if self.state in (State.COMPLETING, State.STABLE) and now >= self._deadline:
+        if self.state in (State.COMPLETING, State.STABLE) and now >= self._rebalance_deadline:
             dead += [
                 member
                 for member in self.members.values()
@@ -459,33 +459,33 @@ class GroupMachine:
             ]
         if dead:
             self._remove_members(dead, now)
-        self._complete(now)
+        self._try_complete_rebalance(now)
 
-    def due_at(self) -> float:
-        """When `tick` has something to do, if nothing else happens."""
+    def next_tick_at(self) -> float:
+        """Return when `tick` has to be called next, or infinity."""
         times = [member.expires_at for member in self.members.values() if not member.is_waiting]
         times += self._promised.values()
         if self.state is State.PREPARING:
-            ready_at = self._ready_at
+            ready_at = self._earliest_join_answer_at
             is_whole = not self._promised and all(each.joining is not None for each in self.members.values())
-            times.append(ready_at if is_whole else max(ready_at, self._deadline))
+            times.append(ready_at if is_whole else max(ready_at, self._rebalance_deadline))
         elif any(not member.has_synced and member.instance_id is None for member in self.members.values()):
-            times.append(self._deadline)
+            times.append(self._rebalance_deadline)
         return min(times, default=math.inf)
 
     def _remove_members(self, members: Iterable[Member], now: float) -> None:
         for member in members:
             self._answer_waiters(member, Code.UNKNOWN_MEMBER_ID)
-            self._drop(member)
+            self._drop_member(member)
         if not self.members:
             self._become_empty()
             return
         self.rebalance(now)
-        self._complete(now)
+        self._try_complete_rebalance(now)
 
-    def _drop(self, member: Member) -> None:
+    def _drop_member(self, member: Member) -> None:
         del self.members[member.id]
-        self._supports(member, ())
+        self._set_protocols(member, ())
         if member.instance_id is not None:
             del self._static[member.instance_id]
         if self.leader == member.id:
@@ -498,7 +498,7 @@ class GroupMachine:
 
     def _answer_waiters(self, member: Member, code: Code) -> None:
         if member.joining is not None:
-            self._answers.append(Answer(member.joining, Joined(code, member.id)))
+            self._answers.append(Answer(member.joining, JoinResult(code, member.id)))
         if member.syncing is not None:
-            self._answers.append(Answer(member.syncing, Synced(code)))
+            self._answers.append(Answer(member.syncing, SyncResult(code)))
         member.joining = member.syncing = None

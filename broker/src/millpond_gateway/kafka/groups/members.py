@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 
 class Code(IntEnum):
-    """Kafka's numbers for what can go wrong with a group."""
+    """Kafka's error codes for group requests."""
 
     NONE = 0
     COORDINATOR_LOAD_IN_PROGRESS = 14
@@ -43,7 +43,7 @@ class State(StrEnum):
     """All have joined, and the leader works out the assignment."""
     STABLE = "Stable"
     RECONCILING = "Reconciling"
-    """Where the cluster assigns: members have to give up partitions."""
+    """Only in KIP-848 groups: some members still have to give up partitions."""
 
 
 class Protocol(NamedTuple):
@@ -75,15 +75,15 @@ class Join(NamedTuple):
 
 
 class MemberRow(NamedTuple):
-    """What the leader learns of one member."""
+    """One member's ids and metadata, as the leader gets them in its JoinGroup response."""
 
     member_id: str
     instance_id: str | None
     metadata: bytes
 
 
-class Joined(NamedTuple):
-    """The answer to `Join`."""
+class JoinResult(NamedTuple):
+    """A JoinGroup response."""
 
     code: Code
     member_id: str = ""
@@ -107,8 +107,8 @@ class Sync(NamedTuple):
     protocol: str | None = None
 
 
-class Synced(NamedTuple):
-    """The answer to `Sync`."""
+class SyncResult(NamedTuple):
+    """A SyncGroup response, with the member's assignment."""
 
     code: Code
     protocol_type: str | None = None
@@ -117,15 +117,15 @@ class Synced(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """A reply, and the waiter that came with its request."""
+    """A JoinGroup or SyncGroup response, and the waiter that came with its request."""
 
     waiter: object
-    reply: Joined | Synced
+    reply: JoinResult | SyncResult
 
 
 @dataclass(slots=True)
 class Member:
-    """One member. Only the machine changes it."""
+    """A member of a classic group. Only `GroupMachine` changes it."""
 
     id: str
     instance_id: str | None
@@ -148,7 +148,9 @@ class Member:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the member is alive because it waits for an answer."""
+        """Whether the member awaits a JoinGroup or SyncGroup response. Its session does not expire
+        meanwhile.
+        """
         return self.joining is not None or self.syncing is not None
 
     def metadata(self, protocol: str | None) -> bytes:

@@ -1,4 +1,4 @@
-"""Offsets that groups of Kafka's clients commit. They are those that `millpond group` shows."""
+"""OffsetCommit and OffsetFetch. The offsets are the same ones that `millpond group` shows."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from millpond.gateways import (
     set_offsets,
     view_of,
 )
-from millpond_gateway.kafka.calls import Call, Later
+from millpond_gateway.kafka.calls import Call, DeferredAnswer
 from millpond_gateway.kafka.groups.all_groups import groups_of
 from millpond_gateway.kafka.groups.group import COMMIT_SECONDS, Group
 from millpond_gateway.kafka.groups.members import Code
-from millpond_gateway.kafka.groups.served import is_served
+from millpond_gateway.kafka.groups.served import is_kip848_member_id
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 
@@ -53,7 +53,9 @@ Codes = Mapping[TopicPartition, ErrorCode]
 
 
 class Commits(NamedTuple):
-    """What a client wants to commit."""
+    """The offsets of a commit request, sorted into valid ones and special ones, with an error code for
+    each.
+    """
 
     offsets: dict[TopicPartition, GroupOffset]
     """The offsets that are valid."""
@@ -65,7 +67,7 @@ class Commits(NamedTuple):
     forgotten: list[TopicPartition]
     """The partitions whose offset is `NONE_AT_ALL`."""
 
-    def all_with(self, code: ErrorCode) -> Codes:
+    def codes_with(self, code: ErrorCode) -> Codes:
         """Return the codes of all partitions, with `code` for the valid ones."""
         return self.codes | dict.fromkeys(self.offsets, code)
 
@@ -94,8 +96,8 @@ def commits_of(client: millpond.Client, topics: Iterable[Any]) -> Commits:
     return found
 
 
-def committed_answer(types: Any, name: str, topics: Iterable[Any], codes: Codes) -> tuple[Any, ...]:
-    """The code of each partition, in the order of the request. `name`: what the answer is called."""
+def commit_response_topics(types: Any, name: str, topics: Iterable[Any], codes: Codes) -> tuple[Any, ...]:
+    """Build the topics of a commit response, in the request's order. `name`: the response's class name."""
     make_topic, make_partition = getattr(types, f"{name}Topic"), getattr(types, f"{name}Partition")
     return tuple(
         make_topic(
@@ -116,25 +118,25 @@ def committed_answer(types: Any, name: str, topics: Iterable[Any], codes: Codes)
 
 
 async def offset_commit(call: Call) -> Any:
-    """Commit offsets for a member, or for a client that reads without being one."""
-    return Later(_commit(call))
+    """OffsetCommit: commit offsets for a member, or for a client that reads without being one."""
+    return DeferredAnswer(_handle_commit(call))
 
 
-async def _commit(call: Call) -> Any:
+async def _handle_commit(call: Call) -> Any:
     request = call.request
     client = await call.caller.cluster.client()
     commits = commits_of(client, request.topics)
     if commits.from_beginning:
-        await _find_beginnings(client, commits)
+        await _resolve_log_starts(client, commits)
     if commits.forgotten:
         commits.codes.update(dict.fromkeys(commits.forgotten, NONE))
-        commits.offsets.update(await without_offsets(client, request.group_id, commits.forgotten))
-    codes = await _commit_all(call, client, commits)
-    topics = committed_answer(call.types, "OffsetCommitResponse", request.topics, codes)
+        commits.offsets.update(await commits_hiding_offsets(client, request.group_id, commits.forgotten))
+    codes = await _commit_offsets(call, client, commits)
+    topics = commit_response_topics(call.types, "OffsetCommitResponse", request.topics, codes)
     return call.types.OffsetCommitResponse(throttle_time=NO_TIME, topics=topics)
 
 
-async def _find_beginnings(client: millpond.Client, commits: Commits) -> None:
+async def _resolve_log_starts(client: millpond.Client, commits: Commits) -> None:
     """Replace `BEGINNING` with the offset at which each log starts."""
     topics = view_of(client).topics
     questions = [
@@ -150,7 +152,7 @@ async def _find_beginnings(client: millpond.Client, commits: Commits) -> None:
             commits.codes[key] = code_of(answer)
 
 
-async def without_offsets(
+async def commits_hiding_offsets(
     client: millpond.Client, name: str, partitions: Iterable[TopicPartition]
 ) -> dict[TopicPartition, GroupOffset]:
     """Return the commits that make these partitions appear to Kafka clients to have no offset."""
@@ -158,23 +160,25 @@ async def without_offsets(
     return {key: known[key]._replace(note=FORGOTTEN) for key in partitions if key in known}
 
 
-async def _commit_all(call: Call, client: millpond.Client, commits: Commits) -> Codes:
+async def _commit_offsets(call: Call, client: millpond.Client, commits: Commits) -> Codes:
     request, groups = call.request, groups_of(call)
-    if (refusal := groups.refusal(request.group_id)) is not Code.NONE:
-        return commits.all_with(ErrorCode(refusal))
+    if (refusal := groups.check_coordinator(request.group_id)) is not Code.NONE:
+        return commits.codes_with(ErrorCode(refusal))
     group, generation = groups.find(request.group_id), request.generation_id_or_member_epoch
     try:
-        if groups.is_nobody(request.group_id, request.member_id, generation):
-            await groups.has_ended(request.group_id)
-            return await _commit_alone(call, client, group, commits)
+        if groups.is_non_member(request.group_id, request.member_id, generation):
+            await groups.wait_for_leaving_delegates(request.group_id)
+            return await _commit_as_non_member(call, client, group, commits)
         if (member := groups.served.find(request.group_id, request.member_id)) is not None:
-            if (code := member.check(generation)) is not Code.NONE:
-                return commits.all_with(ErrorCode(code))
+            if (code := member.check_commit(generation)) is not Code.NONE:
+                return commits.codes_with(ErrorCode(code))
             fenced = await member.commit(commits.offsets)
             return commits.codes | dict.fromkeys(fenced, ErrorCode.unknown_member_id)
-        if generation >= 0 and groups.takes_over and is_served(request.member_id):
-            return commits.all_with(ErrorCode.coordinator_load_in_progress)  # until its next heartbeat
-        if (returning := groups.returning(request.group_id, request.member_id, generation)) is not None:
+        if generation >= 0 and groups.is_taking_over and is_kip848_member_id(request.member_id):
+            return commits.codes_with(ErrorCode.coordinator_load_in_progress)  # until its next heartbeat
+        if (
+            returning := groups.expect_returning_member(request.group_id, request.member_id, generation)
+        ) is not None:
             fenced = await returning.commit_returning(commits.offsets)
             return commits.codes | dict.fromkeys(fenced, ErrorCode.rebalance_in_progress)
         code = Code.UNKNOWN_MEMBER_ID
@@ -182,26 +186,28 @@ async def _commit_all(call: Call, client: millpond.Client, commits: Commits) -> 
             instance_id = getattr(request, "group_instance_id", None)
             code = group.check_commit(request.member_id, instance_id, generation)
         if group is None or code is not Code.NONE:
-            return commits.all_with(ErrorCode(code))
+            return commits.codes_with(ErrorCode(code))
         fenced = await group.commit(commits.offsets)
     except MillpondError as error:
-        return commits.all_with(code_of(error))
+        return commits.codes_with(code_of(error))
     return commits.codes | dict.fromkeys(fenced, ErrorCode.illegal_generation)
 
 
-async def _commit_alone(call: Call, client: millpond.Client, group: Group | None, commits: Commits) -> Codes:
+async def _commit_as_non_member(
+    call: Call, client: millpond.Client, group: Group | None, commits: Commits
+) -> Codes:
     """Commit for a client that chose its own partitions. A group that has members refuses the commit."""
     name = call.request.group_id
     if group is not None and group.machine.members:
-        return commits.all_with(ErrorCode.unknown_member_id)
+        return commits.codes_with(ErrorCode.unknown_member_id)
     if not commits.offsets:
         return commits.codes
     try:
         await set_offsets(client, name, commits.offsets, timeout=COMMIT_SECONDS)
     except GroupNotEmpty:
-        return commits.all_with(ErrorCode.unknown_member_id)
+        return commits.codes_with(ErrorCode.unknown_member_id)
     except Forbidden:  # that needs the right to administer the group; a reader commits as a member
-        if (group := groups_of(call).get(name)) is None:
+        if (group := groups_of(call).get_or_create(name)) is None:
             raise
         fenced = await group.commit_as_guest(commits.offsets)
         return commits.codes | dict.fromkeys(fenced, ErrorCode.unknown_member_id)
@@ -211,8 +217,8 @@ async def _commit_alone(call: Call, client: millpond.Client, group: Group | None
 # --- asking ---------------------------------------------------------------------------------------------
 
 
-class _Found(NamedTuple):
-    """The offsets of one group. None: they may change at any moment, since a transaction has not ended."""
+class _FetchedOffsets(NamedTuple):
+    """One group's error code and offsets. An offset is None if an open transaction may still change it."""
 
     code: ErrorCode
     offsets: Mapping[TopicPartition, GroupOffset | None]
@@ -220,25 +226,27 @@ class _Found(NamedTuple):
 
 async def offset_fetch(call: Call) -> Any:
     """OffsetFetch: return the committed offsets of groups."""
-    return Later(_fetch(call))
+    return DeferredAnswer(_handle_fetch(call))
 
 
-async def _fetch(call: Call) -> Any:
+async def _handle_fetch(call: Call) -> Any:
     request, types = call.request, call.types
     if call.version < MANY:
-        found = await _offsets_of(call, request.group_id, request.topics)
+        found = await _fetch_group_offsets(call, request.group_id, request.topics)
         return types.OffsetFetchResponse(
-            throttle_time=NO_TIME, error_code=found.code, topics=_topics(types, found, "Topic", "Partition")
+            throttle_time=NO_TIME,
+            error_code=found.code,
+            topics=_fetch_response_topics(types, found, "Topic", "Partition"),
         )
     all_found = await asyncio.gather(
-        *(_offsets_of(call, each.group_id, each.topics) for each in request.groups)
+        *(_fetch_group_offsets(call, each.group_id, each.topics) for each in request.groups)
     )
     return types.OffsetFetchResponse(
         throttle_time=NO_TIME,
         groups=tuple(
             types.OffsetFetchResponseGroup(
                 group_id=each.group_id,
-                topics=_topics(types, found, "Topics", "Partitions"),
+                topics=_fetch_response_topics(types, found, "Topics", "Partitions"),
                 error_code=found.code,
             )
             for each, found in zip(request.groups, all_found, strict=True)
@@ -246,7 +254,7 @@ async def _fetch(call: Call) -> Any:
     )
 
 
-def _topics(types: Any, found: _Found, topic: str, partition: str) -> tuple[Any, ...]:
+def _fetch_response_topics(types: Any, found: _FetchedOffsets, topic: str, partition: str) -> tuple[Any, ...]:
     make_topic = getattr(types, f"OffsetFetchResponse{topic}")
     make_partition = getattr(types, f"OffsetFetchResponse{partition}")
     by_topic: dict[str, list[Any]] = {}
@@ -264,11 +272,11 @@ def _topics(types: Any, found: _Found, topic: str, partition: str) -> tuple[Any,
     return tuple(make_topic(name=name, partitions=tuple(rows)) for name, rows in by_topic.items())
 
 
-async def _offsets_of(call: Call, name: str, topics: Iterable[Any] | None) -> _Found:
+async def _fetch_group_offsets(call: Call, name: str, topics: Iterable[Any] | None) -> _FetchedOffsets:
     keys = [TopicPartition(each.name, number) for each in topics or () for number in each.partition_indexes]
     nothing = dict.fromkeys(keys, NO_OFFSET)
-    if (refusal := groups_of(call).refusal(name)) is not Code.NONE:
-        return _Found(ErrorCode(refusal), nothing)
+    if (refusal := groups_of(call).check_coordinator(name)) is not Code.NONE:
+        return _FetchedOffsets(ErrorCode(refusal), nothing)
     is_stable = getattr(call.request, "require_stable", False)
     delegate = groups_of(call).delegate_of(name)
     try:
@@ -278,19 +286,23 @@ async def _offsets_of(call: Call, name: str, topics: Iterable[Any] | None) -> _F
             client = await call.caller.cluster.client()
             known = await committed_offsets(client, name, timeout=FETCH_SECONDS)
             if known is None:
-                return _Found(NONE, nothing)
-            found = known | (await _stable(client, name, keys or list(known)) if is_stable else {})
+                return _FetchedOffsets(NONE, nothing)
+            found = known | (
+                await _fetch_stable_offsets(client, name, keys or list(known)) if is_stable else {}
+            )
     except MillpondError as error:
         if is_stable and keys and isinstance(error, OperationTimeout):
-            return _Found(NONE, dict.fromkeys(keys))
+            return _FetchedOffsets(NONE, dict.fromkeys(keys))
         code = code_of(error)  # clients know few of them here
-        return _Found(ErrorCode.coordinator_load_in_progress if error.retriable else code, nothing)
+        return _FetchedOffsets(ErrorCode.coordinator_load_in_progress if error.retriable else code, nothing)
     if topics is None:
-        return _Found(NONE, {key: offset for key, offset in found.items() if offset.note != FORGOTTEN})
-    return _Found(NONE, {key: found.get(key, NO_OFFSET) for key in keys})
+        return _FetchedOffsets(
+            NONE, {key: offset for key, offset in found.items() if offset.note != FORGOTTEN}
+        )
+    return _FetchedOffsets(NONE, {key: found.get(key, NO_OFFSET) for key in keys})
 
 
-async def _stable(
+async def _fetch_stable_offsets(
     client: millpond.Client, name: str, keys: Iterable[TopicPartition]
 ) -> dict[TopicPartition, GroupOffset]:
     """Fetch offsets as a member of the group, which waits while a transaction is committing them."""

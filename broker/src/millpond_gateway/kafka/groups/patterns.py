@@ -1,4 +1,4 @@
-"""Patterns by which clients subscribe to topics. They take linear time, whatever clients send."""
+"""Regular expressions for pattern subscriptions. RE2 matches in linear time, whatever clients send."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ def _compile_pattern(pattern: str) -> Any | None:
         return None
 
 
-def is_pattern(pattern: str) -> bool:
+def is_valid_pattern(pattern: str) -> bool:
     """Whether this is a valid regular expression in RE2 syntax, which Kafka uses."""
     return _compile_pattern(pattern) is not None
 
 
-def matching(pattern: str, names: Iterable[str]) -> frozenset[str]:
+def matching_names(pattern: str, names: Iterable[str]) -> frozenset[str]:
     """Return the names that a pattern matches in full."""
     compiled = _compile_pattern(pattern)
     return frozenset(name for name in names if compiled is not None and compiled.fullmatch(name))

@@ -23,7 +23,7 @@ _INT32: Final = struct.Struct(">i")
 
 
 class Subscription(NamedTuple):
-    """What a consumer asks for."""
+    """A consumer's subscribed topics, and the partitions that it still owns."""
 
     topics: frozenset[str] = frozenset()
     owned: frozenset[TopicPartition] = frozenset()
@@ -65,7 +65,7 @@ class _Reader:
         return [TopicPartition(topic, number) for topic, numbers in topics for number in numbers]
 
 
-def subscription_of(metadata: bytes) -> Subscription:
+def decode_subscription(metadata: bytes) -> Subscription:
     """Decode a consumer's subscription. Returns an empty one if that fails."""
     try:
         reader = _Reader(metadata)
@@ -79,10 +79,10 @@ def subscription_of(metadata: bytes) -> Subscription:
 
 def is_same_subscription(one: bytes, other: bytes) -> bool:
     """Whether two encoded subscriptions ask for the same topics."""
-    return one == other or subscription_of(one).topics == subscription_of(other).topics
+    return one == other or decode_subscription(one).topics == decode_subscription(other).topics
 
 
-def partitions_of(assignment: bytes) -> frozenset[TopicPartition]:
+def decode_assignment(assignment: bytes) -> frozenset[TopicPartition]:
     """Decode a consumer's assignment. Returns no partitions if that fails."""
     try:
         reader = _Reader(assignment)
@@ -92,21 +92,21 @@ def partitions_of(assignment: bytes) -> frozenset[TopicPartition]:
         return frozenset()
 
 
-def restricted(assignment: bytes, allowed: Collection[TopicPartition]) -> bytes:
-    """The same assignment without partitions that are not `allowed`."""
+def restrict_assignment(assignment: bytes, allowed: Collection[TopicPartition]) -> bytes:
+    """Return an encoded assignment without the partitions that are not `allowed`."""
     try:
         reader = _Reader(assignment)
         version, partitions, user_data = reader.int16(), reader.partitions(), reader.bytes()
     except ValueError:
         return assignment
     left = [partition for partition in partitions if partition in allowed]
-    return assignment if left == partitions else assignment_of(left, user_data, version)
+    return assignment if left == partitions else encode_assignment(left, user_data, version)
 
 
-def assignment_of(
+def encode_assignment(
     partitions: Iterable[TopicPartition], user_data: bytes | None = None, version: int = 0
 ) -> bytes:
-    """An assignment as consumers read it."""
+    """Encode partitions as a `ConsumerProtocolAssignment`."""
     by_topic: dict[str, list[int]] = {}
     for topic, number in partitions:
         by_topic.setdefault(topic, []).append(number)
@@ -114,25 +114,27 @@ def assignment_of(
         (
             _INT16.pack(version),
             _INT32.pack(len(by_topic)),
-            *(_topic(topic, numbers) for topic, numbers in by_topic.items()),
+            *(_encode_topic(topic, numbers) for topic, numbers in by_topic.items()),
             _INT32.pack(-1) if user_data is None else _INT32.pack(len(user_data)) + user_data,
         )
     )
 
 
-def _topic(name: str, numbers: Collection[int]) -> bytes:
+def _encode_topic(name: str, numbers: Collection[int]) -> bytes:
     text = name.encode()
     return b"".join((_INT16.pack(len(text)), text, _INT32.pack(len(numbers)), *map(_INT32.pack, numbers)))
 
 
-def restrict_all(
+def restrict_assignments(
     assignments: Mapping[str, bytes], allowed: Collection[TopicPartition]
 ) -> tuple[dict[str, bytes], frozenset[TopicPartition]]:
     """Remove the partitions that are not `allowed` from all assignments, and return those partitions too."""
     withheld = {
         partition
         for assignment in assignments.values()
-        for partition in partitions_of(assignment)
+        for partition in decode_assignment(assignment)
         if partition not in allowed
     }
-    return {member: restricted(each, allowed) for member, each in assignments.items()}, frozenset(withheld)
+    return {member: restrict_assignment(each, allowed) for member, each in assignments.items()}, frozenset(
+        withheld
+    )

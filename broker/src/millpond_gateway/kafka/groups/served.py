@@ -20,7 +20,7 @@ from millpond.errors import InvalidRequest, MillpondError, UnknownMember
 from millpond.gateways import GroupOffset, TransactionName
 from millpond_gateway.kafka.groups.group import COMMIT_SECONDS, REVOKE_SECONDS, Delegate, code_of
 from millpond_gateway.kafka.groups.members import Code, State
-from millpond_gateway.kafka.groups.patterns import is_pattern
+from millpond_gateway.kafka.groups.patterns import is_valid_pattern
 
 SESSION_SECONDS: Final = 45.0
 """A member that is silent for this long is considered gone, as in Kafka."""
@@ -50,7 +50,7 @@ _ID: Final = re.compile(r"[\w+/-]{22}(==)?|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]
 """Sixteen bytes. librdkafka writes them in plain base64, Java in that for URLs, and franz-go pads that."""
 
 
-def is_served(member_id: str) -> bool:
+def is_kip848_member_id(member_id: str) -> bool:
     """Whether this is the id of a KIP-848 member. Those choose their own, and gateways assign longer ones."""
     return _ID.fullmatch(member_id) is not None
 
@@ -92,7 +92,7 @@ class HeartbeatReply(NamedTuple):
     """The member's assignment, or None if it is unchanged."""
 
 
-class OwnDelegate(Delegate, Protocol):
+class MemberDelegate(Delegate, Protocol):
     """The part of `millpond.gateways.GroupDelegate` that a member uses."""
 
     @property
@@ -105,7 +105,7 @@ class OwnDelegate(Delegate, Protocol):
 
 
 class DelegateOptions(NamedTuple):
-    """How a delegate joins the group."""
+    """The arguments with which a member's delegate joins the brokers' group."""
 
     member_id: str
     topics: frozenset[str]
@@ -118,24 +118,24 @@ class DelegateOptions(NamedTuple):
 class Delegates(Protocol):
     """Opens and closes the delegates of one group's members."""
 
-    async def open(self, opening: DelegateOptions) -> OwnDelegate:
-        """Join the group."""
+    async def open(self, opening: DelegateOptions) -> MemberDelegate:
+        """Join the brokers' group for one member, and return its delegate."""
 
-    def end(self, member_id: str, delegate: OwnDelegate, *, returns: bool) -> None:
+    def end(self, member_id: str, delegate: MemberDelegate, *, returns: bool) -> None:
         """Leave the group in the background. With `returns`, the member keeps its partitions for another
         gateway.
         """
 
-    def matching(self, pattern: str) -> frozenset[str]:
-        """The topics that a pattern matches now."""
+    def matching_topics(self, pattern: str) -> frozenset[str]:
+        """Return the topics that a subscription pattern matches now."""
 
     @property
-    def takes_over(self) -> bool:
+    def is_taking_over(self) -> bool:
         """Whether members of another gateway may still arrive."""
 
 
 class ServedMember:
-    """One member. Only its group changes it."""
+    """A member of a KIP-848 group, with its delegate. Only its group changes it."""
 
     def __init__(self, said: Heartbeat) -> None:
         self.id = said.member_id
@@ -148,7 +148,7 @@ class ServedMember:
         """The topics in `names`, and those that `pattern` matches."""
         self.assignor = "uniform"
         self.rebalance_s = REVOKE_SECONDS
-        self.delegate: OwnDelegate | None = None
+        self.delegate: MemberDelegate | None = None
         self.opening: Final = asyncio.Lock()
         self.moved = asyncio.Event()
         """Set, and then replaced, whenever the delegate may have gained or lost partitions."""
@@ -172,7 +172,7 @@ class ServedMember:
         self.revoked_at: float | None = None
         """Since when brokers have been waiting for the member to give up a partition."""
 
-    def check(self, epoch: int) -> Code:
+    def check_commit(self, epoch: int) -> Code:
         """Check whether the member may commit with this epoch. Brokers check the partitions."""
         if epoch < self.first_epoch:
             return Code.STALE_MEMBER_EPOCH
@@ -184,16 +184,16 @@ class ServedMember:
             return offsets.keys()
         return await self.delegate.commit(offsets, timeout=COMMIT_SECONDS)
 
-    async def stage(
+    async def commit_in_transaction(
         self, offsets: Mapping[TopicPartition, GroupOffset], name: TransactionName
     ) -> Collection[TopicPartition]:
-        """Like `commit`, but in a transaction, and for all partitions or none."""
+        """Commit offsets in a transaction, for all partitions or none. Returns the refused partitions."""
         if self.delegate is None:
             return offsets.keys()
         is_staged = await self.delegate.commit_in_transaction(*name, offsets, timeout=COMMIT_SECONDS)
         return () if is_staged else offsets.keys()
 
-    async def until(self, holds: Callable[[OwnDelegate], bool], seconds: float) -> bool:
+    async def wait_until(self, holds: Callable[[MemberDelegate], bool], seconds: float) -> bool:
         """Wait until a condition holds for the delegate, or the delegate is gone. Returns False at the
         timeout.
         """
@@ -204,7 +204,7 @@ class ServedMember:
                 return True
         return False
 
-    def give_up(self) -> None:
+    def release_revoked(self) -> None:
         """Release the revoked partitions that the client is not reading."""
         if self.delegate is not None and (free := self.delegate.revoked - self.reads):
             self.delegate.release(free)
@@ -222,7 +222,7 @@ class ServedGroup:
         self._looked_at = self._loop.time()
 
     @property
-    def any_delegate(self) -> OwnDelegate | None:
+    def any_delegate(self) -> MemberDelegate | None:
         """The delegate of any member, or None."""
         return next((each.delegate for each in self.members.values() if each.delegate is not None), None)
 
@@ -234,12 +234,12 @@ class ServedGroup:
 
     # --- heartbeats -------------------------------------------------------------------------------------
 
-    async def beat(self, said: Heartbeat) -> HeartbeatReply:
+    async def handle_heartbeat(self, said: Heartbeat) -> HeartbeatReply:
         """Handle a heartbeat, with which a member joins, stays or leaves, and answer with its assignment."""
         if said.epoch < 0:
             return self._leave(said)
         known = self.members.get(said.member_id)
-        code = self._refusal(said, known)
+        code = self._check_heartbeat(said, known)
         if code is not Code.NONE:
             return HeartbeatReply(code, said.member_id)
         if said.epoch == 0:
@@ -250,10 +250,10 @@ class ServedGroup:
             known.expires_at = self._loop.time() + SESSION_SECONDS  # the member itself is alive
             return HeartbeatReply(Code.COORDINATOR_NOT_AVAILABLE, said.member_id)
         self._apply_heartbeat(known, said)
-        return self._answer(known, is_full=said.is_full)
+        return self._heartbeat_reply(known, is_full=said.is_full)
 
-    def _refusal(self, said: Heartbeat, known: ServedMember | None) -> Code:
-        if said.pattern and not is_pattern(said.pattern):
+    def _check_heartbeat(self, said: Heartbeat, known: ServedMember | None) -> Code:
+        if said.pattern and not is_valid_pattern(said.pattern):
             return Code.INVALID_REGULAR_EXPRESSION
         if said.assignor not in ASSIGNORS:
             return Code.UNSUPPORTED_ASSIGNOR
@@ -276,46 +276,46 @@ class ServedGroup:
         member = known or static or ServedMember(said)
         self.members.pop(member.id, None)
         member.id, member.is_away = said.member_id, False  # a static one has another id after a restart
-        self._add(member)
+        self._add_member(member)
         self._apply_heartbeat(member, said)
-        code = await self._open(member, is_returning=False)
+        code = await self._ensure_delegate(member, is_returning=False)
         if code is not Code.NONE:
             return HeartbeatReply(code, said.member_id)
         if member.topics:
-            await member.until(lambda delegate: bool(delegate.held), FIRST_SECONDS)
+            await member.wait_until(lambda delegate: bool(delegate.held), FIRST_SECONDS)
         if member.delegate is not None:
             member.first_epoch = member.heard_epoch = member.delegate.epoch
-        return self._answer(member, is_full=True)
+        return self._heartbeat_reply(member, is_full=True)
 
     async def _resume_member(self, said: Heartbeat) -> HeartbeatReply:
         """Resume a member from another gateway, if brokers still know it."""
         if not said.is_full:  # the client then looks up its coordinator, and sends a full heartbeat
             code = Code.UNKNOWN_MEMBER_ID
             return HeartbeatReply(
-                Code.COORDINATOR_NOT_AVAILABLE if self._delegates.takes_over else code, said.member_id
+                Code.COORDINATOR_NOT_AVAILABLE if self._delegates.is_taking_over else code, said.member_id
             )
         member = self.members.get(said.member_id) or ServedMember(said)
-        self._add(member)
+        self._add_member(member)
         member.first_epoch = member.epoch = said.epoch
         member.is_returning = True
         self._apply_heartbeat(member, said)
-        code = await self._open(member, is_returning=True)
-        if code is Code.NONE and not await member.until(
+        code = await self._ensure_delegate(member, is_returning=True)
+        if code is Code.NONE and not await member.wait_until(
             lambda delegate: not delegate.is_starting, START_SECONDS
         ):
             code = Code.COORDINATOR_LOAD_IN_PROGRESS  # it must not give up what it has
         return (
             HeartbeatReply(code, said.member_id)
             if code is not Code.NONE
-            else self._answer(member, is_full=True)
+            else self._heartbeat_reply(member, is_full=True)
         )
 
-    def _add(self, member: ServedMember) -> None:
+    def _add_member(self, member: ServedMember) -> None:
         self.members[member.id] = member
         if member.instance_id is not None:
             self._static[member.instance_id] = member
 
-    async def _open(self, member: ServedMember, *, is_returning: bool) -> Code:
+    async def _ensure_delegate(self, member: ServedMember, *, is_returning: bool) -> Code:
         async with member.opening:
             if member.delegate is not None:
                 return Code.NONE
@@ -323,13 +323,13 @@ class ServedGroup:
                 member.id,
                 member.topics,
                 ASSIGNORS[member.assignor],
-                lambda: self._changed(member),
+                lambda: self._on_partitions_changed(member),
                 is_returning,
             )
             try:
-                delegate = await self._join_as(opening)
+                delegate = await self._open_or_resume_delegate(opening)
             except MillpondError as error:
-                self._forget(member)
+                self._forget_member(member)
                 return _code_of(error)
             if self.members.get(member.id) is not member:  # it has left meanwhile
                 self._delegates.end(member.id, delegate, returns=False)
@@ -337,10 +337,11 @@ class ServedGroup:
             member.delegate = delegate
             if member.topics != opening.topics:  # its subscription changed meanwhile
                 delegate.subscribe(member.topics)
-            self._changed(member)
+            self._on_partitions_changed(member)
             return Code.NONE
 
-    async def _join_as(self, opening: DelegateOptions) -> OwnDelegate:
+    async def _open_or_resume_delegate(self, opening: DelegateOptions) -> MemberDelegate:
+        """Open a delegate. If brokers refuse a new member, try to resume its earlier membership."""
         try:
             return await self._delegates.open(opening)
         except InvalidRequest as refusal:
@@ -361,22 +362,22 @@ class ServedGroup:
             member.assignor = said.assignor
         member.names = member.names if said.topics is None else said.topics
         member.pattern = member.pattern if said.pattern is None else said.pattern
-        self._subscribe(member)
+        self._update_subscription(member)
         if said.owned is not None:
             # The member may not have started on its latest assignment yet.
             member.reads = said.owned | member.told if said.epoch else frozenset()
-            self._changed(member)
+            self._on_partitions_changed(member)
 
-    def _subscribe(self, member: ServedMember) -> None:
-        """Have the delegate ask for the topics that the member wants now."""
-        found = self._delegates.matching(member.pattern) if member.pattern else frozenset[str]()
+    def _update_subscription(self, member: ServedMember) -> None:
+        """Update a member's topics from its names and pattern, and subscribe its delegate to them."""
+        found = self._delegates.matching_topics(member.pattern) if member.pattern else frozenset[str]()
         if (topics := member.names | found) != member.topics:
             member.topics = topics
             self._moving_until = self._loop.time() + MOVING_SECONDS
             if member.delegate is not None:
                 member.delegate.subscribe(topics)
 
-    def _answer(self, member: ServedMember, *, is_full: bool) -> HeartbeatReply:
+    def _heartbeat_reply(self, member: ServedMember, *, is_full: bool) -> HeartbeatReply:
         if member.delegate is None:  # brokers have just dropped it
             return HeartbeatReply(Code.UNKNOWN_MEMBER_ID, member.id)
         member.is_returning = False
@@ -394,7 +395,7 @@ class ServedGroup:
 
     # --- partitions -------------------------------------------------------------------------------------
 
-    def _changed(self, member: ServedMember) -> None:
+    def _on_partitions_changed(self, member: ServedMember) -> None:
         """React to a change in the partitions of a member or of its delegate."""
         delegate = member.delegate
         if delegate is None:
@@ -402,9 +403,9 @@ class ServedGroup:
         member.moved.set()
         member.moved = asyncio.Event()
         if delegate.failure is not None or delegate.is_fenced:
-            self._drop(member)
+            self._drop_member(member)
             return
-        member.give_up()
+        member.release_revoked()
         seen = delegate.held, delegate.revoked
         if seen != member.seen:
             member.seen = seen
@@ -424,17 +425,17 @@ class ServedGroup:
             member.is_away = True
             member.told = member.reads = frozenset()
             member.expires_at = self._loop.time() + SESSION_SECONDS
-            self._changed(member)
+            self._on_partitions_changed(member)
         else:
-            self._drop(member)
+            self._drop_member(member)
         return HeartbeatReply(Code.NONE, said.member_id, said.epoch)
 
-    def lost(self, member: ServedMember) -> None:
+    def on_connection_lost(self, member: ServedMember) -> None:
         """Shorten a member's session, because the connection of its latest heartbeat has ended."""
         if not member.is_away:
             member.expires_at = min(member.expires_at, self._loop.time() + LOST_SECONDS)
 
-    def look(self) -> None:
+    def expire_members(self) -> None:
         """Drop members that are silent, or late in giving up partitions. Call it several times a second."""
         now = self._loop.time()
         pause, self._looked_at = now - self._looked_at, now
@@ -444,18 +445,18 @@ class ServedGroup:
                 member.revoked_at = None if member.revoked_at is None else member.revoked_at + pause
             is_late = member.revoked_at is not None and member.revoked_at + member.rebalance_s <= now
             if member.expires_at <= now or is_late:
-                self._drop(member)
+                self._drop_member(member)
             elif member.pattern:  # there may be new topics
-                self._subscribe(member)
+                self._update_subscription(member)
 
-    def _forget(self, member: ServedMember) -> None:
+    def _forget_member(self, member: ServedMember) -> None:
         if self.members.get(member.id) is member:
             del self.members[member.id]
         if member.instance_id is not None and self._static.get(member.instance_id) is member:
             del self._static[member.instance_id]
 
-    def _drop(self, member: ServedMember, *, returns: bool = False) -> None:
-        self._forget(member)
+    def _drop_member(self, member: ServedMember, *, returns: bool = False) -> None:
+        self._forget_member(member)
         delegate, member.delegate = member.delegate, None
         member.moved.set()
         self._moving_until = self._loop.time() + MOVING_SECONDS
@@ -466,11 +467,11 @@ class ServedGroup:
     def hand_over(self) -> None:
         """Drop all members, but leave them their partitions for the gateway that takes over."""
         for member in list(self.members.values()):
-            self._drop(member, returns=True)
+            self._drop_member(member, returns=True)
 
 
 def _code_of(error: MillpondError) -> Code:
-    """Kafka's code for why a delegate cannot join."""
+    """Return Kafka's error code for a delegate's failure to join."""
     if isinstance(error, UnknownMember):
         return Code.UNKNOWN_MEMBER_ID
     if isinstance(error, InvalidRequest):  # such as a name that belongs to workers of a queue

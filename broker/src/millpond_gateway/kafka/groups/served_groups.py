@@ -11,8 +11,8 @@ from millpond.errors import BrokerNotReady, MillpondError
 from millpond.gateways import TopicView, group_delegate, view_of
 from millpond_gateway.kafka.groups.group import OPEN_SECONDS
 from millpond_gateway.kafka.groups.members import Code
-from millpond_gateway.kafka.groups.patterns import matching
-from millpond_gateway.kafka.groups.served import DelegateOptions, OwnDelegate, ServedGroup, ServedMember
+from millpond_gateway.kafka.groups.patterns import matching_names
+from millpond_gateway.kafka.groups.served import DelegateOptions, MemberDelegate, ServedGroup, ServedMember
 from millpond_gateway.kafka.handlers.metadata import is_internal
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.tasks import Background
@@ -40,15 +40,15 @@ class ServedGroups:
 
     @property
     def active(self) -> Mapping[str, ServedGroup]:
-        """Groups that have members."""
+        """The KIP-848 groups that have members, by name."""
         return {name: group for name, group in self._groups.items() if group.members}
 
     def find(self, name: str, member_id: str) -> ServedMember | None:
-        """Return a member, or None."""
+        """Return the member with this id in group `name`, or None."""
         group = self._groups.get(name)
         return None if group is None else group.members.get(member_id)
 
-    def get(self, name: str, member_id: str, client: millpond.Client) -> ServedGroup | None:
+    def get_or_create(self, name: str, member_id: str, client: millpond.Client) -> ServedGroup | None:
         """Return a member's group, and create it if necessary. Returns None if a new member exceeds the
         limit.
         """
@@ -61,23 +61,23 @@ class ServedGroups:
             group = self._groups[name] = ServedGroup(_Delegates(self, name))
         return group
 
-    async def has_ended(self, name: str) -> None:
-        """Wait until brokers know that members have left."""
+    async def wait_for_leaving_delegates(self, name: str) -> None:
+        """Wait until the delegates that are leaving this group have left it."""
         if leaving := [task for (group, _), task in self._leaving.items() if group == name]:
             await asyncio.wait(leaving)
 
-    def look(self, refusal: Callable[[str], Code]) -> None:
+    def expire_and_hand_over(self, refusal: Callable[[str], Code]) -> None:
         """Drop members that have timed out, and hand over the groups that have moved to other gateways."""
         for name, group in list(self._groups.items()):
             if refusal(name) is Code.NONE:
-                group.look()
+                group.expire_members()
             else:
                 group.hand_over()
             if not group.members:
                 del self._groups[name]
 
-    def matching(self, pattern: str) -> frozenset[str]:
-        """The topics that a pattern matches now."""
+    def matching_topics(self, pattern: str) -> frozenset[str]:
+        """Return the topics that a subscription pattern matches now, without internal ones."""
         if self._client is None:
             return frozenset()
         topics = view_of(self._client).topics
@@ -86,17 +86,17 @@ class ServedGroups:
             self._matches.clear()
         if pattern not in self._matches:
             names = (name for name in topics if not is_internal(name))
-            self._matches[pattern] = matching(pattern, names)
+            self._matches[pattern] = matching_names(pattern, names)
         return self._matches[pattern]
 
     # --- delegates --------------------------------------------------------------------------------------
 
     @property
-    def takes_over(self) -> bool:
+    def is_taking_over(self) -> bool:
         """Whether members of another gateway may still arrive."""
         return self._takes_over()
 
-    async def open_delegate(self, name: str, opening: DelegateOptions) -> OwnDelegate:
+    async def open_delegate(self, name: str, opening: DelegateOptions) -> MemberDelegate:
         """Join a group for one of its members."""
         if (leaving := self._leaving.get((name, opening.member_id))) is not None:
             await asyncio.wait((leaving,))
@@ -117,7 +117,7 @@ class ServedGroups:
                 raise
             raise BrokerNotReady(reason=f"group {name!r} cannot be joined now") from error
 
-    def end_delegate(self, name: str, member_id: str, delegate: OwnDelegate, *, returns: bool) -> None:
+    def end_delegate(self, name: str, member_id: str, delegate: MemberDelegate, *, returns: bool) -> None:
         """Close a member's delegate in the background. With `returns`, its partitions are kept for it."""
         key = name, member_id
         before = self._leaving.get(key)
@@ -127,30 +127,32 @@ class ServedGroups:
                 await asyncio.wait((before,))
             await (delegate.abandon() if returns else delegate.close())
 
-        def ended(done: asyncio.Task[None]) -> None:
+        def forget_task(done: asyncio.Task[None]) -> None:
             if self._leaving.get(key) is done:
                 del self._leaving[key]
 
         self._leaving[key] = task = self._background.start(end(), "kafka-member-end")
-        task.add_done_callback(ended)
+        task.add_done_callback(forget_task)
 
 
 class _Delegates:
-    """Implements `Delegates` for one group."""
+    """Opens and closes the delegates of one group's members, by calling `ServedGroups` with the group's
+    name.
+    """
 
     def __init__(self, groups: ServedGroups, name: str) -> None:
         self._groups = groups
         self._name = name
 
     @property
-    def takes_over(self) -> bool:
-        return self._groups.takes_over
+    def is_taking_over(self) -> bool:
+        return self._groups.is_taking_over
 
-    def matching(self, pattern: str) -> frozenset[str]:
-        return self._groups.matching(pattern)
+    def matching_topics(self, pattern: str) -> frozenset[str]:
+        return self._groups.matching_topics(pattern)
 
-    async def open(self, opening: DelegateOptions) -> OwnDelegate:
+    async def open(self, opening: DelegateOptions) -> MemberDelegate:
         return await self._groups.open_delegate(self._name, opening)
 
-    def end(self, member_id: str, delegate: OwnDelegate, *, returns: bool) -> None:
+    def end(self, member_id: str, delegate: MemberDelegate, *, returns: bool) -> None:
         self._groups.end_delegate(self._name, member_id, delegate, returns=returns)

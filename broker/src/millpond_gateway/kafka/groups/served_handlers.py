@@ -1,4 +1,4 @@
-"""Requests of clients that let the cluster assign, and what tools ask about their groups."""
+"""ConsumerGroupHeartbeat and ConsumerGroupDescribe: the requests of KIP-848, in which the cluster assigns."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kio.schema.errors import ErrorCode
 
 from millpond import TopicPartition
 from millpond.gateways import view_of
-from millpond_gateway.kafka.calls import Api, Call, Caller, Later
+from millpond_gateway.kafka.calls import Api, Call, Caller, DeferredAnswer
 from millpond_gateway.kafka.groups.all_groups import groups_of
 from millpond_gateway.kafka.groups.members import Code
 from millpond_gateway.kafka.groups.served import Heartbeat, ServedGroup, ServedMember
@@ -24,7 +24,9 @@ CONSUMER_MEMBER: Final = 1
 
 
 class _ConnectionMembers:
-    """The members whose heartbeats arrive on one connection, usually one. They are told when it ends."""
+    """The members whose heartbeats arrive on one connection, usually one. Their sessions are shortened when
+    it ends.
+    """
 
     def __init__(self, caller: Caller) -> None:
         self.members: dict[ServedMember, ServedGroup] = {}
@@ -32,26 +34,26 @@ class _ConnectionMembers:
 
     def _on_connection_lost(self) -> None:
         for member, group in self.members.items():
-            group.lost(member)
+            group.on_connection_lost(member)
 
 
 async def consumer_group_heartbeat(call: Call) -> Any:
     """ConsumerGroupHeartbeat: a member joins, stays or leaves, and gets its assignment."""
-    return Later(_beat(call))
+    return DeferredAnswer(_handle_heartbeat(call))
 
 
-async def _beat(call: Call) -> Any:
+async def _handle_heartbeat(call: Call) -> Any:
     request, groups = call.request, groups_of(call)
-    code = groups.refusal(request.group_id)
+    code = groups.check_coordinator(request.group_id)
     if code is not Code.NONE:
         return _error_response(call, code)
     client = await call.caller.cluster.client()
-    group = groups.served.get(request.group_id, request.member_id, client)
+    group = groups.served.get_or_create(request.group_id, request.member_id, client)
     if group is None:
         return _error_response(
             call, Code.COORDINATOR_NOT_AVAILABLE, "this gateway has too many members of groups"
         )
-    told = await group.beat(_parse_heartbeat(call, call.gateway.part(TopicIds).of(client)))
+    told = await group.handle_heartbeat(_parse_heartbeat(call, call.gateway.part(TopicIds).of(client)))
     if told.code is not Code.NONE:
         return _error_response(call, told.code)
     if (member := group.members.get(told.member_id)) is not None:
@@ -69,7 +71,7 @@ async def _beat(call: Call) -> Any:
         else call.types.Assignment(
             topic_partitions=tuple(
                 call.types.TopicPartitions(topic_id=topic_uuid(topics[name]), partitions=tuple(numbers))
-                for name, numbers in _by_topic(told.partitions).items()
+                for name, numbers in _partitions_by_topic(told.partitions).items()
                 if name in topics
             )
         ),
@@ -116,7 +118,7 @@ def _parse_heartbeat(call: Call, names: Mapping[UUID, str]) -> Heartbeat:
     )
 
 
-def _by_topic(partitions: Iterable[TopicPartition]) -> dict[str, list[int]]:
+def _partitions_by_topic(partitions: Iterable[TopicPartition]) -> dict[str, list[int]]:
     numbers: dict[str, list[int]] = {}
     for name, number in sorted(partitions):
         numbers.setdefault(name, []).append(number)
@@ -131,14 +133,15 @@ async def consumer_group_describe(call: Call) -> Any:
     topics = view_of(await call.caller.cluster.client()).topics
     ids = {name: topic_uuid(topic) for name, topic in topics.items()}
     return call.types.ConsumerGroupDescribeResponse(
-        throttle_time=NO_TIME, groups=tuple(_describe(call, name, ids) for name in call.request.group_ids)
+        throttle_time=NO_TIME,
+        groups=tuple(_describe_group(call, name, ids) for name in call.request.group_ids),
     )
 
 
-def _describe(call: Call, name: str, ids: Mapping[str, UUID]) -> Any:
+def _describe_group(call: Call, name: str, ids: Mapping[str, UUID]) -> Any:
     groups = groups_of(call)
     group = groups.served.active.get(name)
-    code = groups.refusal(name)
+    code = groups.check_coordinator(name)
     members = () if group is None else tuple(group.members.values())
     if code is Code.NONE and group is None:
         code = Code.GROUP_ID_NOT_FOUND
@@ -151,19 +154,19 @@ def _describe(call: Call, name: str, ids: Mapping[str, UUID]) -> Any:
         group_epoch=epoch,
         assignment_epoch=epoch,
         assignor_name=members[0].assignor if members else "",
-        members=tuple(_member(call, member, ids) for member in members),
+        members=tuple(_describe_member(call, member, ids) for member in members),
         authorized_operations=NOT_ASKED,
     )
 
 
-def _member(call: Call, member: ServedMember, ids: Mapping[str, UUID]) -> Any:
+def _describe_member(call: Call, member: ServedMember, ids: Mapping[str, UUID]) -> Any:
     types = call.types
 
     def assignment(partitions: Iterable[TopicPartition]) -> Any:
         return types.Assignment(
             topic_partitions=tuple(
                 types.TopicPartitions(topic_id=ids[name], topic_name=name, partitions=tuple(numbers))
-                for name, numbers in _by_topic(partitions).items()
+                for name, numbers in _partitions_by_topic(partitions).items()
                 if name in ids
             )
         )

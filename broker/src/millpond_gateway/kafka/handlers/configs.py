@@ -16,13 +16,20 @@ from millpond_gateway.kafka.handlers.topic_settings import (
     MIN_INSYNC,
     ConfigEntry,
     Type,
-    defaults,
+    broker_defaults,
     from_kafka,
     majority_of,
-    our_name,
+    setting_to_unset,
     to_kafka,
 )
-from millpond_gateway.kafka.handlers.topics import DEFAULT_SET, FINE, TOPIC_SET, Refused, each, told
+from millpond_gateway.kafka.handlers.topics import (
+    DEFAULT_SET,
+    NO_ERROR_FIELDS,
+    TOPIC_SET,
+    Refused,
+    error_fields,
+    map_concurrently,
+)
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 
 TOPIC: Final = 2
@@ -47,37 +54,40 @@ async def describe_configs(call: Call) -> Any:
     async def describe(resource: Any) -> Any:
         what = {"resource_type": resource.resource_type, "resource_name": resource.resource_name}
         try:
-            settings, source = await _settings(call, resource)
+            settings, source = await _settings_of_resource(call, resource)
         except (MillpondError, Refused) as error:
-            return types.DescribeConfigsResult(configs=(), **what, **told(error))
+            return types.DescribeConfigsResult(configs=(), **what, **error_fields(error))
         keys = resource.configuration_keys
         configs = tuple(
-            _config(call, setting, DEFAULT_SET if setting.is_default else source, has_synonyms=has_synonyms)
+            _describe_setting(
+                call, setting, DEFAULT_SET if setting.is_default else source, has_synonyms=has_synonyms
+            )
             for setting in settings
             if not keys or setting.name in keys
         )
-        return types.DescribeConfigsResult(configs=configs, **what, **FINE)
+        return types.DescribeConfigsResult(configs=configs, **what, **NO_ERROR_FIELDS)
 
-    results = await each(request.resources, describe)
+    results = await map_concurrently(request.resources, describe)
     return types.DescribeConfigsResponse(throttle_time=NO_TIME, results=results)
 
 
-async def _settings(call: Call, resource: Any) -> tuple[list[ConfigEntry], int]:
+async def _settings_of_resource(call: Call, resource: Any) -> tuple[list[ConfigEntry], int]:
+    """Return the settings of a topic or broker, and Kafka's config source for them. Raises Refused."""
     if resource.resource_type == TOPIC:
-        topic = await _topic(call, resource.resource_name)
+        topic = await _find_topic(call, resource.resource_name)
         return list(to_kafka(topic.config, topic.min_insync, topic.replicas)), TOPIC_SET
     if resource.resource_type == BROKER:
         known = {str(peer.id) for peer in call.gateway.peers.all}
         if resource.resource_name and resource.resource_name not in known:
             raise Refused(ErrorCode.invalid_request, f"there is no broker {resource.resource_name}")
         brokers = view_of(await call.caller.cluster.client()).brokers
-        return [*_of_gateway(call), *defaults(len(brokers))], BROKER_SET
+        return [*_gateway_settings(call), *broker_defaults(len(brokers))], BROKER_SET
     raise Refused(ErrorCode.invalid_request, "only topics and brokers have settings here")
 
 
-def _of_gateway(call: Call) -> Iterator[ConfigEntry]:
-    """Yield the broker settings that clients look for. The cluster's brokers have a configuration of their
-    own.
+def _gateway_settings(call: Call) -> Iterator[ConfigEntry]:
+    """Yield the gateway's values for the Kafka broker settings that clients look for. They are not the
+    configuration of the cluster's brokers.
     """
     creates = str(call.gateway.options.creates_topics).lower()
     yield ConfigEntry("auto.create.topics.enable", creates, Type.BOOLEAN, is_default=False, is_read_only=True)
@@ -87,7 +97,7 @@ def _of_gateway(call: Call) -> Iterator[ConfigEntry]:
     yield ConfigEntry("delete.topic.enable", "true", Type.BOOLEAN, is_default=True, is_read_only=True)
 
 
-def _config(call: Call, setting: ConfigEntry, source: int, *, has_synonyms: bool) -> Any:
+def _describe_setting(call: Call, setting: ConfigEntry, source: int, *, has_synonyms: bool) -> Any:
     types = call.types
     synonym = {"name": setting.name, "value": setting.value, "source": source}
     return types.DescribeConfigsResourceResult(
@@ -102,7 +112,7 @@ def _config(call: Call, setting: ConfigEntry, source: int, *, has_synonyms: bool
     )
 
 
-async def _topic(call: Call, name: str) -> TopicView:
+async def _find_topic(call: Call, name: str) -> TopicView:
     return await find_topic(await call.caller.cluster.client(), name, TIMEOUT_SECONDS)
 
 
@@ -110,17 +120,17 @@ async def _topic(call: Call, name: str) -> TopicView:
 
 
 async def incremental_alter_configs(call: Call) -> Any:
-    """Change some settings, and leave the others."""
+    """IncrementalAlterConfigs: change the named settings of topics, and leave the others."""
 
     def operations(resource: Any, _: TopicView) -> Iterator[tuple[int, str, str | None]]:
         return ((config.config_operation, config.name, config.value) for config in resource.configs)
 
-    answers = await _alter(call, operations)
+    answers = await _alter_resources(call, operations)
     return call.types.IncrementalAlterConfigsResponse(throttle_time=NO_TIME, responses=answers)
 
 
 async def alter_configs(call: Call) -> Any:
-    """Replace all settings: those that are not named get their defaults again."""
+    """AlterConfigs: replace all settings of topics. Those that are not named return to their defaults."""
 
     def operations(resource: Any, topic: TopicView) -> Iterator[tuple[int, str, str | None]]:
         given = {config.name for config in resource.configs}
@@ -131,11 +141,11 @@ async def alter_configs(call: Call) -> Any:
             if not (setting.is_default or setting.is_read_only or setting.name in given)
         )
 
-    answers = await _alter(call, operations)
+    answers = await _alter_resources(call, operations)
     return call.types.AlterConfigsResponse(throttle_time=NO_TIME, responses=answers)
 
 
-async def _alter(call: Call, operations: Any) -> tuple[Any, ...]:
+async def _alter_resources(call: Call, operations: Any) -> tuple[Any, ...]:
     times = Counter((resource.resource_type, resource.resource_name) for resource in call.request.resources)
 
     async def alter(resource: Any) -> Any:
@@ -146,17 +156,19 @@ async def _alter(call: Call, operations: Any) -> tuple[Any, ...]:
                 raise Refused(ErrorCode.invalid_request, reason)
             if times[resource.resource_type, resource.resource_name] > 1:
                 raise Refused(ErrorCode.invalid_request, "the request has this topic more than once")
-            topic = await _topic(call, resource.resource_name)
-            await _change(call, topic, list(operations(resource, topic)))
+            topic = await _find_topic(call, resource.resource_name)
+            await _apply_operations(call, topic, list(operations(resource, topic)))
         except (MillpondError, Refused) as error:
-            return call.types.AlterConfigsResourceResponse(**what, **told(error))
-        return call.types.AlterConfigsResourceResponse(**what, **FINE)
+            return call.types.AlterConfigsResourceResponse(**what, **error_fields(error))
+        return call.types.AlterConfigsResourceResponse(**what, **NO_ERROR_FIELDS)
 
-    return await each(call.request.resources, alter)
+    return await map_concurrently(call.request.resources, alter)
 
 
-async def _change(call: Call, topic: TopicView, operations: list[tuple[int, str, str | None]]) -> None:
-    """Make all changes of a topic in one step."""
+async def _apply_operations(
+    call: Call, topic: TopicView, operations: list[tuple[int, str, str | None]]
+) -> None:
+    """Validate a topic's config operations, and apply them all in one step."""
     if len({name for _, name, _ in operations}) < len(operations):
         raise Refused(ErrorCode.invalid_request, "the request has a setting more than once")
     given, unset = [], []
@@ -165,12 +177,14 @@ async def _change(call: Call, topic: TopicView, operations: list[tuple[int, str,
         if operation == DELETE:
             if name == MIN_INSYNC:
                 min_insync = majority_of(topic.replicas)
-            elif name != LAG_MAX and (ours := our_name(name)) is not None:
+            elif name != LAG_MAX and (ours := setting_to_unset(name)) is not None:
                 unset.append(ours)
         elif value is None:
             raise InvalidConfig(key=name, reason="has no value")
         else:
-            given.append((name, value if operation == SET else _with_words(topic, operation, name, value)))
+            given.append(
+                (name, value if operation == SET else _apply_list_operation(topic, operation, name, value))
+            )
     wanted = from_kafka(given)
     lag_max = "compaction_lag_ms_max"  # taken back only if it is set: older brokers do not know it
     if any(name == LAG_MAX for _, name, _ in operations) and topic.config.get(lag_max, "-1") != "-1":
@@ -188,7 +202,7 @@ async def _change(call: Call, topic: TopicView, operations: list[tuple[int, str,
     )
 
 
-def _with_words(topic: TopicView, operation: int, name: str, value: str) -> str:
+def _apply_list_operation(topic: TopicView, operation: int, name: str, value: str) -> str:
     """Apply APPEND or SUBTRACT to a list. Raises InvalidConfig if the setting is not a list."""
     shown = {setting.name: setting for setting in to_kafka(topic.config, topic.min_insync, topic.replicas)}
     found = shown.get(name)

@@ -1,4 +1,4 @@
-"""Fetch: what is new in the partitions that a client asks for.
+"""Fetch: returns the records of the partitions that a client asks for.
 
 What a client asks for next is mostly what follows, so the gateway reads ahead for it.
 """
@@ -21,7 +21,7 @@ from millpond_gateway.kafka.handlers.fetch_sessions import (
     Session,
     SessionError,
     Sessions,
-    places,
+    requested_partitions,
 )
 from millpond_gateway.kafka.handlers.metadata import TopicIds
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
@@ -34,7 +34,7 @@ WAIT_SECONDS_MAX: Final = 30.0
 """The longest time that a client can ask to wait for."""
 ANSWER_BYTES_MAX: Final = 16 << 20
 """The largest answer, whatever a client asks for. A single batch may exceed it."""
-TOGETHER: Final = 5000
+YIELD_RECORDS: Final = 5000
 """Other tasks run after this many records have been converted."""
 UNCOMMITTED: Final = 0
 IDS_VERSION: Final = 13
@@ -44,22 +44,22 @@ ZSTD_VERSION: Final = 10
 
 
 class ClientReaders:
-    """The readers of one client: one for committed records, and one for all, if it asks for both."""
+    """One client's batch readers, one for each isolation level that it uses."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
         self._readers: dict[bool, BatchReader] = {}
-        caller.on_leaving(self._end)
+        caller.on_leaving(self._close_readers)
 
     def reader(self, client: millpond.Client, *, is_uncommitted: bool) -> BatchReader:
-        """The reader for an isolation level."""
+        """Return the reader for an isolation level, and create it on first use."""
         if is_uncommitted not in self._readers:
             self._readers[is_uncommitted] = batch_reader(
                 client, buffer_bytes=BUFFER_BYTES, is_uncommitted=is_uncommitted
             )
         return self._readers[is_uncommitted]
 
-    def _end(self) -> None:
+    def _close_readers(self) -> None:
         for reader in self._readers.values():
             self._caller.gateway.background.start(reader.close(), "kafka-reader")
 
@@ -68,10 +68,10 @@ async def fetch(call: Call) -> Any:
     """Fetch: return records, after waiting for some as long as the client allows."""
     request, types = call.request, call.types
     try:
-        session = call.caller.part(Sessions).of(request)
+        session = call.caller.part(Sessions).apply_request(request)
     except SessionError as error:
-        return types.refusal(error.code)
-    partitions = places(request.topics) if session is None else session.partitions
+        return types.error_response(error.code)
+    partitions = requested_partitions(request.topics) if session is None else session.partitions
     client = await call.caller.cluster.client()
     reader = call.caller.part(ClientReaders).reader(
         client, is_uncommitted=request.isolation_level == UNCOMMITTED
@@ -98,8 +98,8 @@ async def fetch(call: Call) -> Any:
     topics: dict[Any, list[Any]] = {}
     for place in list(partitions):
         read = found[keys[place]] if place in keys else None
-        if session is None or _is_new(session, place, read):
-            topics.setdefault(place.topic, []).append(await _partition(call, place.partition, read))
+        if session is None or _has_changed(session, place, read):
+            topics.setdefault(place.topic, []).append(await _partition_response(call, place.partition, read))
     return types.FetchResponse(
         throttle_time=NO_TIME,
         error_code=NONE,
@@ -111,19 +111,19 @@ async def fetch(call: Call) -> Any:
     )
 
 
-def _is_new(session: Session, place: PartitionKey, read: Read | None) -> bool:
+def _has_changed(session: Session, place: PartitionKey, read: Read | None) -> bool:
     if read is None:
         return True
     has_more = bool(read.batches) or read.error is not None
-    return session.is_new(place, read.log_start, read.high_watermark, has_more=has_more)
+    return session.should_include(place, read.log_start, read.high_watermark, has_more=has_more)
 
 
-async def _partition(call: Call, number: int, read: Read | None) -> Any:
+async def _partition_response(call: Call, number: int, read: Read | None) -> Any:
     code, records, end, start = ErrorCode.unknown_topic_id, b"", -1, -1
     if read is not None:
         end, start = read.high_watermark, read.log_start
-        code = NONE if read.error is None else _code(read.error)
-        records, failed = await _records(read.batches, has_zstd=call.version >= ZSTD_VERSION)
+        code = NONE if read.error is None else _read_error_code(read.error)
+        records, failed = await _convert_batches(read.batches, has_zstd=call.version >= ZSTD_VERSION)
         if failed is not None and not records:
             code = code_of(failed)
     return call.types.PartitionData(
@@ -138,14 +138,14 @@ async def _partition(call: Call, number: int, read: Read | None) -> Any:
     )
 
 
-def _code(error: MillpondError) -> ErrorCode:
+def _read_error_code(error: MillpondError) -> ErrorCode:
     """Return the code for a failed read. Transient errors become one after which clients ask again."""
     if error.retriable and not isinstance(error, OffsetOutOfRange):
         return ErrorCode.not_leader_or_follower
     return code_of(error)
 
 
-async def _records(batches: list[Batch], *, has_zstd: bool) -> tuple[bytes, MillpondError | None]:
+async def _convert_batches(batches: list[Batch], *, has_zstd: bool) -> tuple[bytes, MillpondError | None]:
     """Convert batches up to the first unreadable one, and return its error too."""
     records = []
     since_turn = 0
@@ -155,7 +155,7 @@ async def _records(batches: list[Batch], *, has_zstd: bool) -> tuple[bytes, Mill
         except (CorruptBatch, UnsupportedFormat) as error:
             return b"".join(records), error
         since_turn += batch.header.record_count
-        if since_turn > TOGETHER:
+        if since_turn > YIELD_RECORDS:
             since_turn = 0
             await asyncio.sleep(0)
     return b"".join(records), None

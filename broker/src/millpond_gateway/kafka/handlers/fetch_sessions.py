@@ -36,8 +36,8 @@ class SessionError(Exception):
         self.code: Final = code
 
 
-def places(topics: Iterable[Any]) -> dict[PartitionKey, Any]:
-    """The partitions of a request, with what it says of each."""
+def requested_partitions(topics: Iterable[Any]) -> dict[PartitionKey, Any]:
+    """Return the partition entries of a Fetch request, by topic and partition."""
     return {
         PartitionKey(_topic_of(topic), part.partition): part for topic in topics for part in topic.partitions
     }
@@ -48,7 +48,7 @@ def _topic_of(topic: Any) -> Any:
 
 
 class Session:
-    """One client's partitions, and the offsets that it was last sent for them."""
+    """One fetch session: its partitions, and the log start and high watermark last sent for each."""
 
     def __init__(self, partitions: dict[PartitionKey, Any]) -> None:
         self.id: Final = 1 + secrets.randbelow(ID_MAX)
@@ -58,8 +58,10 @@ class Session:
         self._told: dict[PartitionKey, tuple[int, int]] = {}
         """The log start and high watermark that were last sent for each partition."""
 
-    def is_new(self, place: PartitionKey, start: int, end: int, *, has_more: bool) -> bool:
-        """Whether to tell the client of a partition. `has_more`: there are records, or an error."""
+    def should_include(self, place: PartitionKey, start: int, end: int, *, has_more: bool) -> bool:
+        """Record a partition's offsets, and return whether the response has to include it. `has_more`: there
+        are records, or an error.
+        """
         if has_more:
             # At the end, so that each partition has its turn when they do not fit into one answer.
             self.partitions[place] = self.partitions.pop(place)
@@ -69,19 +71,19 @@ class Session:
 
 
 class Sessions:
-    """The session of one connection."""
+    """Holds the fetch session of one connection, which has at most one."""
 
     def __init__(self, _caller: object) -> None:
         self._session: Session | None = None
 
-    def of(self, request: Any) -> Session | None:
+    def apply_request(self, request: Any) -> Session | None:
         """Apply a request's changes to its session, and return the session, or None if the request uses none.
 
         Raises SessionError.
         """
         session_id, epoch = getattr(request, "session_id", NONE), getattr(request, "session_epoch", LAST)
         if epoch in (FIRST, LAST):
-            self._session = None if epoch == LAST else Session(places(request.topics))
+            self._session = None if epoch == LAST else Session(requested_partitions(request.topics))
             return self._session
         session = self._session
         if session is None or session.id != session_id:
@@ -92,7 +94,7 @@ class Sessions:
         for topic in request.forgotten_topics_data:
             for number in topic.partitions:
                 session.partitions.pop(PartitionKey(_topic_of(topic), number), None)
-        session.partitions |= places(request.topics)
+        session.partitions |= requested_partitions(request.topics)
         if len(session.partitions) > PARTITIONS_MAX:
             self._session = None
             raise SessionError(ErrorCode.fetch_session_id_not_found)

@@ -63,7 +63,7 @@ async def metadata(call: Call) -> Any:
     wants_all = request.topics is None or (call.version == 0 and not request.topics)
     if wants_all:
         topics = [
-            _topic(call, topic)
+            _describe_topic(call, topic)
             for name, topic in sorted(view.topics.items())
             if not name.startswith(INTERNAL)
         ]
@@ -87,7 +87,7 @@ async def describe_cluster(call: Call) -> Any:
     """DescribeCluster: list the gateways as brokers."""
     types, peers = call.types, call.gateway.peers
     if getattr(call.request, "endpoint_type", BROKERS) != BROKERS:
-        return types.refusal(ErrorCode.unsupported_endpoint_type)
+        return types.error_response(ErrorCode.unsupported_endpoint_type)
     view = view_of(await call.caller.cluster.client())
     return types.DescribeClusterResponse(
         throttle_time=NO_TIME,
@@ -107,22 +107,22 @@ async def describe_cluster(call: Call) -> Any:
 
 
 def cluster_id(view: ClusterView) -> str:
-    """The id of the cluster as Kafka writes it."""
+    """Return the cluster's id in Kafka's form: URL-safe base64 without padding."""
     return base64.urlsafe_b64encode(view.cluster_id).decode().rstrip("=")
 
 
 def is_internal(name: str) -> bool:
-    """Whether pattern subscriptions skip this topic."""
+    """Whether a topic is reported as internal, so that pattern subscriptions skip it."""
     return name.startswith(INTERNAL) or name in OF_GATEWAYS
 
 
 def topic_uuid(topic: TopicView) -> UUID:
-    """The id of a topic as Kafka writes it."""
+    """Return a topic's id as the UUID that Kafka clients use."""
     return UUID(bytes=topic.topic_id)
 
 
 def address_of(call: Call, peer: Peer) -> dict[str, Any]:
-    """Where a client reaches a gateway."""
+    """Return the `host` and `port` fields with which this client can reach a gateway."""
     host, port = call.gateway.peers.address_of(peer, call.caller.reached_at)
     return {"host": host, "port": port}
 
@@ -134,7 +134,7 @@ async def _describe_requested(
     names = call.gateway.part(TopicIds).of(client) if call.version >= 10 else {}
     room = asyncio.Semaphore(TOPICS_MAX)
 
-    async def one(each: Any) -> Any:
+    async def describe_one(each: Any) -> Any:
         topic_id = getattr(each, "topic_id", None)
         name = each.name
         if name is None and topic_id is not None:
@@ -142,17 +142,21 @@ async def _describe_requested(
         if name is None:
             return _topic_with_error(call, None, topic_id, ErrorCode.unknown_topic_id)
         if (known := view_of(client).topics.get(name)) is not None:
-            return _topic(call, known)
+            return _describe_topic(call, known)
         try:
             async with room:
-                return _topic(call, await _find(call, client, name, may_create=may_create))
+                return _describe_topic(
+                    call, await _find_or_create_topic(call, client, name, may_create=may_create)
+                )
         except MillpondError as error:
             return _topic_with_error(call, name, topic_id, code_of(error))
 
-    return await asyncio.gather(*(one(each) for each in wanted))
+    return await asyncio.gather(*(describe_one(each) for each in wanted))
 
 
-async def _find(call: Call, client: millpond.Client, name: str, *, may_create: bool) -> TopicView:
+async def _find_or_create_topic(
+    call: Call, client: millpond.Client, name: str, *, may_create: bool
+) -> TopicView:
     """Look up a topic that is not in the cached metadata, and create it if that is allowed."""
     try:
         return await find_topic(client, name, FIND_SECONDS)
@@ -164,7 +168,7 @@ async def _find(call: Call, client: millpond.Client, name: str, *, may_create: b
     return await find_topic(client, name, FIND_SECONDS)
 
 
-def _topic(call: Call, topic: TopicView) -> Any:
+def _describe_topic(call: Call, topic: TopicView) -> Any:
     """Describe a topic. Its partitions have the brokers' leader epochs, which clients compare."""
     types, peers = call.types, call.gateway.peers
     chosen = call.gateway.part(TransactionDirectory).gateway_for(call.caller.client_id)

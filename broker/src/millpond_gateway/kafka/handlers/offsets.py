@@ -24,7 +24,7 @@ from millpond.gateways import (
     find_topic,
     view_of,
 )
-from millpond_gateway.kafka.calls import Call, Later
+from millpond_gateway.kafka.calls import Call, DeferredAnswer
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 
@@ -43,7 +43,7 @@ TIME_MAX: Final = (1 << 63) - 1
 UNCOMMITTED: Final = 0
 
 
-async def _times(
+async def _read_timestamps(
     client: millpond.Client, offsets: Mapping[TopicPartition, int], *, is_uncommitted: bool
 ) -> dict[TopicPartition, int]:
     """Return the timestamps of the records at these offsets, for those that can be read in time."""
@@ -68,11 +68,11 @@ async def _times(
     return found
 
 
-async def _newest(
+async def _find_max_timestamps(
     client: millpond.Client, questions: Sequence[Question]
 ) -> dict[TopicPartition, tuple[int, int] | MillpondError | None]:
-    """The offset and time of the first record with the greatest timestamp, in each partition. None if it is
-    empty.
+    """Return the offset and timestamp of each partition's first record with the greatest timestamp, or None
+    if the partition is empty.
 
     Leaders say which record is the first from a time on, so the greatest time is the last one for which there
     is any. Mostly that is the time of the last record.
@@ -92,7 +92,7 @@ async def _newest(
     found.update({key: None for key, answer in first.items() if answer.offset is None})
     best = {key: (answer.offset, 0) for key, answer in first.items() if answer.offset is not None}
     ends = {key: first[key].high_watermark - 1 for key in best}
-    last = await _times(client, ends, is_uncommitted=any(each.is_uncommitted for each in questions))
+    last = await _read_timestamps(client, ends, is_uncommitted=any(each.is_uncommitted for each in questions))
     # The search's upper bound in each partition, and the next timestamp to try.
     beyond = dict.fromkeys(best, TIME_MAX)
     tries = {key: last.get(key, int(time.time() * 1000)) for key in best}
@@ -119,10 +119,10 @@ async def _newest(
 
 async def list_offsets(call: Call) -> Any:
     """ListOffsets: the start or end of each log, or its first record from a time on."""
-    return Later(_offsets(call))
+    return DeferredAnswer(_handle_list_offsets(call))
 
 
-async def _offsets(call: Call) -> Any:
+async def _handle_list_offsets(call: Call) -> Any:
     request, types = call.request, call.types
     client = await call.caller.cluster.client()
     is_uncommitted = getattr(request, "isolation_level", UNCOMMITTED) == UNCOMMITTED
@@ -149,22 +149,22 @@ async def _offsets(call: Call) -> Any:
         for key, answer in answers.items()
         if isinstance(answer, OffsetAnswer) and answer.offset is not None
     }
-    times = await _times(client, by_time, is_uncommitted=is_uncommitted) if by_time else {}
+    times = await _read_timestamps(client, by_time, is_uncommitted=is_uncommitted) if by_time else {}
 
-    latest = await _newest(client, newest) if newest else {}
+    latest = await _find_max_timestamps(client, newest) if newest else {}
 
     def answer(topic: str, part: Any) -> Any:
         key = TopicPartition(topic, part.partition_index)
         if asked[key] > 1:  # as with Kafka: nobody could tell the answers apart
-            return _answer(call, part, ErrorCode.invalid_request, None)
+            return _partition_response(call, part, ErrorCode.invalid_request, None)
         if part.timestamp < NEWEST:  # later versions have more such names
-            return _answer(call, part, ErrorCode.unsupported_version, None)
+            return _partition_response(call, part, ErrorCode.unsupported_version, None)
         if call.version == 0 and part.timestamp not in (EARLIEST, LATEST):  # it asks for Kafka's segments
-            return _answer(call, part, ErrorCode.unsupported_version, None)
+            return _partition_response(call, part, ErrorCode.unsupported_version, None)
         if part.timestamp == NEWEST and key in latest:
-            return _newest_answer(call, part, latest[key])
+            return _max_timestamp_response(call, part, latest[key])
         found = answers.get(key, unknown.get(topic, ErrorCode.unknown_topic_or_partition))
-        return _answer(call, part, found, times.get(key))
+        return _partition_response(call, part, found, times.get(key))
 
     return types.ListOffsetsResponse(
         throttle_time=NO_TIME,
@@ -177,7 +177,9 @@ async def _offsets(call: Call) -> Any:
     )
 
 
-def _answer(call: Call, part: Any, answer: OffsetAnswer | MillpondError | ErrorCode, time: int | None) -> Any:
+def _partition_response(
+    call: Call, part: Any, answer: OffsetAnswer | MillpondError | ErrorCode, time: int | None
+) -> Any:
     code, offset, timestamp = NONE, -1, -1
     if isinstance(answer, ErrorCode):
         code = answer
@@ -199,7 +201,7 @@ def _answer(call: Call, part: Any, answer: OffsetAnswer | MillpondError | ErrorC
     )
 
 
-def _newest_answer(call: Call, part: Any, found: tuple[int, int] | MillpondError | None) -> Any:
+def _max_timestamp_response(call: Call, part: Any, found: tuple[int, int] | MillpondError | None) -> Any:
     offset, timestamp = found if isinstance(found, tuple) else (-1, -1)
     return call.types.ListOffsetsPartitionResponse(
         partition_index=part.partition_index,

@@ -26,19 +26,19 @@ from millpond.gateways import (
     find_topic,
     view_of,
 )
-from millpond_gateway.kafka.calls import Call, Later
+from millpond_gateway.kafka.calls import Call, DeferredAnswer
 from millpond_gateway.kafka.gateway import Gateway
 from millpond_gateway.kafka.handlers.metadata import TopicIds
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME, Malformed
 from millpond_gateway.kafka.protocol.records import from_kafka, header_of
-from millpond_gateway.kafka.transactions.handlers import name_of_batch
+from millpond_gateway.kafka.transactions.handlers import stored_batch_identity
 from millpond_gateway.kafka.transactions.producer import Identity, Refused
 
 ACKS: Final[Mapping[int, Acks]] = MappingProxyType({0: "none", 1: "leader", -1: "all"})
 ANSWER_SECONDS_MAX: Final = 60.0
 """The longest time that a client can ask to wait for."""
-NOBODY: Final = BatchProducer(-1, -1, -1)
+NO_PRODUCER: Final = BatchProducer(-1, -1, -1)
 """The producer id, epoch and sequence of a batch that is not idempotent."""
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 LARGE_BYTES: Final = 100_000
@@ -48,13 +48,13 @@ FIND_SECONDS: Final = 2.0
 
 
 class Writers:
-    """The writer of each connection to the cluster."""
+    """The batch writers of the gateway, one for each connection to the cluster."""
 
     def __init__(self, _gateway: Gateway) -> None:
         self._writers: WeakKeyDictionary[millpond.Client, BatchWriter] = WeakKeyDictionary()
 
     def of(self, client: millpond.Client) -> BatchWriter:
-        """The writer that all clients with these rights share."""
+        """Return the writer that all Kafka clients with this connection's credential share."""
         writer = self._writers.get(client)
         if writer is None:
             writer = self._writers[client] = batch_writer(client)
@@ -76,7 +76,7 @@ async def produce(call: Call) -> Any:
     request = call.request
     acks = ACKS.get(request.acks)
     if acks is None:
-        return _answer(
+        return _produce_response(
             call,
             [_repeat_outcome(call, _Outcome(ErrorCode.invalid_required_acks)) for _ in request.topic_data],
         )
@@ -86,11 +86,11 @@ async def produce(call: Call) -> Any:
     names = call.gateway.part(TopicIds).of(client) if call.version >= 13 else {}
     topics: list[list[Awaitable[Written] | _Outcome]] = []
     for wanted in request.topic_data:
-        found = await _topic(client, wanted, names)
+        found = await _resolve_topic(client, wanted, names)
         topics.append([])
         for partition in wanted.partition_data:
             topics[-1].append(
-                found if isinstance(found, _Outcome) else _write(call, client, writer, found, partition)
+                found if isinstance(found, _Outcome) else _start_write(call, client, writer, found, partition)
             )
             if len(partition.records or b"") > LARGE_BYTES:
                 await asyncio.sleep(0)
@@ -99,9 +99,9 @@ async def produce(call: Call) -> Any:
         for outcome in chain.from_iterable(topics):
             if isinstance(outcome, _Outcome):
                 raise Malformed(f"records that it sent with acks=0 were refused: {outcome.text}")
-        return Later(_wait_until_sent(chain.from_iterable(topics)))
+        return DeferredAnswer(_wait_until_sent(chain.from_iterable(topics)))
     timeout_s = min(max(request.timeout.total_seconds(), 0.1), ANSWER_SECONDS_MAX)
-    return Later(_wait_for_batches(call, topics, timeout_s))
+    return DeferredAnswer(_wait_for_batches(call, topics, timeout_s))
 
 
 async def _wait_until_sent(batches: Iterable[Awaitable[Written] | _Outcome]) -> None:
@@ -111,7 +111,9 @@ async def _wait_until_sent(batches: Iterable[Awaitable[Written] | _Outcome]) -> 
             await asyncio.wait((batch,))
 
 
-async def _topic(client: millpond.Client, wanted: Any, names: Mapping[UUID, str]) -> TopicView | _Outcome:
+async def _resolve_topic(
+    client: millpond.Client, wanted: Any, names: Mapping[UUID, str]
+) -> TopicView | _Outcome:
     name = names.get(wanted.topic_id) if hasattr(wanted, "topic_id") else wanted.name
     if name is None:
         return _Outcome(ErrorCode.unknown_topic_id)
@@ -124,22 +126,22 @@ async def _topic(client: millpond.Client, wanted: Any, names: Mapping[UUID, str]
         return _error_outcome(error)
 
 
-def _write(
+def _start_write(
     call: Call, client: millpond.Client, writer: BatchWriter, topic: TopicView, partition: Any
 ) -> Awaitable[Written] | _Outcome:
-    """Begin to write the batch of one partition."""
+    """Convert one partition's batch and start writing it. Returns the pending write, or the error outcome."""
     try:
         data = partition.records or b""
         header = header_of(data)
         name = BatchProducer(header.producer_id, header.producer_epoch, header.base_sequence)
         if header.producer_id < 0:
-            name = NOBODY  # aiokafka counts its batches all the same
+            name = NO_PRODUCER  # aiokafka counts its batches all the same
         if header.is_transactional:
             key, identity = (
                 TopicPartition(topic.name, partition.index),
                 Identity(name.producer_id, name.epoch),
             )
-            name = BatchProducer(*name_of_batch(call, client, key, identity, name.base_sequence))
+            name = BatchProducer(*stored_batch_identity(call, client, key, identity, name.base_sequence))
         batch = from_kafka(data, header, name, view_of(client).batch_bytes_max)
         answer = writer.write(topic, partition.index, batch, ACKS[call.request.acks])
     except Refused as refused:
@@ -165,14 +167,14 @@ def _error_outcome(error: MillpondError) -> _Outcome:
 async def _wait_for_batches(
     call: Call, topics: list[list[Awaitable[Written] | _Outcome]], timeout_s: float
 ) -> Any:
-    """Wait for the batches, up to the time that the client waits."""
+    """Wait until the batches are written or the request's timeout has passed, and build the response."""
     waiting = [each for topic in topics for each in topic if isinstance(each, asyncio.Future)]
     if waiting:
         await asyncio.wait(waiting, timeout=timeout_s)
-    return _answer(call, [[_outcome(each) for each in topic] for topic in topics])
+    return _produce_response(call, [[_outcome_of_write(each) for each in topic] for topic in topics])
 
 
-def _outcome(answer: Awaitable[Written] | _Outcome) -> _Outcome:
+def _outcome_of_write(answer: Awaitable[Written] | _Outcome) -> _Outcome:
     if isinstance(answer, _Outcome):
         return answer
     assert isinstance(answer, asyncio.Future), "writers return futures"
@@ -187,7 +189,7 @@ def _outcome(answer: Awaitable[Written] | _Outcome) -> _Outcome:
     return _error_outcome(error)
 
 
-def _time(milliseconds: int | None) -> datetime | None:
+def _datetime_of(milliseconds: int | None) -> datetime | None:
     return None if milliseconds is None else EPOCH + timedelta(milliseconds=milliseconds)
 
 
@@ -195,7 +197,7 @@ def _repeat_outcome(call: Call, outcome: _Outcome) -> list[_Outcome]:
     return [outcome] * max(len(topic.partition_data) for topic in call.request.topic_data)
 
 
-def _answer(call: Call, topics: list[list[_Outcome]]) -> Any:
+def _produce_response(call: Call, topics: list[list[_Outcome]]) -> Any:
     types = call.types
     return types.ProduceResponse(
         responses=tuple(
@@ -207,7 +209,7 @@ def _answer(call: Call, topics: list[list[_Outcome]]) -> Any:
                         index=partition.index,
                         error_code=outcome.code,
                         base_offset=outcome.base_offset,
-                        log_append_time=_time(outcome.append_time),
+                        log_append_time=_datetime_of(outcome.append_time),
                         log_start_offset=-1,
                         record_errors=(),
                         error_message=outcome.text,

@@ -1,4 +1,4 @@
-"""SaslHandshake and SaslAuthenticate: who a client is. The cluster decides, by its tokens and users.
+"""SaslHandshake and SaslAuthenticate: authenticate a client against the cluster's tokens and users.
 
 Without them, a client has the gateway's own rights.
 """
@@ -23,7 +23,7 @@ ANSWER_SECONDS: Final = 5.0
 """How long the cluster may take to say whether it knows a client."""
 
 
-class Step(NamedTuple):
+class SaslStep(NamedTuple):
     """The answer to one SASL message. The last step of an exchange has the credential."""
 
     answer: bytes
@@ -64,7 +64,7 @@ async def sasl_authenticate(call: Call) -> Any:
         reason = "the client has not chosen a mechanism to sign in"
         return make(error_code=ErrorCode.illegal_sasl_state, error_message=reason, auth_bytes=b"")
     try:
-        answer = await advance(call.caller, call.caller.sign_in, call.request.auth_bytes)
+        answer = await handle_sasl_message(call.caller, call.caller.sign_in, call.request.auth_bytes)
     except MillpondError as error:
         is_final = isinstance(error, Unauthenticated | InvalidRequest)
         # Clients give up after the first of these, and try again after the other.
@@ -73,7 +73,7 @@ async def sasl_authenticate(call: Call) -> Any:
     return make(error_code=NONE, error_message=None, auth_bytes=answer, session_lifetime=NO_TIME)
 
 
-async def advance(caller: Caller, sign_in: SignIn, data: bytes) -> bytes:
+async def handle_sasl_message(caller: Caller, sign_in: SignIn, data: bytes) -> bytes:
     """Handle one SASL message, and return its answer. Raises MillpondError if the client is refused, whose
     connection must then be closed.
     """
@@ -82,7 +82,7 @@ async def advance(caller: Caller, sign_in: SignIn, data: bytes) -> bytes:
             raise Unauthenticated(reason=f"a message has more than {MESSAGE_BYTES_MAX} bytes")
         step = await sign_in.take(caller, sign_in, data)
         if step.credential is not None:
-            caller.become(step.credential)
+            caller.use_credential(step.credential)
             client = await caller.cluster.client()
             await client.admin.identify(
                 timeout=ANSWER_SECONDS
@@ -94,45 +94,47 @@ async def advance(caller: Caller, sign_in: SignIn, data: bytes) -> bytes:
     return step.answer
 
 
-def _text(data: bytes) -> str:
+def _decode_utf8(data: bytes) -> str:
     try:
         return data.decode()
     except UnicodeDecodeError:
         raise Unauthenticated(reason="the client's message is not UTF-8") from None
 
 
-async def _plain(_: Caller, _sign_in: SignIn, data: bytes) -> Step:
-    """RFC 4616."""
-    parts = _text(data).split("\0")
+async def _plain_step(_: Caller, _sign_in: SignIn, data: bytes) -> SaslStep:
+    """Handle the message of SASL PLAIN (RFC 4616): a user name, and a password or token."""
+    parts = _decode_utf8(data).split("\0")
     if len(parts) != 3 or parts[0] not in ("", parts[1]):
         raise Unauthenticated(reason="expected a user name and a password")
-    return Step(b"", credential_of(parts[1], parts[2]))
+    return SaslStep(b"", credential_of(parts[1], parts[2]))
 
 
-async def _bearer(_: Caller, _sign_in: SignIn, data: bytes) -> Step:
-    """RFC 7628. The token is one of the cluster's own."""
-    for pair in _text(data).split("\x01"):
+async def _bearer_step(_: Caller, _sign_in: SignIn, data: bytes) -> SaslStep:
+    """Handle the message of SASL OAUTHBEARER (RFC 7628). The token must be one of the cluster's own."""
+    for pair in _decode_utf8(data).split("\x01"):
         key, _equals, value = pair.partition("=")
         kind, _space, token = value.partition(" ")
         if key == "auth" and kind.lower() == "bearer" and token.startswith(TOKEN_PREFIX):
-            return Step(b"", Credential(token=token))
+            return SaslStep(b"", Credential(token=token))
     raise Unauthenticated(reason="that is not a token of this cluster")
 
 
-async def _scram(caller: Caller, sign_in: SignIn, data: bytes) -> Step:
-    """RFC 7677. A broker checks the proof, so that the password does not even come here."""
-    text = _text(data)
+async def _scram_step(caller: Caller, sign_in: SignIn, data: bytes) -> SaslStep:
+    """Handle one message of SCRAM-SHA-256 (RFC 7677). A broker checks the proof, so the gateway never sees
+    the password.
+    """
+    text = _decode_utf8(data)
     if sign_in.exchange is None:
         exchange = sign_in.exchange = caller.cluster.start_scram()
         background = caller.gateway.background
         caller.on_leaving(lambda: background.start(exchange.close(), "kafka-sign-in"))
         sign_in.name = next((part[2:] for part in text.split(",") if part.startswith("n=")), "")
-        return Step((await exchange.challenge(text)).encode())
+        return SaslStep((await exchange.challenge(text)).encode())
     name = sign_in.name.replace("=2C", ",").replace("=3D", "=")
     answer, user = await sign_in.exchange.finish(name, text)
-    return Step(answer.encode(), Credential(user=user))
+    return SaslStep(answer.encode(), Credential(user=user))
 
 
-_MECHANISMS: Final[Mapping[str, Callable[[Caller, SignIn, bytes], Awaitable[Step]]]] = MappingProxyType(
-    {"PLAIN": _plain, "SCRAM-SHA-256": _scram, "OAUTHBEARER": _bearer}
+_MECHANISMS: Final[Mapping[str, Callable[[Caller, SignIn, bytes], Awaitable[SaslStep]]]] = MappingProxyType(
+    {"PLAIN": _plain_step, "SCRAM-SHA-256": _scram_step, "OAUTHBEARER": _bearer_step}
 )

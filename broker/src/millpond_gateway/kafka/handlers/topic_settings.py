@@ -39,7 +39,7 @@ class Type(IntEnum):
 
 
 class Setting(NamedTuple):
-    """A setting of Kafka's that we have, too. Both functions take a value as text and return the other's."""
+    """A Kafka topic setting with a counterpart in the cluster, and the functions that convert its values."""
 
     name: str
     ours: str
@@ -70,7 +70,7 @@ class TopicSettings(NamedTuple):
 # --- values ----------------------------------------------------------------------------------------------
 
 
-def _same(value: str) -> str:
+def _unchanged(value: str) -> str:
     return value
 
 
@@ -81,21 +81,22 @@ def _parse_int(value: str) -> int:
         raise ValueError(f"{value!r} is not a whole number") from None
 
 
-def _unlimited(value: str) -> str:
+def _from_kafka_limit(value: str) -> str:
     """Translate a limit. Kafka says "no limit" with -1 or with a huge number."""
     return "-1" if _parse_int(value) >= OURS_MAX else value
 
 
-def _kafka_unlimited(value: str) -> str:
+def _to_kafka_limit(value: str) -> str:
     return str(UNLIMITED) if value == "-1" else value
 
 
-def _retention_ms(value: str) -> str:
+def _from_retention_ms(value: str) -> str:
     """Translate retention.ms. Users set 0 to empty a topic, and a millisecond does that too."""
-    return "1" if _parse_int(value) == 0 else _unlimited(value)
+    return "1" if _parse_int(value) == 0 else _from_kafka_limit(value)
 
 
-def _words(ours: Mapping[str, str]) -> tuple[Callable[[str], str], Callable[[str], str]]:
+def _enum_converters(ours: Mapping[str, str]) -> tuple[Callable[[str], str], Callable[[str], str]]:
+    """Return the functions that translate an enumerated value to the cluster's word, and back to Kafka's."""
     kafkas = {our: theirs for theirs, our in ours.items()}
 
     def to_ours(value: str) -> str:
@@ -106,18 +107,18 @@ def _words(ours: Mapping[str, str]) -> tuple[Callable[[str], str], Callable[[str
     return to_ours, lambda value: kafkas.get(value, value)
 
 
-def _policy(value: str) -> str:
+def _from_cleanup_policy(value: str) -> str:
     words = {word.strip() for word in value.split(",")}
     if not words or not words <= {"delete", "compact"}:
         raise ValueError(f"{value!r} is not delete, compact or both, with a comma")
     return "both" if len(words) == 2 else words.pop()
 
 
-def _kafka_policy(value: str) -> str:
+def _to_cleanup_policy(value: str) -> str:
     return "compact,delete" if value == "both" else value
 
 
-def _percent(value: str) -> str:
+def _ratio_to_percent(value: str) -> str:
     try:
         ratio = float(value)
     except ValueError:
@@ -127,11 +128,11 @@ def _percent(value: str) -> str:
     return str(min(max(round(ratio * 100), 1), 99))
 
 
-def _ratio(value: str) -> str:
+def _percent_to_ratio(value: str) -> str:
     return str(int(value) / 100)
 
 
-def _flush_ms(value: str) -> str:
+def _clamp_flush_ms(value: str) -> str:
     """Clamp flush.ms to the cluster's range. By default, records are synced before the acknowledgement
     anyway.
     """
@@ -167,26 +168,37 @@ _TIMES: Final = {"CreateTime": "create", "LogAppendTime": "append"}
 _TRUTH: Final = {"true": "true", "false": "false"}
 
 SETTINGS: Final = (
-    Setting("cleanup.policy", "cleanup_policy", Type.LIST, "delete", _policy, _kafka_policy),
-    Setting("compression.type", "compression", Type.STRING, "producer", *_words(_STORED_AS)),
-    Setting("delete.retention.ms", "delete_retention_ms", Type.LONG, str(_DAY_MS), _same, _same),
+    Setting(
+        "cleanup.policy", "cleanup_policy", Type.LIST, "delete", _from_cleanup_policy, _to_cleanup_policy
+    ),
+    Setting("compression.type", "compression", Type.STRING, "producer", *_enum_converters(_STORED_AS)),
+    Setting("delete.retention.ms", "delete_retention_ms", Type.LONG, str(_DAY_MS), _unchanged, _unchanged),
     Setting("flush.messages", "flush", Type.LONG, "commit", _from_flush_messages, _to_flush_messages),
-    Setting("flush.ms", "flush_interval_ms", Type.LONG, "1000", _flush_ms, _same),
-    Setting(LAG_MAX, "compaction_lag_ms_max", Type.LONG, "-1", _unlimited, _kafka_unlimited),
-    Setting("max.message.bytes", "record_bytes_max", Type.INT, str(1 << 20), _same, _same),
-    Setting("message.timestamp.type", "timestamp_type", Type.STRING, "create", *_words(_TIMES)),
-    Setting("min.cleanable.dirty.ratio", "compaction_dirty_percent", Type.DOUBLE, "50", _percent, _ratio),
-    Setting("min.compaction.lag.ms", "compaction_lag_ms_min", Type.LONG, "0", _same, _same),
-    Setting("retention.bytes", "retention_bytes", Type.LONG, "-1", _unlimited, _same),
-    Setting("retention.ms", "retention_ms", Type.LONG, _WEEK, _retention_ms, _same),
-    Setting("segment.bytes", "segment_bytes", Type.INT, str(64 << 20), _same, _same),
-    Setting("segment.ms", "segment_ms", Type.LONG, _WEEK, _unlimited, _same),
-    Setting("unclean.leader.election.enable", "unclean_election", Type.BOOLEAN, "false", *_words(_TRUTH)),
+    Setting("flush.ms", "flush_interval_ms", Type.LONG, "1000", _clamp_flush_ms, _unchanged),
+    Setting(LAG_MAX, "compaction_lag_ms_max", Type.LONG, "-1", _from_kafka_limit, _to_kafka_limit),
+    Setting("max.message.bytes", "record_bytes_max", Type.INT, str(1 << 20), _unchanged, _unchanged),
+    Setting("message.timestamp.type", "timestamp_type", Type.STRING, "create", *_enum_converters(_TIMES)),
+    Setting(
+        "min.cleanable.dirty.ratio",
+        "compaction_dirty_percent",
+        Type.DOUBLE,
+        "50",
+        _ratio_to_percent,
+        _percent_to_ratio,
+    ),
+    Setting("min.compaction.lag.ms", "compaction_lag_ms_min", Type.LONG, "0", _unchanged, _unchanged),
+    Setting("retention.bytes", "retention_bytes", Type.LONG, "-1", _from_kafka_limit, _unchanged),
+    Setting("retention.ms", "retention_ms", Type.LONG, _WEEK, _from_retention_ms, _unchanged),
+    Setting("segment.bytes", "segment_bytes", Type.INT, str(64 << 20), _unchanged, _unchanged),
+    Setting("segment.ms", "segment_ms", Type.LONG, _WEEK, _from_kafka_limit, _unchanged),
+    Setting(
+        "unclean.leader.election.enable", "unclean_election", Type.BOOLEAN, "false", *_enum_converters(_TRUTH)
+    ),
 )
 _BY_NAME: Final = MappingProxyType({setting.name: setting for setting in SETTINGS})
 _BY_OURS: Final = MappingProxyType({setting.ours: setting for setting in SETTINGS})
 
-ONLY: Final[Mapping[str, str]] = MappingProxyType(
+FIXED_SETTINGS: Final[Mapping[str, str]] = MappingProxyType(
     {
         "compression.gzip.level": "-1",
         "compression.lz4.level": "9",
@@ -205,7 +217,7 @@ ONLY: Final[Mapping[str, str]] = MappingProxyType(
 )
 """Settings that cannot be changed, each with the only value accepted: Kafka's default."""
 
-OF_FILES: Final = frozenset(
+FILE_LAYOUT_SETTINGS: Final = frozenset(
     {
         "file.delete.delay.ms",
         "index.interval.bytes",
@@ -222,7 +234,7 @@ def from_kafka(settings: Iterable[tuple[str, str]]) -> TopicSettings:
     config: dict[str, str] = {}
     min_insync = None
     for name, given in settings:
-        value = _as_read(given)
+        value = _normalize_value(given)
         try:
             if name == MIN_INSYNC:
                 min_insync = _parse_int(value)
@@ -232,38 +244,39 @@ def from_kafka(settings: Iterable[tuple[str, str]]) -> TopicSettings:
                 config[found.ours] = found.to_ours(value)
             elif name.startswith(OWN):
                 config[name.removeprefix(OWN)] = value
-            elif name not in OF_FILES:
-                _check_only(name, value)
+            elif name not in FILE_LAYOUT_SETTINGS:
+                _check_fixed_setting(name, value)
         except ValueError as error:
             raise InvalidConfig(key=name, reason=str(error)) from None
     return TopicSettings(config, min_insync)
 
 
-def _as_read(value: str) -> str:
-    """Kafka ignores spaces around a value, and the case of `true` and `false`."""
+def _normalize_value(value: str) -> str:
+    """Normalize a value as Kafka does: strip spaces, and lower the case of `true` and `false`."""
     value = value.strip()
     return _TRUTH.get(value.lower(), value)
 
 
-def _check_only(name: str, value: str) -> None:
-    if name not in ONLY:
+def _check_fixed_setting(name: str, value: str) -> None:
+    """Raise ValueError unless this is a fixed setting with its only accepted value."""
+    if name not in FIXED_SETTINGS:
         raise ValueError("a topic has no such setting here")
-    if value != ONLY[name]:
-        raise ValueError(f"cannot be changed here from {ONLY[name]!r}")
+    if value != FIXED_SETTINGS[name]:
+        raise ValueError(f"cannot be changed here from {FIXED_SETTINGS[name]!r}")
 
 
-def our_name(name: str) -> str | None:
+def setting_to_unset(name: str) -> str | None:
     """Return the cluster's setting to reset when a client deletes this one, or None. Raises InvalidConfig."""
     if name in _BY_NAME:
         return _BY_NAME[name].ours
     if name.startswith(OWN):
         return name.removeprefix(OWN)
-    if name in ONLY or name in OF_FILES or name == MIN_INSYNC:
+    if name in FIXED_SETTINGS or name in FILE_LAYOUT_SETTINGS or name == MIN_INSYNC:
         return None
     raise InvalidConfig(key=name, reason="a topic has no such setting here")
 
 
-def in_kafkas_words(error: InvalidConfig) -> InvalidConfig:
+def with_kafka_setting_name(error: InvalidConfig) -> InvalidConfig:
     """Return the cluster's error about a setting, with the name that the client used for it."""
     if "." in error.key:  # it has that name: the refusal is this gateway's own
         return error
@@ -275,7 +288,9 @@ def in_kafkas_words(error: InvalidConfig) -> InvalidConfig:
 
 
 def to_kafka(config: Mapping[str, str], min_insync: int, replicas: int) -> Iterator[ConfigEntry]:
-    """The settings of a topic by Kafka's names, and those that only we have."""
+    """Yield a topic's settings under Kafka's names, and with the prefix `millpond.` those that Kafka
+    lacks.
+    """
     for setting in SETTINGS:
         if setting.ours in config:
             value = config[setting.ours]
@@ -284,7 +299,7 @@ def to_kafka(config: Mapping[str, str], min_insync: int, replicas: int) -> Itera
                 setting.name, setting.to_kafka(value), setting.type, value == setting.default, is_fixed
             )
     yield ConfigEntry(MIN_INSYNC, str(min_insync), Type.INT, min_insync == majority_of(replicas))
-    for name, only in ONLY.items():
+    for name, only in FIXED_SETTINGS.items():
         yield ConfigEntry(name, only, Type.STRING, is_default=True, is_read_only=True)
     for name, value in config.items():
         if name not in _BY_OURS:
@@ -310,7 +325,7 @@ _OF_BROKERS: Final = MappingProxyType(
 """For each setting of a topic, the name of the Kafka broker setting that holds its default."""
 
 
-def defaults(brokers: int) -> Iterator[ConfigEntry]:
+def broker_defaults(brokers: int) -> Iterator[ConfigEntry]:
     """Yield the defaults for topics in a cluster of this size, as the settings of a Kafka broker."""
     replicas = min(max(brokers, 1), REPLICAS)
     numbers = {"num.partitions": PARTITIONS, "default.replication.factor": replicas}

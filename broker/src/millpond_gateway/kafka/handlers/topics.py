@@ -14,7 +14,7 @@ from millpond.errors import InvalidConfig, MillpondError
 from millpond.gateways import find_topic, view_of
 from millpond_gateway.kafka.calls import Call
 from millpond_gateway.kafka.handlers.metadata import topic_uuid
-from millpond_gateway.kafka.handlers.topic_settings import from_kafka, in_kafkas_words, to_kafka
+from millpond_gateway.kafka.handlers.topic_settings import from_kafka, to_kafka, with_kafka_setting_name
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 
@@ -41,36 +41,36 @@ class Refused(Exception):
         self.code: Final = code
 
 
-def seconds_of(timeout: timedelta) -> float:
-    """How long the cluster has for a change."""
+def clamp_timeout(timeout: timedelta) -> float:
+    """Return a request's timeout in seconds, clamped to the range that the gateway allows."""
     return min(max(timeout.total_seconds(), WAIT_SECONDS_MIN), WAIT_SECONDS_MAX)
 
 
-def told(error: MillpondError | Refused) -> dict[str, Any]:
-    """Return the two fields with which an answer reports an error."""
+def error_fields(error: MillpondError | Refused) -> dict[str, Any]:
+    """Return the `error_code` and `error_message` fields of a response for an error."""
     if isinstance(error, Refused):
         return {"error_code": error.code, "error_message": str(error)}
     if isinstance(error, InvalidConfig):
-        error = in_kafkas_words(error)
+        error = with_kafka_setting_name(error)
     return {"error_code": code_of(error), "error_message": str(error)}
 
 
-FINE: Final[Mapping[str, Any]] = {"error_code": NONE, "error_message": None}
+NO_ERROR_FIELDS: Final[Mapping[str, Any]] = {"error_code": NONE, "error_message": None}
 
 
-async def each(items: Iterable[T], change: Callable[[T], Awaitable[R]]) -> tuple[R, ...]:
+async def map_concurrently(items: Iterable[T], change: Callable[[T], Awaitable[R]]) -> tuple[R, ...]:
     """Apply `change` to all items, up to TOGETHER at a time, and return the results in order."""
     turns = asyncio.Semaphore(TOGETHER)
 
-    async def one(item: T) -> R:
+    async def change_one(item: T) -> R:
         async with turns:
             return await change(item)
 
-    return tuple(await asyncio.gather(*map(one, items)))
+    return tuple(await asyncio.gather(*map(change_one, items)))
 
 
 async def create_topics(call: Call) -> Any:
-    """Create topics, or only check what was asked for."""
+    """CreateTopics: create topics, or with `validate_only` just check the request."""
     request, types = call.request, call.types
     names = Counter(topic.name for topic in request.topics)
 
@@ -79,15 +79,17 @@ async def create_topics(call: Call) -> Any:
         try:
             if names[topic.name] > 1:
                 raise Refused(ErrorCode.invalid_request, "the request has this topic more than once")
-            return await _create(call, topic)
+            return await _create_topic(call, topic)
         except (MillpondError, Refused) as error:
-            return types.CreatableTopicResult(**failed | told(error))
+            return types.CreatableTopicResult(**failed | error_fields(error))
 
     wanted = {topic.name: topic for topic in request.topics}
-    return types.CreateTopicsResponse(throttle_time=NO_TIME, topics=await each(wanted.values(), create))
+    return types.CreateTopicsResponse(
+        throttle_time=NO_TIME, topics=await map_concurrently(wanted.values(), create)
+    )
 
 
-async def _create(call: Call, topic: Any) -> Any:
+async def _create_topic(call: Call, topic: Any) -> Any:
     if topic.assignments:
         reason = "the cluster chooses the brokers for replicas; give their number only"
         raise Refused(ErrorCode.invalid_replica_assignment, reason)
@@ -102,7 +104,7 @@ async def _create(call: Call, topic: Any) -> Any:
             raise Refused(ErrorCode.topic_already_exists, "the topic already exists")
         fields = {"num_partitions": topic.num_partitions, "replication_factor": topic.replication_factor}
         return call.types.CreatableTopicResult(
-            name=topic.name, topic_id=None, topic_config_error_code=0, configs=(), **fields, **FINE
+            name=topic.name, topic_id=None, topic_config_error_code=0, configs=(), **fields, **NO_ERROR_FIELDS
         )
     more = {} if topic.num_partitions == DEFAULT else {"partitions": topic.num_partitions}
     made = await client.admin.create_topic(
@@ -110,7 +112,7 @@ async def _create(call: Call, topic: Any) -> Any:
         replicas=None if topic.replication_factor == DEFAULT else topic.replication_factor,
         min_insync=settings.min_insync,
         config=settings.config,
-        timeout=seconds_of(call.request.timeout),
+        timeout=clamp_timeout(call.request.timeout),
         **more,
     )
     return call.types.CreatableTopicResult(
@@ -131,16 +133,16 @@ async def _create(call: Call, topic: Any) -> Any:
         )
         if call.version >= 5
         else (),
-        **FINE,
+        **NO_ERROR_FIELDS,
     )
 
 
 async def delete_topics(call: Call) -> Any:
-    """Delete topics by name or, from version 6 on, by id."""
+    """DeleteTopics: delete topics by name or, from version 6 on, by id."""
     request, types = call.request, call.types
     client = await call.caller.cluster.client()
     names = {topic_uuid(topic): name for name, topic in view_of(client).topics.items()}
-    timeout = seconds_of(request.timeout)
+    timeout = clamp_timeout(request.timeout)
 
     async def delete(wanted: tuple[str | None, Any]) -> Any:
         name, topic_id = wanted
@@ -152,22 +154,22 @@ async def delete_topics(call: Call) -> Any:
                 name = answer["name"] = names[topic_id]
             await client.admin.delete_topic(name, timeout=timeout)
         except (MillpondError, Refused) as error:
-            return types.DeletableTopicResult(**answer, **told(error))
-        return types.DeletableTopicResult(**answer, **FINE)
+            return types.DeletableTopicResult(**answer, **error_fields(error))
+        return types.DeletableTopicResult(**answer, **NO_ERROR_FIELDS)
 
     if call.version >= 6:
         wanted = [(topic.name, topic.topic_id) for topic in request.topics]
     else:
         wanted = [(name, None) for name in request.topic_names]
-    answers = await each(dict.fromkeys(wanted), delete)
+    answers = await map_concurrently(dict.fromkeys(wanted), delete)
     return types.DeleteTopicsResponse(throttle_time=NO_TIME, responses=answers)
 
 
 async def create_partitions(call: Call) -> Any:
-    """Add partitions to topics."""
+    """CreatePartitions: add partitions to topics."""
     request, types = call.request, call.types
     client = await call.caller.cluster.client()
-    timeout = seconds_of(request.timeout)
+    timeout = clamp_timeout(request.timeout)
 
     async def add(topic: Any) -> Any:
         try:
@@ -181,18 +183,18 @@ async def create_partitions(call: Call) -> Any:
             if not request.validate_only:
                 await client.admin.alter_topic(topic.name, partitions=topic.count, timeout=timeout)
         except (MillpondError, Refused) as error:
-            return types.CreatePartitionsTopicResult(name=topic.name, **told(error))
-        return types.CreatePartitionsTopicResult(name=topic.name, **FINE)
+            return types.CreatePartitionsTopicResult(name=topic.name, **error_fields(error))
+        return types.CreatePartitionsTopicResult(name=topic.name, **NO_ERROR_FIELDS)
 
-    answers = await each(request.topics, add)
+    answers = await map_concurrently(request.topics, add)
     return types.CreatePartitionsResponse(throttle_time=NO_TIME, results=answers)
 
 
 async def delete_records(call: Call) -> Any:
-    """Delete the beginnings of partitions. Any gateway does it for all of them."""
+    """DeleteRecords: delete the records before an offset. Any gateway does this for any partition."""
     request, types = call.request, call.types
     client = await call.caller.cluster.client()
-    timeout = seconds_of(request.timeout)
+    timeout = clamp_timeout(request.timeout)
 
     async def delete(wanted: tuple[str, Any]) -> Any:
         name, partition = wanted
@@ -204,7 +206,7 @@ async def delete_records(call: Call) -> Any:
                 name, before="end" if offset == -1 else offset, partition=number, timeout=timeout
             )
         except (MillpondError, Refused) as error:
-            code = told(error)["error_code"]
+            code = error_fields(error)["error_code"]
             return types.DeleteRecordsPartitionResult(
                 partition_index=number, low_watermark=-1, error_code=code
             )
@@ -213,7 +215,11 @@ async def delete_records(call: Call) -> Any:
         )
 
     async def topic(wanted: Any) -> Any:
-        partitions = await each([(wanted.name, partition) for partition in wanted.partitions], delete)
+        partitions = await map_concurrently(
+            [(wanted.name, partition) for partition in wanted.partitions], delete
+        )
         return types.DeleteRecordsTopicResult(name=wanted.name, partitions=partitions)
 
-    return types.DeleteRecordsResponse(throttle_time=NO_TIME, topics=await each(request.topics, topic))
+    return types.DeleteRecordsResponse(
+        throttle_time=NO_TIME, topics=await map_concurrently(request.topics, topic)
+    )

@@ -1,4 +1,4 @@
-"""ApiVersions: which requests, in which versions. A client asks for this before anything else."""
+"""ApiVersions: lists the supported APIs and versions. A client asks for this before anything else."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ PRODUCE: Final = 0
 
 
 def api_versions(types: Types, apis: Mapping[int, Api], code: ErrorCode = ErrorCode.none) -> Any:
-    """The answer. `code` tells of a version of the request that is not known; its `types` are those of
-    version 0 then.
+    """Build the ApiVersions response. If the request's own version is unsupported, `code` reports that, and
+    `types` must be those of version 0.
     """
     # librdkafka before 2.8 takes compression and headers for granted only if version 0 of Produce is said to
     # be there, which it never uses. Kafka's own brokers say so, too.

@@ -31,7 +31,7 @@ _EMPTY: Final = {"string": "", "bytes": b"", "bool": False, "records": b"", "uui
 
 
 class Malformed(Exception):
-    """The bytes are not a request. The connection ends, as Kafka's do."""
+    """The bytes are not a valid request. The connection is closed, as Kafka does."""
 
 
 class Header(NamedTuple):
@@ -56,18 +56,18 @@ def header_of(frame: bytes) -> Header:
 
 
 class Types:
-    """The messages of one API in one version. Attributes make parts of an answer by the names of their
-    classes, such as `types.MetadataResponse(…)`.
+    """Reads requests and builds responses for one version of one API. Its attributes construct parts of a
+    response by class name, such as `types.MetadataResponse(…)`.
 
     They take the fields of all versions, and leave out those that this one does not have.
     """
 
     def __init__(self, key: int, version: int) -> None:
-        self._request, self._response = _modules(key, version)
-        request = _payload(self._request, "Request")
+        self._request, self._response = _schema_modules(key, version)
+        request = _top_level_class(self._request, "Request")
         self._is_flexible = request.__flexible__
         self._read = entity_reader(request)
-        self._kind = _payload(self._response, "Response")
+        self._kind = _top_level_class(self._response, "Response")
         self._has_tags = self._kind.__header_schema__.__flexible__
         self._write = entity_writer(self._kind)
 
@@ -75,21 +75,21 @@ class Types:
         kind = getattr(self._response, name)
         if not isinstance(kind, type):
             raise AttributeError(name)  # noqa: TRY004 - that is what a missing attribute raises
-        make = _maker(kind)
+        make = _lenient_constructor(kind)
         setattr(self, name, make)
         return make
 
     def read(self, frame: bytes, at: int) -> Any:
-        """Read the request behind its header. Raises Malformed."""
+        """Decode the request that follows the header's client id at position `at`. Raises Malformed."""
         try:
             if self._is_flexible:
-                at = _after_tags(frame, at)
+                at = _skip_tagged_fields(frame, at)
             return self._read(frame, at)[0]
         except (SerialError, ValueError, IndexError, OverflowError, struct.error) as error:
             raise Malformed(f"no {self._kind.__name__.removesuffix('Response')} request: {error}") from None
 
     def write(self, correlation_id: int, answer: Any) -> bytes:
-        """The frame of an answer, with its size before it."""
+        """Encode a response as a frame with its size and correlation id."""
         buffer = BytesIO()
         buffer.write(bytes(8) + b"\0" * self._has_tags)
         self._write(buffer, answer)
@@ -98,21 +98,21 @@ class Types:
         buffer.write(struct.pack(">ii", size - 4, correlation_id))
         return buffer.getvalue()
 
-    def refusal(self, code: ErrorCode) -> Any | None:
-        """An answer that has nothing but this error, or None if only its parts have errors."""
+    def error_response(self, code: ErrorCode) -> Any | None:
+        """Return a response with only this error code, or None if the API has no top-level error code."""
         if all(field.name != "error_code" for field in fields(self._kind)):
             return None
-        values = {field.name: _empty(field) for field in fields(self._kind) if _is_required(field)}
+        values = {field.name: _empty_value(field) for field in fields(self._kind) if _is_required(field)}
         return self._kind(**values | {"error_code": code})
 
 
 @cache
 def types_of(key: int, version: int) -> Types:
-    """The messages of an API in a version that the gateway speaks."""
+    """Return the cached `Types` for an API key and a supported version."""
     return Types(key, version)
 
 
-def _modules(key: int, version: int) -> tuple[ModuleType, ModuleType]:
+def _schema_modules(key: int, version: int) -> tuple[ModuleType, ModuleType]:
     """Return the modules that define the request's classes and the response's classes."""
     if (key, version) == (LIST_OFFSETS, 0):
         return list_offsets_v0, list_offsets_v0
@@ -122,7 +122,7 @@ def _modules(key: int, version: int) -> tuple[ModuleType, ModuleType]:
     return request, load_payload_module(key, version, EntityType.response)
 
 
-def _payload(module: Any, suffix: str) -> Any:
+def _top_level_class(module: Any, suffix: str) -> Any:
     (name,) = [
         name
         for name in vars(module)
@@ -131,8 +131,8 @@ def _payload(module: Any, suffix: str) -> Any:
     return getattr(module, name)
 
 
-def _maker(kind: type) -> Callable[..., Any]:
-    """Make a message of this class, from fields that it may not have."""
+def _lenient_constructor(kind: type) -> Callable[..., Any]:
+    """Return a constructor for this class that ignores fields which the class does not have."""
     names = frozenset(field.name for field in fields(kind))
 
     def make(**values: Any) -> Any:
@@ -147,26 +147,26 @@ def _is_required(field: Any) -> bool:
     return field.default is MISSING and field.default_factory is MISSING
 
 
-def _empty(field: Any) -> Any:
+def _empty_value(field: Any) -> Any:
     if get_origin(field.type) is tuple:
         return ()
     kind = field.metadata.get("kafka_type", "")
     return NO_TIME if kind.startswith("timedelta") else _EMPTY.get(kind, 0)
 
 
-def _after_tags(frame: bytes, at: int) -> int:
-    """Where the tagged fields of a header end. Kafka has defined none."""
-    count, at = _varint(frame, at)
+def _skip_tagged_fields(frame: bytes, at: int) -> int:
+    """Return the position after a header's tagged fields. Kafka defines none, so they are skipped."""
+    count, at = _read_varint(frame, at)
     for _ in range(count):
-        _, at = _varint(frame, at)
-        size, at = _varint(frame, at)
+        _, at = _read_varint(frame, at)
+        size, at = _read_varint(frame, at)
         at += size
         if at > len(frame):
             raise Malformed("the header is longer than the request")
     return at
 
 
-def _varint(frame: bytes, at: int) -> tuple[int, int]:
+def _read_varint(frame: bytes, at: int) -> tuple[int, int]:
     number = 0
     for shift in range(0, 35, 7):
         number |= (frame[at] & 0x7F) << shift

@@ -1,5 +1,5 @@
-"""Batches of records in Kafka's format, and in that of our logs. Both have the same header, but ours have
-columns behind it, which brokers and clients of every version read.
+"""Converts record batches between Kafka's format and the cluster's. Both have the same header, but the
+cluster's has columns behind it, which brokers and clients of every version read.
 
 A batch becomes one batch: its offsets, and the sequence numbers of its producer, are the same in both.
 """
@@ -27,7 +27,15 @@ from millpond.gateways import (
     decode_batch,
     encode_batch,
 )
-from millpond_gateway.kafka.protocol.compression import GZIP, LZ4, SNAPPY, ZSTD, Damaged, pack, unpack
+from millpond_gateway.kafka.protocol.compression import (
+    GZIP,
+    LZ4,
+    SNAPPY,
+    ZSTD,
+    DecompressionFailed,
+    pack,
+    unpack,
+)
 
 HEADER: Final = struct.Struct(">qiibIhiqqqhii")
 LENGTH_END: Final = 12
@@ -50,7 +58,7 @@ _NO_HEADERS: Final = Headers()
 
 
 class Header(NamedTuple):
-    """The header of a batch in Kafka's format, in its order."""
+    """The header of a Kafka record batch, with its fields in wire order."""
 
     base_offset: int
     batch_length: int
@@ -73,7 +81,7 @@ class Header(NamedTuple):
 
 
 def header_of(data: bytes) -> Header:
-    """Read and check the header of exactly one batch of a producer.
+    """Parse and validate the header of a produced batch. `data` must hold exactly one batch.
 
     Raises CorruptBatch, InvalidRecord, RecordTooLarge and UnsupportedFormat.
     """
@@ -102,7 +110,8 @@ def header_of(data: bytes) -> Header:
 
 
 def from_kafka(data: bytes, header: Header, producer: BatchProducer, bytes_max: int) -> bytes:
-    """The batch for our logs, with the name of its producer. `bytes_max`: what brokers take.
+    """Convert a Kafka batch to the cluster's format, with this producer id, epoch and sequence. `bytes_max`:
+    the largest batch that brokers accept.
 
     Raises CorruptBatch, InvalidRecord, RecordTooLarge.
     """
@@ -110,7 +119,7 @@ def from_kafka(data: bytes, header: Header, producer: BatchProducer, bytes_max: 
     if codec:
         try:
             body = unpack(codec, data[HEADER.size :], BODY_BYTES_MAX)
-        except Damaged as error:
+        except DecompressionFailed as error:
             raise CorruptBatch(reason=f"compressed records: {error}") from None
         data = HEADER.pack(*header._replace(attributes=header.attributes & ~CODECS)) + body
     if header.record_count * RECORD_BYTES_MIN > len(data):
@@ -124,14 +133,16 @@ def from_kafka(data: bytes, header: Header, producer: BatchProducer, bytes_max: 
         keys = None
     headers: Sequence[Headers] | None = None
     if any(record.headers for record in records):
-        headers = [_from_headers(record.headers) if record.headers else _NO_HEADERS for record in records]
+        headers = [
+            _from_kafka_headers(record.headers) if record.headers else _NO_HEADERS for record in records
+        ]
     values = [record.value for record in records]
     times = [record.timestamp for record in records]
     if min(times) < 0:  # old clients leave it to the broker
         now_ms = round(1000 * time())
         times = [each if each >= 0 else now_ms for each in times]
 
-    def encoded(codec: Codec) -> bytes:
+    def encode_with(codec: Codec) -> bytes:
         batch = encode_batch(
             values,
             times,
@@ -143,14 +154,14 @@ def from_kafka(data: bytes, header: Header, producer: BatchProducer, bytes_max: 
         )
         return bytes(batch.data)
 
-    found = encoded(_CODECS[codec])
+    found = encode_with(_CODECS[codec])
     if len(found) > bytes_max and not codec:
         # Columns of very small records are larger than Kafka's, and compress well.
-        found = encoded(Codec.LZ4)
+        found = encode_with(Codec.LZ4)
     return found
 
 
-def _from_headers(headers: Sequence[tuple[str, bytes | None]]) -> Headers:
+def _from_kafka_headers(headers: Sequence[tuple[str, bytes | None]]) -> Headers:
     nulls = [str(index) for index, (_, value) in enumerate(headers) if value is None]
     if not nulls:
         return Headers.from_items(tuple(headers))  # type: ignore[arg-type]  # none is None
@@ -158,7 +169,7 @@ def _from_headers(headers: Sequence[tuple[str, bytes | None]]) -> Headers:
     return Headers.from_items((*pairs, (NULL_HEADERS, ",".join(nulls).encode())))
 
 
-def _to_headers(headers: Headers) -> list[tuple[str, bytes | None]]:
+def _to_kafka_headers(headers: Headers) -> list[tuple[str, bytes | None]]:
     pairs: list[tuple[str, bytes | None]] = list(headers.multi_items())
     if not pairs or pairs[-1][0] != NULL_HEADERS:
         return pairs
@@ -170,8 +181,8 @@ def _to_headers(headers: Headers) -> list[tuple[str, bytes | None]]:
 
 
 def to_kafka(batch: Batch, *, has_zstd: bool = True) -> bytes:
-    """A batch of our logs in Kafka's format, at the same offsets. Markers of transactions, and what was
-    aborted, become a batch without records, which clients pass over.
+    """Convert a stored batch to Kafka's format, at the same offsets. Transaction markers and aborted records
+    become a batch without records, which clients skip.
 
     Raises CorruptBatch, and UnsupportedFormat for what a later version has written.
     """
@@ -180,7 +191,7 @@ def to_kafka(batch: Batch, *, has_zstd: bool = True) -> bytes:
     if header.attributes & Attributes.CONTROL or not header.record_count:
         return _build_kafka_batch(batch, attributes, b"", 0, 0)
     decoded = decode_batch(batch)
-    body = _body(decoded, header.base_offset)
+    body = _encode_kafka_records(decoded, header.base_offset)
     codec = int(header.codec)
     if codec == ZSTD and not has_zstd:
         codec = LZ4
@@ -190,12 +201,12 @@ def to_kafka(batch: Batch, *, has_zstd: bool = True) -> bytes:
     return _build_kafka_batch(batch, attributes | codec, body, first, latest)
 
 
-def _body(decoded: DecodedBatch, base_offset: int) -> bytes:
+def _encode_kafka_records(decoded: DecodedBatch, base_offset: int) -> bytes:
     builder = DefaultRecordBatchBuilder(MAGIC, 0, 0, -1, -1, -1, 1 << 30)
     append = builder.append
     nothing: list[Any] = []
     keys = repeat(None) if decoded.keys is None else decoded.keys
-    headers = repeat(nothing) if decoded.headers is None else map(_to_headers, decoded.headers)
+    headers = repeat(nothing) if decoded.headers is None else map(_to_kafka_headers, decoded.headers)
     columns = zip(decoded.offsets, decoded.timestamps, keys, decoded.values, headers, strict=False)
     for offset, timestamp, key, value, pairs in columns:
         append(offset - base_offset, timestamp, key, value, pairs)

@@ -1,4 +1,4 @@
-"""Requests for producer ids, and those of transactional producers."""
+"""InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn, TxnOffsetCommit and EndTxn."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ import millpond
 from millpond import TopicPartition
 from millpond.errors import MillpondError, TransactionAborted
 from millpond.gateways import TransactionName, transaction_delegate, view_of
-from millpond_gateway.kafka.calls import Api, Call, Later
+from millpond_gateway.kafka.calls import Api, Call, DeferredAnswer
 from millpond_gateway.kafka.groups.all_groups import groups_of
 from millpond_gateway.kafka.groups.members import Code as GroupCode
-from millpond_gateway.kafka.groups.offsets import Codes, Commits, commits_of, committed_answer
-from millpond_gateway.kafka.groups.served import is_served
+from millpond_gateway.kafka.groups.offsets import Codes, Commits, commit_response_topics, commits_of
+from millpond_gateway.kafka.groups.served import is_kip848_member_id
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 from millpond_gateway.kafka.transactions.producer import (
-    BatchName,
+    BatchIdentity,
     Code,
     Identity,
     Refused,
@@ -46,8 +46,8 @@ _FENCED_SINCE: Final[Mapping[int, int]] = {22: 4, 24: 2, 25: 2, 26: 2, 28: 99}
 """The first version of a request that can get PRODUCER_FENCED. Earlier ones blame the epoch."""
 
 
-class _Registry:
-    """Keeps the transactional producers of each credential. It is a part of the gateway."""
+class _ProducersByCredential:
+    """The gateway's `TransactionalProducers`, one for each credential."""
 
     def __init__(self, _gateway: Gateway) -> None:
         self._by_cluster: WeakKeyDictionary[Cluster, TransactionalProducers] = WeakKeyDictionary()
@@ -63,45 +63,49 @@ class _Registry:
 
 async def _producers_of(call: Call) -> TransactionalProducers:
     client = await call.caller.cluster.client()
-    return call.gateway.part(_Registry).of(call.caller.cluster, client)
+    return call.gateway.part(_ProducersByCredential).of(call.caller.cluster, client)
 
 
-def _is_here(call: Call) -> bool:
+def _is_coordinator(call: Call) -> bool:
     """Whether this gateway coordinates the transactions of a client."""
     peers = call.gateway.peers
     return call.gateway.part(TransactionDirectory).coordinator_of(call.caller.client_id).id == peers.own.id
 
 
-async def _producer(
+async def _find_producer(
     call: Call, transactional_id: str, producer_id: int, epoch: int, *, begins: bool = False
 ) -> TransactionalProducer:
-    """The producer that a request names. Raises Refused."""
+    """Return the producer with this transactional id and identity. `begins`: the request may begin a
+    transaction. Raises Refused.
+    """
     try:
         producer = (await _producers_of(call)).find(transactional_id, Identity(producer_id, epoch))
     except Refused:
-        if not _is_here(call):
+        if not _is_coordinator(call):
             raise Refused(Code.NOT_COORDINATOR) from None
-        if call.gateway.part(TransactionDirectory).is_undecided:
+        if call.gateway.part(TransactionDirectory).is_discovering:
             raise Refused(Code.COORDINATOR_LOAD_IN_PROGRESS) from None
         raise
-    if begins and not producer.is_open and not _is_here(call):  # its batches go to another gateway by now
+    if (
+        begins and not producer.is_open and not _is_coordinator(call)
+    ):  # its batches go to another gateway by now
         raise Refused(Code.NOT_COORDINATOR)
     return producer
 
 
-def name_of_batch(
+def stored_batch_identity(
     call: Call, client: millpond.Client, partition: TopicPartition, identity: Identity, sequence: int
-) -> BatchName:
+) -> BatchIdentity:
     """Return the producer id, epoch and sequence with which a transactional batch is stored. Raises
     Refused.
     """
-    producers = call.gateway.part(_Registry).of(call.caller.cluster, client)
+    producers = call.gateway.part(_ProducersByCredential).of(call.caller.cluster, client)
     try:
         producer = producers.find(call.request.transactional_id or "", identity)
     except Refused as refused:
         shared = call.gateway.part(TransactionDirectory)
-        if not _is_here(call) or shared.is_undecided:  # newer metadata tell where to write
-            shared.tell(call.caller.client_id)
+        if not _is_coordinator(call) or shared.is_discovering:  # newer metadata tell where to write
+            shared.register_client_soon(call.caller.client_id)
             raise Refused(Code.NOT_LEADER_OR_FOLLOWER) from None
         if refused.code is not Code.UNKNOWN_PRODUCER_ID:
             raise
@@ -111,7 +115,8 @@ def name_of_batch(
     return producer.name_of(partition, sequence)
 
 
-def _code(call: Call, key: int, refused: Refused) -> ErrorCode:
+def _code_for_version(call: Call, key: int, refused: Refused) -> ErrorCode:
+    """Return the error code of a refusal, in a form that this version of API `key` knows."""
     if refused.code is Code.PRODUCER_FENCED and call.version < _FENCED_SINCE.get(key, 0):
         return ErrorCode.invalid_producer_epoch
     return ErrorCode(refused.code)
@@ -119,17 +124,17 @@ def _code(call: Call, key: int, refused: Refused) -> ErrorCode:
 
 async def init_producer_id(call: Call) -> Any:
     """InitProducerId: assign a producer id. With a transactional id, this fences the previous producer."""
-    return Later(_init(call))
+    return DeferredAnswer(_handle_init(call))
 
 
-async def _init(call: Call) -> Any:
+async def _handle_init(call: Call) -> Any:
     request, types = call.request, call.types
     before = Identity(getattr(request, "producer_id", -1), getattr(request, "producer_epoch", -1))
     code, identity = NONE, Identity(-1, -1)
     try:
         if request.transactional_id is None:
             identity = _plain_producer_identity(before)
-        elif not _is_here(call):
+        elif not _is_coordinator(call):
             code = ErrorCode.not_coordinator
         else:
             identity = await (await _producers_of(call)).take(
@@ -138,7 +143,7 @@ async def _init(call: Call) -> Any:
                 before if before.producer_id >= 0 else None,
             )
     except Refused as refused:
-        code = _code(call, 22, refused)
+        code = _code_for_version(call, 22, refused)
     return types.InitProducerIdResponse(
         throttle_time=NO_TIME,
         error_code=code,
@@ -168,7 +173,7 @@ async def add_partitions(call: Call) -> Any:
         if key.topic not in known or not 0 <= key.partition < len(known[key.topic].partitions)
     }
     try:
-        producer = await _producer(
+        producer = await _find_producer(
             call,
             request.v3_and_below_transactional_id,
             request.v3_and_below_producer_id,
@@ -178,7 +183,7 @@ async def add_partitions(call: Call) -> Any:
         if not unknown:
             await producer.add_partitions(wanted)
     except Refused as refused:
-        code = _code(call, 24, refused)
+        code = _code_for_version(call, 24, refused)
     if code is NONE and unknown:  # all or none, as Kafka has it
         code = ErrorCode.operation_not_attempted
 
@@ -208,7 +213,7 @@ async def add_offsets(call: Call) -> Any:
     """AddOffsetsToTxn: register a group whose offsets the producer is going to commit."""
     request, code = call.request, NONE
     try:
-        producer = await _producer(
+        producer = await _find_producer(
             call, request.transactional_id, request.producer_id, request.producer_epoch, begins=True
         )
         await producer.add_group(request.group_id)
@@ -217,27 +222,27 @@ async def add_offsets(call: Call) -> Any:
         full_name = view_of(client).full_name(request.transactional_id)
         await call.gateway.part(TransactionDirectory).publish(full_name, producer.identity, name)
     except Refused as refused:
-        code = _code(call, 25, refused)
+        code = _code_for_version(call, 25, refused)
     return call.types.AddOffsetsToTxnResponse(throttle_time=NO_TIME, error_code=code)
 
 
 async def end_transaction(call: Call) -> Any:
     """EndTxn: commit or abort."""
-    return Later(_end(call))
+    return DeferredAnswer(_handle_end(call))
 
 
-async def _end(call: Call) -> Any:
+async def _handle_end(call: Call) -> Any:
     request, code = call.request, NONE
     try:
         if request.committed:
-            producer = await _producer(
+            producer = await _find_producer(
                 call, request.transactional_id, request.producer_id, request.producer_epoch
             )
             await producer.end(commit=True)
         else:
             await _abort(call)
     except Refused as refused:
-        code = _code(call, 26, refused)
+        code = _code_for_version(call, 26, refused)
     return call.types.EndTxnResponse(throttle_time=NO_TIME, error_code=code)
 
 
@@ -246,8 +251,8 @@ async def _abort(call: Call) -> None:
     request = call.request
     producers = await _producers_of(call)
     identity = Identity(request.producer_id, request.producer_epoch)
-    if not _is_here(call):
-        producer = await _producer(call, request.transactional_id, *identity)
+    if not _is_coordinator(call):
+        producer = await _find_producer(call, request.transactional_id, *identity)
     else:
         producer = await producers.adopt(request.transactional_id, identity)
     if producer.is_open:
@@ -256,21 +261,21 @@ async def _abort(call: Call) -> None:
 
 async def commit_offsets(call: Call) -> Any:
     """TxnOffsetCommit: make a group's offsets part of the transaction."""
-    return Later(_commit_offsets(call))
+    return DeferredAnswer(_commit_offsets(call))
 
 
 async def _commit_offsets(call: Call) -> Any:
     request = call.request
     commits = commits_of(await call.caller.cluster.client(), request.topics)
     try:
-        codes = await _stage(call, commits)
+        codes = await _commit_in_transaction(call, commits)
     except Refused as refused:
-        codes = commits.all_with(
-            ErrorCode.illegal_generation if refused.code in _LOST else _code(call, 28, refused)
+        codes = commits.codes_with(
+            ErrorCode.illegal_generation if refused.code in _LOST else _code_for_version(call, 28, refused)
         )
     except MillpondError as error:
-        codes = commits.all_with(code_for_offsets(error))
-    topics = committed_answer(call.types, "TxnOffsetCommitResponse", request.topics, codes)
+        codes = commits.codes_with(code_for_offsets(error))
+    topics = commit_response_topics(call.types, "TxnOffsetCommitResponse", request.topics, codes)
     return call.types.TxnOffsetCommitResponse(throttle_time=NO_TIME, topics=topics)
 
 
@@ -281,53 +286,56 @@ def code_for_offsets(error: MillpondError) -> ErrorCode:
     return ErrorCode.coordinator_not_available if error.retriable else code_of(error)
 
 
-async def _stage(call: Call, commits: Commits) -> Codes:
+async def _commit_in_transaction(call: Call, commits: Commits) -> Codes:
+    """Commit a request's offsets in its transaction, and return the error code of each partition."""
     request, groups = call.request, groups_of(call)
-    if (refusal := groups.refusal(request.group_id)) is not GroupCode.NONE:
-        return commits.all_with(ErrorCode(refusal))
-    name = await _name_for_offsets(call)
+    if (refusal := groups.check_coordinator(request.group_id)) is not GroupCode.NONE:
+        return commits.codes_with(ErrorCode(refusal))
+    name = await _find_transaction_name(call)
     member = getattr(request, "member_id", ""), getattr(request, "group_instance_id", None)
     generation = getattr(request, "generation_id", -1)
     group = groups.find(request.group_id)
     fenced: Collection[TopicPartition] = ()
     if (served := groups.served.find(request.group_id, member[0])) is not None:
-        code = served.check(generation)
+        code = served.check_commit(generation)
         if code is GroupCode.NONE:
-            fenced = await served.stage(commits.offsets, name) if commits.offsets else ()
+            fenced = await served.commit_in_transaction(commits.offsets, name) if commits.offsets else ()
             return commits.codes | dict.fromkeys(fenced, ErrorCode.illegal_generation)
-        return commits.all_with(ErrorCode.illegal_generation)
-    if generation >= 0 and groups.takes_over and is_served(member[0]):  # until its next heartbeat
-        return commits.all_with(ErrorCode.coordinator_load_in_progress)
-    if not groups.is_nobody(request.group_id, member[0], generation):
+        return commits.codes_with(ErrorCode.illegal_generation)
+    if (
+        generation >= 0 and groups.is_taking_over and is_kip848_member_id(member[0])
+    ):  # until its next heartbeat
+        return commits.codes_with(ErrorCode.coordinator_load_in_progress)
+    if not groups.is_non_member(request.group_id, member[0], generation):
         code = GroupCode.UNKNOWN_MEMBER_ID if group is None else group.check_commit(*member, generation)
         fenced = ()
         if group is not None and code is GroupCode.NONE and commits.offsets:
-            fenced = await group.stage(commits.offsets, name)
+            fenced = await group.commit_in_transaction(commits.offsets, name)
             code = group.check_commit(*member, generation)
         if code is GroupCode.REBALANCE_IN_PROGRESS:  # producers do not know it, and would give up for good
             code = GroupCode.ILLEGAL_GENERATION
         if code is not GroupCode.NONE:
-            return commits.all_with(ErrorCode(code))
+            return commits.codes_with(ErrorCode(code))
         return commits.codes | dict.fromkeys(fenced, ErrorCode.illegal_generation)
     if not commits.offsets:
         return commits.codes
     if group is None:  # older clients do not say who has read, and some read without a group
-        await groups.has_ended(request.group_id)
-        group = groups.get(request.group_id)
+        await groups.wait_for_leaving_delegates(request.group_id)
+        group = groups.get_or_create(request.group_id)
     if group is None:
-        return commits.all_with(ErrorCode.coordinator_not_available)
+        return commits.codes_with(ErrorCode.coordinator_not_available)
     fenced = await group.commit_as_guest(commits.offsets, name)
     return commits.codes | dict.fromkeys(fenced, ErrorCode.illegal_generation)
 
 
-async def _name_for_offsets(call: Call) -> TransactionName:
+async def _find_transaction_name(call: Call) -> TransactionName:
     """Return the brokers' name for the transaction, which may be open at another gateway. Raises Refused."""
     request = call.request
     identity = Identity(request.producer_id, request.producer_epoch)
     try:
         producer = (await _producers_of(call)).find(request.transactional_id, identity)
     except Refused:
-        if _is_here(call):
+        if _is_coordinator(call):
             raise
         full_name = view_of(await call.caller.cluster.client()).full_name(request.transactional_id)
         return await call.gateway.part(TransactionDirectory).find(full_name, identity)

@@ -32,7 +32,7 @@ END_SECONDS: Final = 20.0
 
 
 class Code(IntEnum):
-    """Kafka's numbers for what can go wrong with a transaction."""
+    """Kafka's error codes for transactional requests."""
 
     NONE = 0
     NOT_LEADER_OR_FOLLOWER = 6
@@ -65,7 +65,7 @@ class Identity(NamedTuple):
     epoch: int
 
 
-class BatchName(NamedTuple):
+class BatchIdentity(NamedTuple):
     """The producer id, epoch and sequence with which a batch is stored."""
 
     producer_id: int
@@ -91,7 +91,7 @@ class Delegate(Protocol):
 
 
 def code_of(error: MillpondError) -> Code:
-    """Kafka's code for why a transaction cannot go on."""
+    """Return Kafka's error code for a failure of a transaction."""
     if isinstance(error, ProducerFenced):
         return Code.PRODUCER_FENCED
     if isinstance(error, Forbidden | Unauthenticated):
@@ -121,7 +121,7 @@ class TransactionalProducer:
         """Whether a transaction has begun."""
         return bool(self._partitions or self._groups)
 
-    def check(self, identity: Identity) -> None:
+    def check_identity(self, identity: Identity) -> None:
         """Raise Refused unless this is the producer's current identity."""
         mine = self.identity
         if identity.producer_id == mine.producer_id and identity.epoch < mine.epoch:
@@ -135,11 +135,12 @@ class TransactionalProducer:
             raise Refused(Code.CONCURRENT_TRANSACTIONS)
         if self._delegate.name is None:  # the one before has ended without an answer
             async with self._ending:
-                await self._take_again()
+                await self._retake_transactional_id()
         assert self._delegate.name is not None, "it was taken"
         return self._delegate.name
 
-    async def _take_again(self) -> None:
+    async def _retake_transactional_id(self) -> None:
+        """Take the transactional id again if the delegate has lost its epoch. Raises Refused."""
         if self._delegate.name is None:
             try:
                 await self._delegate.take(timeout=END_SECONDS)
@@ -158,7 +159,7 @@ class TransactionalProducer:
         await self.begin()
         self._groups[group] = None
 
-    def name_of(self, partition: TopicPartition, sequence: int) -> BatchName:
+    def name_of(self, partition: TopicPartition, sequence: int) -> BatchIdentity:
         """Translate the client's sequence number into the header of a stored batch. Raises Refused."""
         name = self._delegate.name
         if name is None or partition not in self._partitions or self._ending.locked():
@@ -166,10 +167,10 @@ class TransactionalProducer:
         first = self._partitions[partition]
         if first is None:
             self._partitions[partition] = first = sequence
-        return BatchName(name.producer_id, name.epoch, (sequence - first) % SEQUENCES)
+        return BatchIdentity(name.producer_id, name.epoch, (sequence - first) % SEQUENCES)
 
     def name_for_offsets(self, group: str) -> TransactionName:
-        """The name of the transaction that offsets of this group become part of. Raises Refused."""
+        """Return the brokers' producer id and epoch for committing this group's offsets. Raises Refused."""
         name = self._delegate.name
         if name is None or group not in self._groups or self._ending.locked():
             raise Refused(Code.INVALID_TXN_STATE)
@@ -190,7 +191,7 @@ class TransactionalProducer:
                 await self._delegate.end(self._partitions, self._groups, commit=commit, timeout=END_SECONDS)
             except TransactionAborted as error:  # it took too long, or an administrator has ended it
                 self._on_transaction_ended(is_committed=False)
-                await self._take_again()
+                await self._retake_transactional_id()
                 if commit:
                     raise Refused(code_of(error)) from error
             except MillpondError as error:  # if the outcome is unknown, the client asks again

@@ -1,4 +1,4 @@
-"""The transactional producers that one gateway speaks for, by transactional id."""
+"""The transactional producers that one gateway coordinates, by transactional id."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class TransactionalProducers:
             self._taking.discard(transactional_id)
         self._producers.pop(transactional_id, None)
         self._producers[transactional_id] = TransactionalProducer(delegate, identity)
-        self._forget()
+        self._evict_idle_producer()
         return identity
 
     async def adopt(self, transactional_id: str, identity: Identity) -> TransactionalProducer:
@@ -77,7 +77,7 @@ class TransactionalProducers:
         except MillpondError as error:
             raise Refused(code_of(error)) from error
         producer = self._producers[transactional_id] = TransactionalProducer(delegate, identity)
-        self._forget()
+        self._evict_idle_producer()
         return producer
 
     def find(self, transactional_id: str, identity: Identity) -> TransactionalProducer:
@@ -85,11 +85,12 @@ class TransactionalProducers:
         producer = self._producers.get(transactional_id)
         if producer is None:
             raise Refused(Code.UNKNOWN_PRODUCER_ID)
-        producer.check(identity)
+        producer.check_identity(identity)
         self._producers[transactional_id] = self._producers.pop(transactional_id)
         return producer
 
-    def _forget(self) -> None:
+    def _evict_idle_producer(self) -> None:
+        """If there are too many producers, forget the least recently used one without an open transaction."""
         if len(self._producers) > PRODUCERS_MAX:
             idle = (name for name, producer in self._producers.items() if not producer.is_open)
             if (oldest := next(idle, None)) is not None:

@@ -58,39 +58,39 @@ class TransactionDirectory:
         return len(self._gateway.peers.all) == 1
 
     @property
-    def is_undecided(self) -> bool:
+    def is_discovering(self) -> bool:
         """Whether this gateway has only just started, and may not know the other gateways yet."""
-        if self._gateway.peers.has_met:
+        if self._gateway.peers.knows_all_peers:
             return False
         return asyncio.get_running_loop().time() < self._since + MEET_SECONDS
 
     # --- clients ----------------------------------------------------------------------------------------
 
     def coordinator_of(self, client_id: str) -> Peer:
-        """The gateway that has the transactions of a client."""
+        """Return the gateway that coordinates the transactions of this client id."""
         return self._gateway.peers.owner_of("client", client_id)
 
-    async def seen(self, client_id: str) -> None:
+    async def register_client(self, client_id: str) -> None:
         """Record that a client uses transactions, so that all gateways send it to the same one."""
         if self._is_alone:
             return
-        table = await self._open()
+        table = await self._open_table()
         key = CLIENT + client_id.encode()
-        if _seconds_of(table.get(key)) < time.time() - RENEW_SECONDS:
-            await self._set(table, key, {"at": time.time()})
+        if _stored_at(table.get(key)) < time.time() - RENEW_SECONDS:
+            await self._store_json(table, key, {"at": time.time()})
 
-    def tell(self, client_id: str) -> None:
-        """Call `seen` in the background, for a client that has come to the wrong gateway."""
+    def register_client_soon(self, client_id: str) -> None:
+        """Call `register_client` in the background, for a client that has come to the wrong gateway."""
 
-        async def tell() -> None:
+        async def register() -> None:
             try:
-                await self.seen(client_id)
+                await self.register_client(client_id)
             finally:
                 self._telling.discard(client_id)
 
         if client_id not in self._telling:
             self._telling.add(client_id)
-            self._gateway.background.start(tell(), "kafka-transactions")
+            self._gateway.background.start(register(), "kafka-transactions")
 
     def gateway_for(self, client_id: str) -> Peer | None:
         """Return the gateway to which a transactional client has to write, or None for other clients."""
@@ -98,7 +98,7 @@ class TransactionDirectory:
             return None
         if self._table is None:
             if asyncio.get_running_loop().time() >= self._again_at:
-                self._begin()
+                self._start_following()
             return None
         is_known = CLIENT + client_id.encode() in self._table
         return self.coordinator_of(client_id) if is_known else None
@@ -111,14 +111,14 @@ class TransactionDirectory:
             return
         value = {"at": time.time(), "identity": identity, "name": name}
         try:
-            await self._set(await self._open(), TRANSACTION + transactional_id.encode(), value)
+            await self._store_json(await self._open_table(), TRANSACTION + transactional_id.encode(), value)
         except MillpondError as error:
             raise Refused(Code.COORDINATOR_NOT_AVAILABLE) from error
 
     async def find(self, transactional_id: str, identity: Identity) -> TransactionName:
         """Return the name of a transaction that is open at another gateway. Raises Refused."""
         try:
-            table = await self._open()
+            table = await self._open_table()
             await read_to_end(table, timeout=ASK_SECONDS)
         except MillpondError as error:
             self._has_failed.set()
@@ -133,23 +133,23 @@ class TransactionDirectory:
 
     # --- the topic --------------------------------------------------------------------------------------
 
-    async def _set(self, table: Any, key: bytes, value: object) -> None:
+    async def _store_json(self, table: Any, key: bytes, value: object) -> None:
         try:
             await table.set(key, json.dumps(value).encode(), timeout=ASK_SECONDS)
         except MillpondError:
             self._has_failed.set()
             raise
 
-    async def _open(self) -> Any:
-        return await asyncio.shield(self._begin()) if self._table is None else self._table
+    async def _open_table(self) -> Any:
+        return await asyncio.shield(self._start_following()) if self._table is None else self._table
 
-    def _begin(self) -> asyncio.Future[Any]:
+    def _start_following(self) -> asyncio.Future[Any]:
         if self._opened is None:
             self._opened = asyncio.get_running_loop().create_future()
-            self._gateway.background.start(self._follow(self._opened), "kafka-transactions")
+            self._gateway.background.start(self._follow_topic(self._opened), "kafka-transactions")
         return self._opened
 
-    async def _follow(self, opened: asyncio.Future[Any]) -> None:
+    async def _follow_topic(self, opened: asyncio.Future[Any]) -> None:
         """Follow the topic until the gateway stops."""
         try:
             with self._gateway.clusters.use(ANONYMOUS) as cluster:
@@ -159,7 +159,7 @@ class TransactionDirectory:
                     self._table = table
                     opened.set_result(table)
                     oldest = time.time() - FORGET_SECONDS
-                    for key in [key for key, value in table.items() if _seconds_of(value) < oldest]:
+                    for key in [key for key, value in table.items() if _stored_at(value) < oldest]:
                         await table.delete(key)
                     self._has_failed.clear()
                     while not (cluster.stopping.is_set() or self._has_failed.is_set()):
@@ -176,6 +176,6 @@ class TransactionDirectory:
             self._table = self._opened = None
 
 
-def _seconds_of(value: bytes | None) -> float:
-    """When a value was stored."""
+def _stored_at(value: bytes | None) -> float:
+    """Return the Unix time at which a value was stored, or 0 for None."""
     return 0.0 if value is None else float(json.loads(value)["at"])

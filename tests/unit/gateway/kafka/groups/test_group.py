@@ -11,7 +11,7 @@ from millpond.gateways import GroupOffset
 from millpond_gateway.kafka.groups import group as g
 from millpond_gateway.kafka.groups import machine
 from millpond_gateway.kafka.groups.members import Code, Join, Protocol, State, Sync
-from millpond_gateway.kafka.groups.protocol import assignment_of, partitions_of
+from millpond_gateway.kafka.groups.protocol import decode_assignment, encode_assignment
 
 PARTITIONS = frozenset(TopicPartition("orders", number) for number in range(4))
 ONE, TWO, THREE, FOUR = sorted(PARTITIONS)
@@ -19,7 +19,7 @@ ONE, TWO, THREE, FOUR = sorted(PARTITIONS)
 
 def metadata(owned=()):
     """A subscription to `orders`."""
-    return struct.pack(">hih", 1, 1, 6) + b"orders" + struct.pack(">i", -1) + assignment_of(owned)[2:-4]
+    return struct.pack(">hih", 1, 1, 6) + b"orders" + struct.pack(">i", -1) + encode_assignment(owned)[2:-4]
 
 
 class Delegate:
@@ -91,13 +91,13 @@ class Member:
             self.id, self.generation = joined.member_id, joined.generation
             rows = joined.members
             plan = {
-                row.member_id: assignment_of(sorted(PARTITIONS)[number :: len(rows)])
+                row.member_id: encode_assignment(sorted(PARTITIONS)[number :: len(rows)])
                 for number, row in enumerate(rows)
             }
             synced = await self.group.sync(Sync(self.id, None, self.generation, plan))
             if synced.code is Code.REBALANCE_IN_PROGRESS:
                 continue
-            before, self.reads = self.reads, partitions_of(synced.assignment)
+            before, self.reads = self.reads, decode_assignment(synced.assignment)
             if not (self.is_cooperative and before - self.reads):
                 return synced.code
 
@@ -269,7 +269,7 @@ async def test_a_connection_that_ends_leaves_nobody_waiting(setting):
 
 
 async def test_a_member_of_another_gateway_commits_what_it_has_read_and_nothing_goes_back(setting):
-    assert setting.group.expect("somebody", 7)
+    assert setting.group.expect_member("somebody", 7)
     assert not await setting.group.commit_returning({ONE: GroupOffset(5), TWO: GroupOffset(5)})
     assert not await setting.group.commit_returning({ONE: GroupOffset(4), TWO: GroupOffset(6)})
     assert setting.delegate.offsets == {ONE: GroupOffset(5), TWO: GroupOffset(6)}

@@ -5,7 +5,7 @@ from itertools import count
 import pytest
 
 from millpond_gateway.kafka.groups import machine as m
-from millpond_gateway.kafka.groups.members import Code, Join, Joined, Protocol, State, Sync, Synced
+from millpond_gateway.kafka.groups.members import Code, Join, JoinResult, Protocol, State, Sync, SyncResult
 
 RANGE = (Protocol("range", b"topics"),)
 
@@ -21,9 +21,9 @@ class Group:
         self.answers = {}
 
     def _answered(self):
-        for waiter, reply in self.machine.take():
+        for waiter, reply in self.machine.take_answers():
             self.answers[waiter] = reply
-            if isinstance(reply, Joined) and reply.member_id:
+            if isinstance(reply, JoinResult) and reply.member_id:
                 self.ids[waiter.split()[0]] = reply.member_id
 
     def answer(self, waiter):
@@ -68,11 +68,11 @@ class Group:
     def wait(self, seconds):
         """Let time pass, with a tick whenever one is due."""
         end = self.now + seconds
-        while (due := self.machine.due_at()) <= end:
+        while (due := self.machine.next_tick_at()) <= end:
             self.now = max(self.now, due)
             self.machine.tick(self.now)
             self._answered()
-            assert self.machine.due_at() > self.now, "a tick leaves nothing to do at the same time"
+            assert self.machine.next_tick_at() > self.now, "a tick leaves nothing to do at the same time"
         self.now = end
 
     def formed(self, *names):
@@ -87,7 +87,7 @@ class Group:
             if name != leader:
                 assert self.sync(name) is None
         reply = self.sync(leader, {self.ids[name]: name.encode() for name in names})
-        assert reply == Synced(Code.NONE, "consumer", "range", leader.encode())
+        assert reply == SyncResult(Code.NONE, "consumer", "range", leader.encode())
         for name in names:
             if name != leader:
                 assert self.answer(f"{name} syncs").assignment == name.encode()
@@ -214,7 +214,7 @@ def test_the_last_member_that_leaves_empties_the_group(group):
 def test_a_connection_that_is_gone_ends_the_wait_of_its_member(group):
     group.formed("a")
     group.join("b")
-    group.machine.lost("b joins", group.now)
+    group.machine.forget_waiter("b joins", group.now)
     group.join("a")
     group.wait(10.1)
     assert group.answer("a joins").code is Code.NONE
@@ -267,7 +267,7 @@ def test_nobody_can_demand_that_others_do_not_wait(group):
 def test_members_of_another_gateway_come_back_together(group):
     for name, member_id in (("a", "first"), ("b", "second")):
         group.ids[name] = member_id
-        assert group.machine.expect(member_id, 57, group.now)
+        assert group.machine.expect_member(member_id, 57, group.now)
         assert group.heartbeat(name, generation=57) is Code.REBALANCE_IN_PROGRESS
     assert group.join("a") is None
     assert group.join("b") is None
@@ -278,14 +278,14 @@ def test_members_of_another_gateway_come_back_together(group):
 
 def test_who_was_away_for_too_long_does_not_come_back(group):
     group.formed("a")
-    assert not group.machine.expect("somebody", 57, group.now)
+    assert not group.machine.expect_member("somebody", 57, group.now)
 
 
 def test_a_member_that_does_not_come_back_is_not_waited_for(group):
-    group.machine.expect("lost", 57, group.now)
+    group.machine.expect_member("lost", 57, group.now)
     assert group.join("a") is None
     group.wait(m.SESSION_SECONDS_MIN - 0.1)
-    assert group.machine.expect("lost", 57, group.now), "it is there, and has yet to commit"
+    assert group.machine.expect_member("lost", 57, group.now), "it is there, and has yet to commit"
     group.wait(m.SESSION_SECONDS_MIN - 0.1)
     assert group.answer("a joins") is None
     group.wait(0.2)
@@ -391,7 +391,7 @@ def test_a_wrong_generation_is_refused(group):
 
 
 def test_a_held_group_answers_when_the_hold_ends(group):
-    group.machine.hold(group.now + 5)
+    group.machine.delay_joins_until(group.now + 5)
     group.join("a")
     group.wait(4.9)
     assert group.answer("a joins") is None

@@ -22,12 +22,12 @@ OWNED = struct.pack(">i", 1) + text("orders") + struct.pack(">iii", 2, 0, 3)
 
 
 def test_a_subscription_names_topics_and_what_is_still_read():
-    found = protocol.subscription_of(SUBSCRIPTION + OWNED)
+    found = protocol.decode_subscription(SUBSCRIPTION + OWNED)
     assert found == Subscription(frozenset(("orders", "é")), frozenset((ORDERS[0], ORDERS[3])))
 
 
 def test_consumers_of_the_first_version_read_nothing_meanwhile():
-    assert protocol.subscription_of(b"\0\0" + SUBSCRIPTION[2:]).owned == frozenset()
+    assert protocol.decode_subscription(b"\0\0" + SUBSCRIPTION[2:]).owned == frozenset()
 
 
 def test_subscriptions_are_compared_by_their_topics():
@@ -36,33 +36,37 @@ def test_subscriptions_are_compared_by_their_topics():
 
 
 def test_an_assignment_loses_only_what_is_not_allowed():
-    whole = protocol.assignment_of([*ORDERS, TopicPartition("other", 7)], b"data of the assignor", 1)
-    left = protocol.restricted(whole, {ORDERS[1], ORDERS[2]})
-    assert protocol.partitions_of(left) == {ORDERS[1], ORDERS[2]}
+    whole = protocol.encode_assignment([*ORDERS, TopicPartition("other", 7)], b"data of the assignor", 1)
+    left = protocol.restrict_assignment(whole, {ORDERS[1], ORDERS[2]})
+    assert protocol.decode_assignment(left) == {ORDERS[1], ORDERS[2]}
     assert left.endswith(b"data of the assignor")
     assert left[:2] == whole[:2]
-    assert protocol.restricted(whole, protocol.partitions_of(whole)) == whole
+    assert protocol.restrict_assignment(whole, protocol.decode_assignment(whole)) == whole
 
 
 def test_what_was_withheld_is_known():
-    assignments = {"a": protocol.assignment_of(ORDERS[:2]), "b": protocol.assignment_of(ORDERS[2:]), "c": b""}
-    restricted, withheld = protocol.restrict_all(assignments, {ORDERS[0], ORDERS[2]})
+    assignments = {
+        "a": protocol.encode_assignment(ORDERS[:2]),
+        "b": protocol.encode_assignment(ORDERS[2:]),
+        "c": b"",
+    }
+    restricted, withheld = protocol.restrict_assignments(assignments, {ORDERS[0], ORDERS[2]})
     assert withheld == {ORDERS[1], ORDERS[3]}
-    assert protocol.partitions_of(restricted["b"]) == {ORDERS[2]}
+    assert protocol.decode_assignment(restricted["b"]) == {ORDERS[2]}
     assert restricted["c"] == b""
 
 
 @given(st.binary(max_size=60))
 def test_what_cannot_be_read_is_nothing(data):
-    assert isinstance(protocol.subscription_of(data), Subscription)
-    assert isinstance(protocol.partitions_of(data), frozenset)
-    protocol.restricted(data, ())
+    assert isinstance(protocol.decode_subscription(data), Subscription)
+    assert isinstance(protocol.decode_assignment(data), frozenset)
+    protocol.restrict_assignment(data, ())
 
 
 @pytest.mark.parametrize("cut", range(0, len(SUBSCRIPTION + OWNED) - 1, 5))
 def test_a_subscription_that_ends_too_early_is_none(cut):
-    assert protocol.subscription_of((SUBSCRIPTION + OWNED)[:cut]) == Subscription()
+    assert protocol.decode_subscription((SUBSCRIPTION + OWNED)[:cut]) == Subscription()
 
 
 def test_a_size_that_lies_costs_nothing():
-    assert protocol.partitions_of(struct.pack(">hi", 0, (1 << 31) - 1)) == frozenset()
+    assert protocol.decode_assignment(struct.pack(">hi", 0, (1 << 31) - 1)) == frozenset()

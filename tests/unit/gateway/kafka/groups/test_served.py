@@ -63,7 +63,7 @@ class Setting:
         self.opened = []
         self.delegates = []
         self.ended = []
-        self.takes_over = False
+        self.is_taking_over = False
         self.topics = ORDERS
         self.group = s.ServedGroup(self)
 
@@ -79,15 +79,15 @@ class Setting:
     def end(self, member_id, delegate, *, returns):
         self.ended.append((member_id, returns))
 
-    def matching(self, pattern):
+    def matching_topics(self, pattern):
         return frozenset(name for name in self.topics if name.startswith(pattern))
 
     async def join(self, member_id="me", **more):
         said = {"topics": ORDERS, "owned": NOTHING} | more
-        return await self.group.beat(s.Heartbeat(member_id, 0, **said))
+        return await self.group.handle_heartbeat(s.Heartbeat(member_id, 0, **said))
 
     async def beat(self, epoch, member_id="me", **more):
-        return await self.group.beat(s.Heartbeat(member_id, epoch, **more))
+        return await self.group.handle_heartbeat(s.Heartbeat(member_id, epoch, **more))
 
 
 @pytest.fixture
@@ -100,12 +100,12 @@ async def clock(monkeypatch, setting):
     """Time that passes when it is told to."""
     now = [1000.0]
     monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now[0])
-    setting.group.look()
+    setting.group.expire_members()
 
     def passes(seconds):
         for _ in range(int(seconds / 0.5)):
             now[0] += 0.5
-            setting.group.look()
+            setting.group.expire_members()
 
     return passes
 
@@ -155,8 +155,8 @@ async def test_an_answer_that_was_lost_is_repeated_and_other_epochs_are_fenced(s
         assert (await setting.beat(epoch)).code is Code.FENCED_MEMBER_EPOCH
     assert (await setting.beat(lost.epoch, "other")).code is Code.UNKNOWN_MEMBER_ID
     member = setting.group.members["me"]
-    assert member.check(lost.epoch) is member.check(joined.epoch) is Code.NONE
-    assert member.check(joined.epoch - 1) is Code.STALE_MEMBER_EPOCH
+    assert member.check_commit(lost.epoch) is member.check_commit(joined.epoch) is Code.NONE
+    assert member.check_commit(joined.epoch - 1) is Code.STALE_MEMBER_EPOCH
 
 
 async def test_a_member_that_joins_again_reads_nothing(setting):
@@ -207,12 +207,12 @@ async def test_who_is_silent_is_gone(setting, clock):
 async def test_who_has_lost_its_connection_is_gone_sooner(setting, clock):
     joined = await setting.join()
     member = setting.group.members["me"]
-    setting.group.lost(member)
+    setting.group.on_connection_lost(member)
     clock(s.LOST_SECONDS - 1)
     await setting.beat(joined.epoch)
     clock(s.LOST_SECONDS + 1)
     assert setting.group.members, "it has come back"
-    setting.group.lost(member)
+    setting.group.on_connection_lost(member)
     clock(s.LOST_SECONDS + 1)
     assert not setting.group.members
 
@@ -230,7 +230,7 @@ async def test_a_pause_of_the_gateway_ends_no_session(setting, monkeypatch):
     await setting.join()
     now = asyncio.get_running_loop().time()
     monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now + s.SESSION_SECONDS + 10)
-    setting.group.look()
+    setting.group.expire_members()
     assert setting.group.members
 
 
@@ -243,7 +243,7 @@ async def test_a_member_that_brokers_have_dropped_joins_anew(setting):
 
 
 async def test_a_member_of_another_gateway_goes_on(setting):
-    setting.takes_over = True
+    setting.is_taking_over = True
     assert (await setting.beat(57)).code is Code.COORDINATOR_NOT_AVAILABLE
     told = await setting.beat(57, topics=ORDERS, owned={ONE, TWO})
     assert (told.code, told.partitions) == (Code.NONE, {ONE, TWO})
@@ -307,7 +307,9 @@ async def test_what_is_refused(setting):
 async def test_a_member_that_is_heard_stays_while_the_cluster_is_out_of_reach(setting, clock):
     joined = await setting.join()
     setting.delegates[0].is_in_touch = False
-    setting.group.lost(setting.group.members["me"])  # clients connect anew after what they are told then
+    setting.group.on_connection_lost(
+        setting.group.members["me"]
+    )  # clients connect anew after what they are told then
     for _ in range(3):
         assert (await setting.beat(joined.epoch)).code is Code.COORDINATOR_NOT_AVAILABLE
         clock(s.LOST_SECONDS - 1)
@@ -328,7 +330,7 @@ async def test_a_pattern_finds_topics_that_come_later(setting):
     joined = await setting.join(topics=None, pattern="order")
     assert setting.opened[0].topics == ORDERS
     setting.topics |= {"orders-2"}
-    setting.group.look()
+    setting.group.expire_members()
     assert setting.delegates[0].topics == {"orders", "orders-2"}
     await setting.beat(joined.epoch, pattern="", topics=frozenset({"bills"}))
     assert setting.delegates[0].topics == {"bills"}
@@ -340,25 +342,25 @@ async def test_a_topic_that_comes_while_a_member_joins_is_not_missed(setting):
     while not setting.opened:
         await asyncio.sleep(0)
     setting.topics |= {"orders-2"}
-    setting.group.look()
+    setting.group.expire_members()
     setting.may_open.set()
     await joining
     assert setting.delegates[0].topics == {"orders", "orders-2"}
 
 
 def test_ids_tell_which_protocol_a_member_speaks():
-    assert s.is_served("Zk3QfL-wSzK2aB_cD4eF5g")
-    assert s.is_served("Zk3QfL+wSzK2aB/cD4eF5g"), "librdkafka"
-    assert s.is_served("Zk3QfL-wSzK2aB_cD4eF5g=="), "franz-go"
-    assert s.is_served("0d1b7b0a-94a5-4a3b-9f5e-2b1d1c2a3f4e")
-    assert not s.is_served("rdkafka-0d1b7b0a94a54a3b9f5e2b1d1c2a3f4e")
-    assert not s.is_served("")
+    assert s.is_kip848_member_id("Zk3QfL-wSzK2aB_cD4eF5g")
+    assert s.is_kip848_member_id("Zk3QfL+wSzK2aB/cD4eF5g"), "librdkafka"
+    assert s.is_kip848_member_id("Zk3QfL-wSzK2aB_cD4eF5g=="), "franz-go"
+    assert s.is_kip848_member_id("0d1b7b0a-94a5-4a3b-9f5e-2b1d1c2a3f4e")
+    assert not s.is_kip848_member_id("rdkafka-0d1b7b0a94a54a3b9f5e2b1d1c2a3f4e")
+    assert not s.is_kip848_member_id("")
 
 
 async def test_a_gateway_that_is_full_takes_no_members_into_groups_that_it_has(monkeypatch):
     monkeypatch.setattr(served_groups, "MEMBERS_MAX", 1)
     groups = served_groups.ServedGroups(None, None, lambda: False)
-    group = groups.get("billing", "me", None)
+    group = groups.get_or_create("billing", "me", None)
     group.members["me"] = s.ServedMember(s.Heartbeat("me", 0))
-    assert groups.get("billing", "you", None) is None
-    assert groups.get("billing", "me", None) is group
+    assert groups.get_or_create("billing", "you", None) is None
+    assert groups.get_or_create("billing", "me", None) is group

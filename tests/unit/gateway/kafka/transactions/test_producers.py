@@ -8,7 +8,7 @@ from millpond import TopicPartition
 from millpond.errors import Forbidden, InvalidRequest, OperationTimeout, ProducerFenced, TransactionAborted
 from millpond.gateways import TransactionName
 from millpond_gateway.kafka.transactions import producers as p
-from millpond_gateway.kafka.transactions.producer import SEQUENCES, BatchName, Code, Identity, Refused
+from millpond_gateway.kafka.transactions.producer import SEQUENCES, BatchIdentity, Code, Identity, Refused
 
 ONE, TWO = TopicPartition("orders", 0), TopicPartition("orders", 1)
 
@@ -79,13 +79,13 @@ async def refusal(call):
 async def test_each_transaction_has_a_name_and_numbers_of_its_own(setting):
     _, producer = await setting.take()
     await producer.add_partitions([ONE, TWO])
-    assert producer.name_of(ONE, 0) == BatchName(7, 1, 0)
-    assert producer.name_of(ONE, 10) == BatchName(7, 1, 10)
+    assert producer.name_of(ONE, 0) == BatchIdentity(7, 1, 0)
+    assert producer.name_of(ONE, 10) == BatchIdentity(7, 1, 10)
     await producer.end(commit=True)
     await producer.add_partitions([ONE])
-    assert producer.name_of(ONE, 15) == BatchName(7, 2, 0)
-    assert producer.name_of(ONE, 25) == BatchName(7, 2, 10)
-    assert producer.name_of(ONE, 15) == BatchName(7, 2, 0), "a retry has the same number"
+    assert producer.name_of(ONE, 15) == BatchIdentity(7, 2, 0)
+    assert producer.name_of(ONE, 25) == BatchIdentity(7, 2, 10)
+    assert producer.name_of(ONE, 15) == BatchIdentity(7, 2, 0), "a retry has the same number"
 
 
 async def test_numbers_of_batches_begin_anew_after_the_last_one(setting):

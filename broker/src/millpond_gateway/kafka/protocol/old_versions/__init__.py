@@ -10,7 +10,7 @@ from kio.static.constants import EntityType
 
 
 class Message:
-    """What `kio` has to know of a message, or of a part of one."""
+    """The base class of hand-written messages and their parts, with the class attributes that `kio` needs."""
 
     __type__: ClassVar[EntityType] = EntityType.nested
     __flexible__: ClassVar[bool] = False

@@ -13,7 +13,7 @@ from millpond_gateway.kafka.protocol.old_versions import Message
 
 @dataclass(frozen=True, kw_only=True)
 class ListOffsetsPartition(Message):
-    """What is asked of one partition. The answer has one offset, however many are allowed."""
+    """One partition of a ListOffsets request. The response has one offset, whatever `max_num_offsets` is."""
 
     partition_index: i32 = field(metadata={"kafka_type": "int32"})
     timestamp: i64 = field(metadata={"kafka_type": "int64"})
@@ -22,7 +22,7 @@ class ListOffsetsPartition(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class ListOffsetsTopic(Message):
-    """The questions about one topic."""
+    """One topic of a ListOffsets request."""
 
     name: str = field(metadata={"kafka_type": "string"})
     partitions: tuple[ListOffsetsPartition, ...]
@@ -30,7 +30,7 @@ class ListOffsetsTopic(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class ListOffsetsRequest(Message):
-    """All questions."""
+    """A ListOffsets request in version 0."""
 
     __type__: ClassVar[EntityType] = EntityType.request
     replica_id: i32 = field(metadata={"kafka_type": "int32"})
@@ -39,7 +39,7 @@ class ListOffsetsRequest(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class ListOffsetsPartitionResponse(Message):
-    """The answer for one partition. With an error it has no offset."""
+    """One partition of a ListOffsets response. With an error it has no offset."""
 
     partition_index: i32 = field(metadata={"kafka_type": "int32"})
     error_code: ErrorCode = field(metadata={"kafka_type": "error_code"})
@@ -48,7 +48,7 @@ class ListOffsetsPartitionResponse(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class ListOffsetsTopicResponse(Message):
-    """The answers for one topic."""
+    """One topic of a ListOffsets response."""
 
     name: str = field(metadata={"kafka_type": "string"})
     partitions: tuple[ListOffsetsPartitionResponse, ...]
@@ -56,7 +56,7 @@ class ListOffsetsTopicResponse(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class ListOffsetsResponse(Message):
-    """All answers."""
+    """A ListOffsets response in version 0."""
 
     __type__: ClassVar[EntityType] = EntityType.response
     __header_schema__: ClassVar[type[ResponseHeader]] = ResponseHeader

@@ -11,7 +11,9 @@ from millpond_gateway.kafka.protocol.old_versions import Message
 
 @dataclass(frozen=True, kw_only=True)
 class OffsetCommitRequestPartition(Message):
-    """One offset. Its time is not used: the cluster decides how long offsets are kept."""
+    """One partition's offset. `commit_timestamp` is ignored: the cluster decides how long offsets are
+    kept.
+    """
 
     partition_index: i32 = field(metadata={"kafka_type": "int32"})
     committed_offset: i64 = field(metadata={"kafka_type": "int64"})
@@ -21,7 +23,7 @@ class OffsetCommitRequestPartition(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class OffsetCommitRequestTopic(Message):
-    """The offsets in one topic."""
+    """One topic of an OffsetCommit request."""
 
     name: str = field(metadata={"kafka_type": "string"})
     partitions: tuple[OffsetCommitRequestPartition, ...]
@@ -29,7 +31,7 @@ class OffsetCommitRequestTopic(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class OffsetCommitRequest(Message):
-    """All offsets, and the member that commits them."""
+    """An OffsetCommit request in version 1."""
 
     __type__: ClassVar[EntityType] = EntityType.request
     group_id: str = field(metadata={"kafka_type": "string"})
