@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from millpond_gateway.http.routes.consuming import _own_names
+from millpond_gateway.http.routes.consuming import _main_topic_names
 
 
 @pytest.mark.parametrize(
@@ -17,4 +17,4 @@ from millpond_gateway.http.routes.consuming import _own_names
 )
 def test_what_belongs_to_a_topic_is_no_other_topic(topics: list[str], own: list[str]):
     """`GET /consume` still finds the only topic after its first dead letter."""
-    assert _own_names(topics) == own
+    assert _main_topic_names(topics) == own

@@ -1,4 +1,6 @@
-"""The application: it reads each request as its operation says, runs it, and answers."""
+"""The ASGI application: it parses each request into its operation's types, runs it, and encodes the
+result.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +22,19 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from millpond.errors import InvalidRequest, MillpondError
 from millpond.tracing import continuing
 from millpond_gateway.http.callers import Callers
-from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, object_of, status_of
+from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, error_object, status_of
 from millpond_gateway.http.gateway import Gateways
 from millpond_gateway.http.headers import header_of
 from millpond_gateway.http.openapi import describe
 from millpond_gateway.http.operations import Call, Operation
-from millpond_gateway.http.requests import Bodies, Body, converted, media_type, parameters, parse
+from millpond_gateway.http.requests import (
+    Body,
+    BodyBudget,
+    convert_parameters,
+    media_type,
+    parse_json,
+    parse_query,
+)
 from millpond_gateway.http.routes import (
     consuming,
     groups,
@@ -63,8 +72,8 @@ FORM: Final = "application/x-www-form-urlencoded"
 Endpoint = Callable[[Request], Awaitable[Response]]
 
 
-class _Text(Convertor[str]):
-    """Any text as the last part of a path."""
+class _AnyTextConvertor(Convertor[str]):
+    """A path converter that matches any text, including slashes and newlines."""
 
     regex = r"[\s\S]*"
 
@@ -75,16 +84,16 @@ class _Text(Convertor[str]):
         return value
 
 
-register_url_convertor("text", _Text())
+register_url_convertor("text", _AnyTextConvertor())
 
 
 class _NoParameters(msgspec.Struct, forbid_unknown_fields=True):
     """The query type of operations that have no parameters."""
 
 
-class _Direct:
-    """Passes requests whose path has no parameters to their endpoints, and others to the framework, whose
-    middleware and routes take longer than such an endpoint.
+class _DirectDispatch:
+    """Calls the endpoint directly for paths without parameters, since Starlette's middleware and routing take
+    longer than such an endpoint. All other requests go to Starlette.
     """
 
     def __init__(self, app: ASGIApp, endpoints: Mapping[tuple[str, str], Endpoint]) -> None:
@@ -101,7 +110,7 @@ class _Direct:
         try:
             answer = await endpoint(request)
         except Exception as error:  # a mistake of ours, which its caller must hear of
-            await (await _defect(request, error))(scope, receive, send)
+            await (await _internal_error_response(request, error))(scope, receive, send)
             raise  # the server logs it, as it does for the framework
         await answer(scope, receive, send)
 
@@ -111,8 +120,10 @@ def make_app(gateways: Gateways, callers: Callers) -> ASGIApp:
     by_path: dict[str, dict[str, Operation]] = {}
     for operation in OPERATIONS:
         by_path.setdefault(operation.path, {})[operation.method] = operation
-    bodies = Bodies()
-    endpoints = {path: _endpoint(gateways, callers, bodies, methods) for path, methods in by_path.items()}
+    bodies = BodyBudget()
+    endpoints = {
+        path: _make_endpoint(gateways, callers, bodies, methods) for path, methods in by_path.items()
+    }
     # An id may have slashes, and even lines.
     routes: list[BaseRoute] = [
         Route(path.replace("/{id}", "/{id:text}"), endpoint, methods=list(by_path[path]))
@@ -146,14 +157,15 @@ def make_app(gateways: Gateways, callers: Callers) -> ASGIApp:
             Route("/docs", page("docs.html")),
             Mount("/static", StaticFiles(directory=STATIC)),
         ],
-        exception_handlers={HTTPException: _no_route, Exception: _defect},
+        exception_handlers={HTTPException: _no_route_response, Exception: _internal_error_response},
     )
-    return _Direct(app, direct)
+    return _DirectDispatch(app, direct)
 
 
-def _endpoint(
-    gateways: Gateways, callers: Callers, bodies: Bodies, methods: dict[str, Operation]
+def _make_endpoint(
+    gateways: Gateways, callers: Callers, bodies: BodyBudget, methods: dict[str, Operation]
 ) -> Endpoint:
+    """Return the endpoint for one path, which runs the operation for the request's method."""
     paths = {name: _path_type(operation) for name, operation in methods.items()}
 
     async def endpoint(request: Request) -> Response:
@@ -161,9 +173,9 @@ def _endpoint(
         operation = methods[method]
         try:
             callers.check(request)
-            path = converted(request.path_params, paths[method]) if request.path_params else None
-            with gateways.of(callers.token(request)) as gateway, Body(bodies) as source:
-                query, body = await _read(operation, request, source)
+            path = convert_parameters(request.path_params, paths[method]) if request.path_params else None
+            with gateways.of(callers.token_of(request)) as gateway, Body(bodies) as source:
+                query, body = await _parse_request(operation, request, source)
                 call = Call(request, path, query, body)
                 if (parent := header_of(request, b"traceparent")) is None:
                     answer = await operation.run(gateway, call)
@@ -171,7 +183,7 @@ def _endpoint(
                     with continuing(parent, ",".join(request.headers.getlist("tracestate"))):
                         answer = await operation.run(gateway, call)
         except (MillpondError, Refusal) as error:
-            return failure(error)
+            return error_response(error)
         except ClientDisconnect:  # half a body; there is nobody left to tell
             return Response(status_code=400)
         if isinstance(answer, Response):
@@ -190,9 +202,9 @@ def _path_type(operation: Operation) -> type[Any]:
     return msgspec.defstruct("Path", [(name, str) for name in re.findall(r"{(\w+)}", operation.path)])
 
 
-async def _read(operation: Operation, request: Request, source: Body) -> tuple[Any, Any]:
-    """The parameters and the body, as the operation's types."""
-    query = parameters(request, operation.query or _NoParameters)
+async def _parse_request(operation: Operation, request: Request, source: Body) -> tuple[Any, Any]:
+    """Return a request's query parameters and body, parsed into the operation's types."""
+    query = parse_query(request, operation.query or _NoParameters)
     if operation.body is None:
         return query, None
     kind = media_type(request)
@@ -200,7 +212,7 @@ async def _read(operation: Operation, request: Request, source: Body) -> tuple[A
     if not body and operation.is_body_optional:
         body = b"{}"
     if not operation.takes_bytes:
-        return query, await parse(body, operation.body, operation.plain_body)
+        return query, await parse_json(body, operation.body, operation.plain_body)
     if kind == FORM and body.lstrip()[:1] in (b"{", b"["):
         what = "to send JSON, set Content-Type: application/json; for bytes, application/octet-stream"
         raise Refusal(415, "UNSUPPORTED_TYPE", what)
@@ -208,11 +220,11 @@ async def _read(operation: Operation, request: Request, source: Body) -> tuple[A
         return query, body
     if request.query_params:
         raise InvalidRequest(reason="with JSON, key, partition and timestamp are fields of the message")
-    return query, await parse(body, operation.body, operation.plain_body)
+    return query, await parse_json(body, operation.body, operation.plain_body)
 
 
-def failure(error: MillpondError | Refusal) -> Response:
-    """The answer to a call that failed."""
+def error_response(error: MillpondError | Refusal) -> Response:
+    """Return the JSON response for an error, with its status and headers."""
     status = status_of(error)
     headers = {}
     if status in (429, 503):
@@ -221,18 +233,18 @@ def failure(error: MillpondError | Refusal) -> Response:
         headers["WWW-Authenticate"] = "Bearer"
     if status in (408, 413):
         headers["Connection"] = "close"  # the rest of the body is not read
-    return Response(encode({"error": object_of(error)}), status, headers, "application/json")
+    return Response(encode({"error": error_object(error)}), status, headers, "application/json")
 
 
-async def _no_route(request: Request, error: Exception) -> Response:
+async def _no_route_response(request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException), "it handles these"
     code = "METHOD_NOT_ALLOWED" if error.status_code == 405 else "UNKNOWN_ROUTE"
     what = f"{request.method} {request.url.path} is not a route; see /docs"
-    answer = failure(Refusal(error.status_code, code, what))
+    answer = error_response(Refusal(error.status_code, code, what))
     answer.headers.update(error.headers or {})
     return answer
 
 
-async def _defect(_request: Request, error: Exception) -> Response:
+async def _internal_error_response(_request: Request, error: Exception) -> Response:
     """Answer a request that hit a bug in the gateway. The server logs the traceback."""
-    return failure(Refusal(500, "INTERNAL", f"the gateway failed: {type(error).__name__}"))
+    return error_response(Refusal(500, "INTERNAL", f"the gateway failed: {type(error).__name__}"))

@@ -1,6 +1,4 @@
-"""Decides which requests a gateway answers. Any web page can send requests to addresses that its browser
-reaches.
-"""
+"""Decides which requests a gateway answers, since any web page can make its browser send requests to it."""
 
 from __future__ import annotations
 
@@ -36,7 +34,7 @@ class Callers:
         host = header_of(request, b"host") or ""
         if self._is_local and host not in self._known:
             name = host.lower() if host.endswith("]") else host.lower().rpartition(":")[0] or host.lower()
-            if name not in self._known and not _is_address(name.strip("[]")):
+            if name not in self._known and not _is_ip_address(name.strip("[]")):
                 what = f"the host name {name!r} is not known here; name it with --allow-host"
                 raise Refusal(403, "UNKNOWN_HOST", what)
             if len(self._known) < 1000:
@@ -52,7 +50,7 @@ class Callers:
         if is_other:
             raise Refusal(403, "OTHER_SITE", "a page of another site may not change anything here")
 
-    def token(self, request: Request) -> str | None:
+    def token_of(self, request: Request) -> str | None:
         """Return a caller's token, or None. Any other Authorization header is taken to be for a proxy, and
         ignored. It is refused if ignoring it would give the caller the gateway's rights.
         """
@@ -67,7 +65,7 @@ class Callers:
         return None
 
 
-def _is_address(name: str) -> bool:
+def _is_ip_address(name: str) -> bool:
     try:
         ip_address(name)
     except ValueError:

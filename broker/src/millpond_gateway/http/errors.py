@@ -1,4 +1,4 @@
-"""The answer to a failed call: an HTTP status, and an object with the error's code and facts."""
+"""Turns errors into HTTP statuses and JSON objects."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Refusal(Exception):
 
 
 def status_of(error: MillpondError | Refusal) -> int:
-    """The status with which a call fails."""
+    """Return the HTTP status for an error."""
     if isinstance(error, Refusal):
         return error.status
     if isinstance(error, RecordTooLarge):
@@ -56,8 +56,8 @@ def status_of(error: MillpondError | Refusal) -> int:
     return 503 if error.retriable else _STATUSES.get(error.status, 500)
 
 
-def object_of(error: MillpondError | Refusal) -> dict[str, Any]:
-    """The error as an object: code, message, whether to try again, and its facts."""
+def error_object(error: MillpondError | Refusal) -> dict[str, Any]:
+    """Return an error as a JSON object: its code, message, whether it is retriable, and its other fields."""
     if isinstance(error, Refusal):
         return {"code": error.code, "message": str(error), "retriable": error.status == 503, **error.facts}
     facts = {} if isinstance(error, PartialDelivery) else error.facts()

@@ -31,7 +31,7 @@ class Gateway:
     async def run(self, admit: Admit) -> None:
         """Stay connected and expire silent members, until `stop` or a refusal."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self.members.watch(), name="gateway-members")
+            tasks.create_task(self.members.expire_silent(), name="gateway-members")
             await self.cluster.run(admit)
 
     def stop(self) -> None:
@@ -40,10 +40,12 @@ class Gateway:
 
 
 class Gateways(Pool[Gateway]):
-    """The pool of an HTTP port."""
+    """The pool of an HTTP port: one `Gateway` for each token."""
 
     def of(self, token: str | None) -> AbstractContextManager[Gateway]:
-        """Return the gateway for one request. Raises Refusal, and the other errors of `Pool.use`."""
+        """Return a token's gateway, to be entered for one request. Raises Refusal and the errors of
+        `Pool.use`.
+        """
         try:
             return self.use(Credential(token))
         except BrokerNotReady:

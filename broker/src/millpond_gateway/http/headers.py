@@ -1,4 +1,4 @@
-"""The headers of a request."""
+"""Fast lookup of request headers."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ import msgspec
 from millpond import Consumer, TopicPartition
 from millpond.errors import CommitFenced, InvalidRequest, UnknownMember
 from millpond_gateway.http.errors import Refusal
-from millpond_gateway.http.pages import Offsets, partitions_of, text_of, value_of
+from millpond_gateway.http.pages import Offsets, decode_opaque, encode_opaque, flatten_offsets
 from millpond_gateway.http.readers import AnyRecord, IsGone
 from millpond_gateway.shared.cluster import Cluster
 
@@ -48,10 +48,10 @@ class Subscription(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Member:
-    """One member. Its requests are served one after another."""
+    """An HTTP client's membership in a consumer group. Its requests are served one after another."""
 
     def __init__(self, subscription: Subscription, consumer: Consumer[bytes | None, bytes | None]) -> None:
-        self.id: Final = text_of(subscription)
+        self.id: Final = encode_opaque(subscription)
         self.consumer: Final = consumer
         self.silence_s: Final = subscription.silence_s
         self.in_hand: list[AnyRecord] = []
@@ -65,11 +65,11 @@ class Member:
         offsets: Offsets = {}
         for record in self.in_hand:
             offsets.setdefault(record.topic, {})[record.partition] = record.offset + 1
-        return text_of(offsets) if offsets else ""
+        return encode_opaque(offsets) if offsets else ""
 
 
 class Members:
-    """All members at this gateway."""
+    """The consumer group members of one token at this gateway."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -85,9 +85,11 @@ class Members:
     async def join(self, group: str, topics: list[str], start: str, silence_s: float) -> Member:
         """Join a group, and wait a moment for the first partitions."""
         token = uuid.uuid4().hex[:12]
-        return await self._open(Subscription(group, tuple(dict.fromkeys(topics)), silence_s, start, token))
+        return await self._open_member(
+            Subscription(group, tuple(dict.fromkeys(topics)), silence_s, start, token)
+        )
 
-    async def _open(self, subscription: Subscription) -> Member:
+    async def _open_member(self, subscription: Subscription) -> Member:
         if len(self._members) >= MEMBERS_MAX:
             raise Refusal(503, "TOO_BUSY", f"this gateway has {MEMBERS_MAX} members of groups already")
         client = await self._cluster.client()
@@ -105,12 +107,14 @@ class Members:
         return member
 
     @asynccontextmanager
-    async def member(self, group: str, text: str) -> AsyncIterator[Member]:
-        """Hold the member with this id, for one request at a time. One that is unknown here joins again."""
-        subscription = _subscription_of(group, text)
+    async def use_member(self, group: str, text: str) -> AsyncIterator[Member]:
+        """Lock and yield the member whose id is `text`. A member that is unknown here joins its group
+        again.
+        """
+        subscription = _decode_member_id(group, text)
         lock = self._opening.setdefault(text, asyncio.Lock())
         async with lock:
-            member = self._members.get(text) or await self._open(subscription)
+            member = self._members.get(text) or await self._open_member(subscription)
         async with member.lock:
             loop = asyncio.get_running_loop()
             member.heard_at = loop.time()
@@ -127,7 +131,7 @@ class Members:
         if done:
             await self.commit(member, done)
         held = set(member.consumer.assignment)
-        member.in_hand = [each for each in member.in_hand if _key_of(each) in held]
+        member.in_hand = [each for each in member.in_hand if _partition_of(each) in held]
         loop = asyncio.get_running_loop()
         until = loop.time() + wait
         while not member.in_hand and not self._cluster.stopping.is_set():
@@ -139,7 +143,7 @@ class Members:
 
     async def commit(self, member: Member, done: str) -> None:
         """Commit a `done` value. If some partitions have moved, commit the rest and raise CommitFenced."""
-        offsets = _offsets_of(done)
+        offsets = _decode_done_token(done)
         await self._wait_for_assignment(member, offsets)
         fenced: CommitFenced | None = None
         stored = dict(offsets)
@@ -153,7 +157,7 @@ class Members:
                     fenced = error
                     del stored[key]
         member.in_hand = [
-            record for record in member.in_hand if record.offset >= offsets.get(_key_of(record), 0)
+            record for record in member.in_hand if record.offset >= offsets.get(_partition_of(record), 0)
         ]
         for key, offset in stored.items():  # skip what was done through another gateway
             if key in member.consumer.assignment and member.consumer.position(*key) < offset:
@@ -173,24 +177,26 @@ class Members:
             await asyncio.sleep(0.1)
 
     async def leave(self, group: str, text: str) -> None:
-        """Leave the group, if the member is here. What is not done goes to others. Raises UnknownMember."""
-        _subscription_of(group, text)
+        """Remove a member from its group, if it is at this gateway. Other members receive its uncommitted
+        records. Raises UnknownMember.
+        """
+        _decode_member_id(group, text)
         member = self._members.get(text)
         if member is not None:
             async with member.lock:
-                await self._end(member)
+                await self._close_member(member)
 
-    async def _end(self, member: Member) -> None:
+    async def _close_member(self, member: Member) -> None:
         self._members.pop(member.id, None)
         await member.consumer.close()
 
-    async def watch(self) -> None:
+    async def expire_silent(self) -> None:
         """Remove silent members from their groups, until the gateway stops."""
         loop = asyncio.get_running_loop()
         while not self._cluster.stopping.is_set():
             for member in list(self._members.values()):
                 if not member.lock.locked() and loop.time() - member.heard_at > member.silence_s:
-                    await self._end(member)
+                    await self._close_member(member)
             try:
                 async with asyncio.timeout(POLL_SECONDS):
                     await self._cluster.stopping.wait()
@@ -198,13 +204,13 @@ class Members:
                 pass
 
 
-def _key_of(record: AnyRecord) -> TopicPartition:
+def _partition_of(record: AnyRecord) -> TopicPartition:
     return TopicPartition(record.topic, record.partition)
 
 
-def _subscription_of(group: str, text: str) -> Subscription:
+def _decode_member_id(group: str, text: str) -> Subscription:
     try:
-        found = value_of(text, Subscription)
+        found = decode_opaque(text, Subscription)
     except ValueError:
         raise UnknownMember(group=group, member=text) from None
     if found.group != group:
@@ -212,8 +218,8 @@ def _subscription_of(group: str, text: str) -> Subscription:
     return found
 
 
-def _offsets_of(done: str) -> dict[TopicPartition, int]:
+def _decode_done_token(done: str) -> dict[TopicPartition, int]:
     try:
-        return partitions_of(value_of(done, Offsets))
+        return flatten_offsets(decode_opaque(done, Offsets))
     except ValueError:
         raise InvalidRequest(reason="done: must be the text that came with the messages") from None

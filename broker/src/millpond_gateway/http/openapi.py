@@ -1,4 +1,4 @@
-"""The description of the routes in the form of OpenAPI 3.1, made from the operations and their types."""
+"""Generates the OpenAPI 3.1 document from the operations and their types."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ class Failure(msgspec.Struct, kw_only=True):
 
 
 def describe(operations: Sequence[Operation]) -> dict[str, Any]:
-    """Return the description of all routes."""
+    """Return the OpenAPI document for these operations."""
     kinds = [kind for each in operations for kind in (each.body, each.answer) if kind is not None]
     schemas, components = msgspec.json.schema_components([*kinds, Failure], ref_template=REFERENCE + "{name}")
     schema_of = {repr(kind): schema for kind, schema in zip(kinds, schemas, strict=False)}
     paths: dict[str, dict[str, Any]] = {}
     for each in operations:
-        paths.setdefault(each.path, {})[each.method.lower()] = _operation(each, schema_of)
+        paths.setdefault(each.path, {})[each.method.lower()] = _describe_operation(each, schema_of)
     found = {
         "openapi": "3.1.0",
         "info": {
@@ -64,34 +64,34 @@ def describe(operations: Sequence[Operation]) -> dict[str, Any]:
         },
         "security": [{}, {"token": []}],  # needed in some clusters
     }
-    _add_kinds(found)
+    _add_formats_and_types(found)
     return found
 
 
-def _add_kinds(value: Any) -> None:
+def _add_formats_and_types(value: Any) -> None:
     """Add formats to numbers, and a type to enums. Otherwise some generated clients give offsets 32 bits."""
     if isinstance(value, list):
         for each in value:
-            _add_kinds(each)
+            _add_formats_and_types(each)
     elif isinstance(value, dict):
         if value.get("type") in _FORMATS and "enum" not in value:
             value.setdefault("format", _FORMATS[value["type"]])
         elif isinstance(value.get("enum"), list) and all(isinstance(each, str) for each in value["enum"]):
             value.setdefault("type", "string")
         for each in value.values():
-            _add_kinds(each)
+            _add_formats_and_types(each)
 
 
-def _operation(operation: Operation, schema_of: dict[str, Any]) -> dict[str, Any]:
+def _describe_operation(operation: Operation, schema_of: dict[str, Any]) -> dict[str, Any]:
     text = inspect.getdoc(operation.run) or ""
     summary, _, description = text.partition("\n\n")
     found: dict[str, Any] = {
         "operationId": operation.run.__name__,
         "summary": " ".join(summary.split()),
         "tags": [_tag_of(operation.path)],
-        "parameters": _parameters(operation),
+        "parameters": _describe_parameters(operation),
         "responses": {
-            str(operation.status): _answer(operation, schema_of),
+            str(operation.status): _describe_response(operation, schema_of),
             "default": {
                 "description": "The call failed. With status 503, try again after Retry-After seconds.",
                 "content": {"application/json": {"schema": {"$ref": f"{REFERENCE}Failure"}}},
@@ -108,20 +108,20 @@ def _operation(operation: Operation, schema_of: dict[str, Any]) -> dict[str, Any
     return found
 
 
-def _answer(operation: Operation, schema_of: dict[str, Any]) -> dict[str, Any]:
+def _describe_response(operation: Operation, schema_of: dict[str, Any]) -> dict[str, Any]:
     if operation.status == 204:
         return {"description": "It is done."}
     schema = {"type": "string"} if operation.answer is None else schema_of[repr(operation.answer)]
     return {"description": "The result.", "content": {operation.answer_type: {"schema": schema}}}
 
 
-def _parameters(operation: Operation) -> list[dict[str, Any]]:
-    in_path = _fields_of(operation.path_types)
+def _describe_parameters(operation: Operation) -> list[dict[str, Any]]:
+    in_path = _field_schemas(operation.path_types)
     found = [
         {"name": name, "in": "path", "required": True, "schema": in_path.get(name, {"type": "string"})}
         for name in re.findall(r"{(\w+)}", operation.path)
     ]
-    for name, schema in _fields_of(operation.query).items():
+    for name, schema in _field_schemas(operation.query).items():
         parameter = {"name": name, "in": "query", "required": False, "schema": schema}
         if "description" in schema:
             parameter["description"] = schema["description"]
@@ -131,7 +131,7 @@ def _parameters(operation: Operation) -> list[dict[str, Any]]:
     return found
 
 
-def _fields_of(kind: Any) -> dict[str, Any]:
+def _field_schemas(kind: Any) -> dict[str, Any]:
     if kind is None:
         return {}
     _, components = msgspec.json.schema_components([kind])

@@ -1,4 +1,4 @@
-"""What a route is: an operation with its types, for reading requests and for the description."""
+"""`Operation` declares a route with its types, from which requests are parsed and OpenAPI is generated."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ GroupName = Annotated[str, msgspec.Meta(max_length=249, examples=["mailer"])]
 TopicName = Annotated[str, msgspec.Meta(max_length=249, examples=["orders"])]
 
 
-def check_times(**times: int | None) -> None:
+def check_milliseconds(**times: int | None) -> None:
     """Raise ValueError for a time that looks like seconds: as milliseconds it would be in 1970."""
     for name, time in times.items():
         if time is not None and 10**9 <= time < 10**10:
@@ -39,7 +39,7 @@ KEY_CHARACTERS_MAX: Final = 200
 
 
 class Call(NamedTuple):
-    """A request that has been read, each part as its operation's type."""
+    """An HTTP request, with its path parameters, query and body parsed into its operation's types."""
 
     request: Request
     path: Any
@@ -72,7 +72,7 @@ class Operation:
     """A narrower type for most bodies, which is read much faster."""
     is_body_optional: bool = False
     takes_bytes: bool = False
-    """Whether a body that is no JSON is the value of a message."""
+    """Whether a body that is not JSON is accepted, as the value of a message."""
     takes_key: bool = False
     """Whether a request may have the header Idempotency-Key."""
     status: int = 200

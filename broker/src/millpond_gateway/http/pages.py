@@ -37,32 +37,32 @@ class Page(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 def page_of(
     items: Iterable[T], wanted: Page, key: Callable[[T], K], kind: type[K]
 ) -> tuple[list[T], str | None]:
-    """Return a page of the items, sorted by their keys, and where the next one begins.
+    """Return one page of the items, sorted by `key`, and the cursor of the next page, or None.
 
     A key is the last one of a page, so that items may come and go between two pages. Raises InvalidRequest.
     """
     found = sorted(items, key=key)  # type: ignore[arg-type]  # keys are texts and tuples of them
     if wanted.after is not None:
-        last: Any = value_after(wanted.after, kind)
+        last: Any = decode_cursor(wanted.after, kind)
         found = [item for item in found if key(item) > last]
     if wanted.limit is None or len(found) <= wanted.limit:
         return found, None
     page = found[: wanted.limit]
-    return page, text_of(key(page[-1]))
+    return page, encode_opaque(key(page[-1]))
 
 
-def value_after(text: str, kind: type[K]) -> K:
+def decode_cursor(text: str, kind: type[K]) -> K:
     """Decode the cursor `after`. Raises InvalidRequest."""
     try:
-        return value_of(text, kind)
+        return decode_opaque(text, kind)
     except ValueError:
         raise InvalidRequest(
             reason="parameter 'after' must be the `next` value of a page of this list"
         ) from None
 
 
-def partitions_of(offsets: Offsets) -> dict[TopicPartition, int]:
-    """The offsets as the SDK takes them."""
+def flatten_offsets(offsets: Offsets) -> dict[TopicPartition, int]:
+    """Flatten offsets by topic and partition into the SDK's mapping from TopicPartition to offset."""
     return {
         TopicPartition(topic, partition): offset
         for topic, partitions in offsets.items()
@@ -70,13 +70,13 @@ def partitions_of(offsets: Offsets) -> dict[TopicPartition, int]:
     }
 
 
-def text_of(value: object) -> str:
+def encode_opaque(value: object) -> str:
     """Encode a value as a text that is safe in a URL."""
     return base64.urlsafe_b64encode(msgspec.json.encode(value)).decode("ascii").rstrip("=")
 
 
-def value_of(text: str, kind: type[T]) -> T:
-    """Decode a text from `text_of`. Raises ValueError."""
+def decode_opaque(text: str, kind: type[T]) -> T:
+    """Decode a text from `encode_opaque`. Raises ValueError."""
     try:
         data = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
     except binascii.Error:

@@ -1,4 +1,4 @@
-"""Reads partitions from an offset on, for callers that name it with each request.
+"""Reads partitions without a consumer group, for callers that give an offset with each request.
 
 Callers ask for one piece after another, so the consumer of the last piece is kept for the next one.
 """
@@ -43,6 +43,8 @@ class Piece:
 
 @dataclass
 class _Reader:
+    """A consumer of one partition."""
+
     key: TopicPartition
     consumer: Consumer[bytes | None, bytes | None]
 
@@ -52,7 +54,7 @@ class _Reader:
 
 
 class Readers:
-    """All consumers without a group."""
+    """Reads partitions without a group, and keeps idle consumers for the requests that follow."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -83,10 +85,10 @@ class Readers:
             start = begins[key]
         if start == end and not wait:
             return Piece(records=[], next_offset=end)
-        async with self._reader(key, start) as reader:
-            return await self._piece(reader, end, limit, wait, is_gone)
+        async with self._borrow_reader(key, start) as reader:
+            return await self._read_piece(reader, end, limit, wait, is_gone)
 
-    async def _piece(self, reader: _Reader, end: int, limit: int, wait: float, is_gone: IsGone) -> Piece:
+    async def _read_piece(self, reader: _Reader, end: int, limit: int, wait: float, is_gone: IsGone) -> Piece:
         loop = asyncio.get_running_loop()
         began = loop.time()
         # An offset that is out of range is refused with the first answer.
@@ -113,7 +115,7 @@ class Readers:
         return Piece(records=records, next_offset=reader.position)
 
     @contextmanager
-    def place(self) -> Iterator[None]:
+    def count_reader(self) -> Iterator[None]:
         """Count a request as reading for the duration of the block. Raises Refusal if too many are."""
         if self.open >= OPEN_MAX:
             raise Refusal(503, "TOO_BUSY", f"{OPEN_MAX} requests are reading already")
@@ -124,9 +126,9 @@ class Readers:
             self.open -= 1
 
     @asynccontextmanager
-    async def _reader(self, key: TopicPartition, start: int) -> AsyncIterator[_Reader]:
-        with self.place():
-            reader = await self._reader_at(key, start)
+    async def _borrow_reader(self, key: TopicPartition, start: int) -> AsyncIterator[_Reader]:
+        with self.count_reader():
+            reader = await self._reuse_or_open_reader(key, start)
             try:
                 yield reader
             except BaseException:  # its position is not known, or its partition is gone
@@ -136,7 +138,7 @@ class Readers:
         if len(self._idle) > IDLE_MAX:
             await self._idle.pop(0).consumer.close()
 
-    async def _reader_at(self, key: TopicPartition, start: int) -> _Reader:
+    async def _reuse_or_open_reader(self, key: TopicPartition, start: int) -> _Reader:
         for reader in self._idle:
             if reader.key == key and reader.consumer.assignment == [key] and reader.position == start:
                 self._idle.remove(reader)

@@ -1,4 +1,4 @@
-"""Reads requests: bodies within their limits, JSON and parameters by their types."""
+"""Reads request bodies within their size limits, and parses JSON and query parameters into typed values."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _ESCAPED_LETTER: Final = re.compile(rb"\\u00[67]")
 """A name may be written with escapes. Encoders do that with other characters only."""
 
 
-class Bodies:
+class BodyBudget:
     """Counts the bytes of all bodies, from their arrival until their requests are answered."""
 
     def __init__(self) -> None:
@@ -45,7 +45,7 @@ class Bodies:
 class Body(AbstractContextManager["Body"]):
     """Reads the body of a request. Enter it for as long as the body is needed."""
 
-    def __init__(self, bodies: Bodies) -> None:
+    def __init__(self, bodies: BodyBudget) -> None:
         self._bodies = bodies
         self.size = 0
 
@@ -66,19 +66,19 @@ class Body(AbstractContextManager["Body"]):
             if message["type"] != "http.request":
                 raise ClientDisconnect
             whole: bytes = message["body"]
-            self._add(whole)
+            self._count_bytes(whole)
             return whole
         pieces: list[bytes] = []
         try:
             async with asyncio.timeout(BODY_SECONDS):
                 async for piece in request.stream():
-                    self._add(piece)
+                    self._count_bytes(piece)
                     pieces.append(piece)
         except TimeoutError:
             raise Refusal(408, "BODY_TIMEOUT", f"the body did not arrive within {BODY_SECONDS:g} s") from None
         return b"".join(pieces)
 
-    def _add(self, piece: bytes) -> None:
+    def _count_bytes(self, piece: bytes) -> None:
         self.size += len(piece)
         self._bodies.bytes += len(piece)
         if self.size > BODY_BYTES_MAX:
@@ -88,7 +88,7 @@ class Body(AbstractContextManager["Body"]):
 
 
 def media_type(request: Request) -> str:
-    """The type of the body, without parameters. Raises Refusal for text that is not UTF-8."""
+    """Return the body's media type without parameters. Raises Refusal for a charset other than UTF-8."""
     kind, _, parameters = (header_of(request, b"content-type") or "").partition(";")
     charset = re.search(r'charset\s*=\s*"?([^\s";]+)', parameters, re.IGNORECASE) if parameters else None
     if charset is not None and charset[1].lower() not in ("utf-8", "utf8", "us-ascii"):
@@ -101,7 +101,7 @@ def _decoder(kind: Any) -> msgspec.json.Decoder[Any]:
     return msgspec.json.Decoder(kind)
 
 
-async def parse(body: bytes, kind: Any, plain: Any = None) -> Any:
+async def parse_json(body: bytes, kind: Any, plain: Any = None) -> Any:
     """Return the JSON of a body as that type, or as the narrower type `plain` if that is possible.
 
     Raises InvalidRequest, which names the field.
@@ -112,51 +112,53 @@ async def parse(body: bytes, kind: Any, plain: Any = None) -> Any:
         except (ValueError, RecursionError):
             pass  # what is wrong with it is found below
         else:
-            if _has_each_once(body, value):
+            if _surely_repeats_no_field(body, value):
                 return value
     try:
         value = _decoder(kind).decode(body)
     except msgspec.ValidationError as error:
-        raise InvalidRequest(reason=_plain(error)) from None
+        raise InvalidRequest(reason=_readable_error(error)) from None
     except (ValueError, RecursionError) as error:
         what = "the body is empty" if not body.strip() else f"the body is not JSON: {error}"
         raise InvalidRequest(reason=what) from None
-    if not _has_each_once(body, value):
+    if not _surely_repeats_no_field(body, value):
         if len(body) < LONG_BYTES:
-            _refuse_repeated(body)
+            _refuse_repeated_fields(body)
         else:
-            await asyncio.to_thread(_refuse_repeated, body)
+            await asyncio.to_thread(_refuse_repeated_fields, body)
     return value
 
 
-def parameters(request: Request, kind: type[T]) -> T:
-    """Return the parameters of the address as that type. Raises InvalidRequest, which names the parameter."""
+def parse_query(request: Request, kind: type[T]) -> T:
+    """Parse the query string into `kind`. Raises InvalidRequest, which names the parameter."""
     if not request.scope["query_string"]:
-        return cast(T, _without_any(cast(Any, kind)))
+        return cast(T, _default_query(cast(Any, kind)))
     found: dict[str, str] = {}
     for name, text in request.query_params.multi_items():
         if name in found:
             raise InvalidRequest(reason=f"parameter {name!r} is given twice")
         found[name] = text
-    return converted(found, kind)
+    return convert_parameters(found, kind)
 
 
 @lru_cache(maxsize=256)
-def _without_any(kind: Any) -> Any:
+def _default_query(kind: Any) -> Any:
     """Return the parameters of a request that has none. The value is shared, and must not be changed."""
-    return converted({}, kind)
+    return convert_parameters({}, kind)
 
 
-def converted(texts: Mapping[str, str], kind: type[T]) -> T:
-    """Return texts as that type. Raises InvalidRequest."""
+def convert_parameters(texts: Mapping[str, str], kind: type[T]) -> T:
+    """Convert path or query parameters from strings into `kind`. Raises InvalidRequest."""
     try:
         return msgspec.convert(texts, kind, strict=False)
     except (ValueError, OverflowError) as error:
-        raise InvalidRequest(reason=_plain(error).replace("unknown field", "unknown parameter")) from None
+        raise InvalidRequest(
+            reason=_readable_error(error).replace("unknown field", "unknown parameter")
+        ) from None
 
 
-def _plain(error: Exception) -> str:
-    """`$.partition` is how msgspec names a field; people read it without the dollar."""
+def _readable_error(error: Exception) -> str:
+    """Rewrite a msgspec error as `field: message`, without the `$.` that msgspec puts before a field."""
     text, _, where = str(error).partition(" - at `$")
     where = where.rstrip("`").lstrip(".").replace("[...]", "[…]")
     return f"{where}: {text}" if where else text
@@ -166,14 +168,14 @@ def _plain(error: Exception) -> str:
 # JSON allows them, and parsers choose one. Within a value they are the caller's own, and kept.
 
 
-def _has_each_once(body: bytes, value: Any) -> bool:
+def _surely_repeats_no_field(body: bytes, value: Any) -> bool:
     """Whether the messages certainly repeat no field. Counting shows that much faster than parsing."""
     messages = value if isinstance(value, list) else [value]
     if not messages or not hasattr(messages[0], "value"):
         return False
     if b'"headers"' in body or (_ESCAPED in body and _ESCAPED_LETTER.search(body)):
         return False
-    for name, quoted in _names(cast(Any, type(messages[0]))):
+    for name, quoted in _quoted_field_names(cast(Any, type(messages[0]))):
         count = body.count(quoted)
         if count > 1 and count != sum(map(is_not, map(attrgetter(name), messages), repeat(None))):
             return False
@@ -181,18 +183,19 @@ def _has_each_once(body: bytes, value: Any) -> bool:
 
 
 @lru_cache(maxsize=256)
-def _names(kind: Any) -> tuple[tuple[str, bytes], ...]:
-    """The fields of a type, with their names as they are in JSON."""
+def _quoted_field_names(kind: Any) -> tuple[tuple[str, bytes], ...]:
+    """Return each field name of a struct, with its quoted form in JSON."""
     return tuple((name, b'"%s"' % name.encode()) for name in kind.__struct_fields__)
 
 
-class _Repeated(dict[str, Any]):
-    """An object in which `name` occurs twice."""
+class _ObjectWithRepeatedField(dict[str, Any]):
+    """A JSON object in which the field `name` occurs twice."""
 
     name = ""
 
 
-def _refuse_repeated(body: bytes) -> None:
+def _refuse_repeated_fields(body: bytes) -> None:
+    """Raise InvalidRequest if the JSON repeats a field anywhere outside a message's value."""
     found = False
 
     def object_of(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -201,7 +204,7 @@ def _refuse_repeated(body: bytes) -> None:
         if len(made) == len(pairs):
             return made
         found = True
-        repeated = _Repeated(made)
+        repeated = _ObjectWithRepeatedField(made)
         seen: set[str] = set()
         for name, _ in pairs:
             if name in seen:
@@ -214,12 +217,12 @@ def _refuse_repeated(body: bytes) -> None:
         whole = json.loads(body, object_pairs_hook=object_of, parse_int=str, parse_float=str)
     except (ValueError, RecursionError) as error:
         raise InvalidRequest(reason=f"the body is not JSON: {error}") from None
-    if found and (name := _repeated_in(whole)) is not None:
+    if found and (name := _find_repeated_field(whole)) is not None:
         raise InvalidRequest(reason=f"field {name!r} is given twice")
 
 
-def _repeated_in(value: object) -> str | None:
-    if isinstance(value, _Repeated):
+def _find_repeated_field(value: object) -> str | None:
+    if isinstance(value, _ObjectWithRepeatedField):
         return value.name
     if isinstance(value, dict):
         parts = [part for name, part in value.items() if name != "value"]
@@ -227,4 +230,4 @@ def _repeated_in(value: object) -> str | None:
         parts = value
     else:
         return None
-    return next((name for part in parts if (name := _repeated_in(part)) is not None), None)
+    return next((name for part in parts if (name := _find_repeated_field(part)) is not None), None)

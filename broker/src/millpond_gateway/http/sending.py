@@ -1,4 +1,4 @@
-"""Sends the messages of a request, and collects what became of each."""
+"""Produces the messages of a request, and collects the result of each."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from millpond.errors import (
     RecordTooLarge,
     UnknownTopic,
 )
-from millpond_gateway.http.errors import object_of
+from millpond_gateway.http.errors import error_object
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Priority
 
@@ -44,7 +44,7 @@ _PENDING: Final = Result()
 
 
 class Columns(NamedTuple):
-    """Messages as the SDK takes them. A column that no message needs is None."""
+    """Messages as parallel lists for the SDK's `send_many`. A list that no message needs is None."""
 
     values: list[bytes | None]
     keys: list[bytes | None] | None = None
@@ -60,8 +60,10 @@ class SendOptions(NamedTuple):
     ttl: float | None = None
 
 
-class Sending:
-    """The messages of one request. `results` has one for each, and `errors` those of the ones that failed."""
+class RequestSender:
+    """Sends the messages of one request. `results` has an entry for each message, and `errors` one for each
+    failure.
+    """
 
     def __init__(self, gateway: Gateway, topic: str, columns: Columns, key: str | None) -> None:
         self._gateway = gateway
@@ -100,13 +102,13 @@ class Sending:
     async def send(self, way: SendOptions, indexes: Sequence[int], number: int = 0) -> None:
         """Send the messages with these indexes. `number` tells several calls for one request apart."""
 
-        def chosen(column: list[Any] | None) -> list[Any] | None:
+        def select_rows(column: list[Any] | None) -> list[Any] | None:
             if column is None:
                 return None
             picked = column if len(indexes) == len(column) else [column[index] for index in indexes]
             return None if all(each is None for each in picked) else picked
 
-        timestamps = chosen(self._columns.timestamps)
+        timestamps = select_rows(self._columns.timestamps)
         if timestamps is not None:
             now = time.time_ns() // 1_000_000
             timestamps = [now if each is None else each for each in timestamps]
@@ -118,9 +120,9 @@ class Sending:
             producer = await self._gateway.cluster.producer()
             sent = await producer.send_many(
                 self._topic,
-                chosen(self._columns.values) or [None] * len(indexes),
-                keys=chosen(self._columns.keys),
-                headers=chosen(self._columns.headers),
+                select_rows(self._columns.values) or [None] * len(indexes),
+                keys=select_rows(self._columns.keys),
+                headers=select_rows(self._columns.headers),
                 timestamps=timestamps,
                 idempotency_key=key,
                 **way._asdict(),
@@ -130,7 +132,11 @@ class Sending:
             self._record_errors({indexes[at]: reason for at, reason in error.failed.items()})
         except MillpondError as error:
             # The SDK sends nothing if a record is too large. The others are not to blame.
-            large = self._larger_than(error.limit_bytes, indexes) if isinstance(error, RecordTooLarge) else []
+            large = (
+                self._indexes_larger_than(error.limit_bytes, indexes)
+                if isinstance(error, RecordTooLarge)
+                else []
+            )
             self._record_errors(dict.fromkeys(large or indexes, error))
             if 0 < len(large) < len(indexes):
                 await self.send(way, sorted(set(indexes).difference(large)), number)
@@ -152,7 +158,7 @@ class Sending:
             if offset >= 0:
                 self.results[index] = result
 
-    def _larger_than(self, limit_bytes: int, indexes: Sequence[int]) -> list[int]:
+    def _indexes_larger_than(self, limit_bytes: int, indexes: Sequence[int]) -> list[int]:
         values, keys, headers, _ = self._columns
 
         def size(index: int) -> int:
@@ -165,7 +171,7 @@ class Sending:
     def _record_errors(self, reasons: dict[int, MillpondError]) -> None:
         self.errors += reasons.values()
         for index, reason in reasons.items():
-            self.results[index] = Result(error=object_of(reason))
+            self.results[index] = Result(error=error_object(reason))
 
 
 async def send_one(
@@ -179,7 +185,7 @@ async def send_one(
     timestamp: int | None = None,
     idempotency_key: str | None,
 ) -> Ack:
-    """Send one message. Raises its error."""
+    """Send one message, and return its acknowledgement. Raises MillpondError."""
     producer = await gateway.cluster.producer()
     if idempotency_key is None:
         try:

@@ -1,4 +1,4 @@
-"""The HTTP server: uvicorn, which also bounds how long a request may take to begin."""
+"""The HTTP server: uvicorn, with added limits on how long and how large a request's headers may be."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class _CoalescingTransport:
             self._transport.write(head)
 
     def close(self) -> None:
-        """Send what waits, and close the connection."""
+        """Send a head that is still held back, and close the connection."""
         self.flush()
         self._transport.close()
 
@@ -126,7 +126,7 @@ class _Connection(HttpToolsProtocol):
         self._late = self._timers.call_later(IDLE_SECONDS, transport.close)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._in_time()
+        self._cancel_header_timeout()
         super().connection_lost(exc)
         self._waits.end()
 
@@ -141,12 +141,12 @@ class _Connection(HttpToolsProtocol):
             self.send_400_response(f"The headers have more than {HEAD_BYTES_MAX} bytes.")
 
     def on_message_begin(self) -> None:
-        self._in_time()
+        self._cancel_header_timeout()
         self._is_in_head, self._head_bytes = True, 0
         super().on_message_begin()
 
     def on_headers_complete(self) -> None:
-        self._in_time()
+        self._cancel_header_timeout()
         self._is_in_head = False
         super().on_headers_complete()
 
@@ -158,14 +158,14 @@ class _Connection(HttpToolsProtocol):
         self._joining.flush()  # to HEAD there is no body
         super().on_response_complete()
 
-    def _in_time(self) -> None:
+    def _cancel_header_timeout(self) -> None:
         if self._late is not None:
             self._late.cancel()
             self._late = None
 
 
 class Server(uvicorn.Server):
-    """Serves an application, encrypted if there are files with a certificate and its key.
+    """Serves an ASGI application, over TLS if a certificate and its key are given.
 
     Raises InvalidConfig for files that cannot be used.
     """

@@ -39,7 +39,7 @@ class Message(msgspec.Struct, kw_only=True):
 
 
 def message_of(record: Record[bytes | None, bytes | None]) -> Message:
-    """The message of a record."""
+    """Convert a record to its JSON form."""
     headers = record.headers
     value = record.value
     is_json = value is not None and len(headers) > 0 and headers.get(CONTENT_TYPE) == JSON
@@ -50,12 +50,12 @@ def message_of(record: Record[bytes | None, bytes | None]) -> Message:
         timestamp=record.timestamp,
         key=json_of(record.key),
         value=_json_or_text(value) if is_json and value is not None else json_of(value),
-        headers=_headers_of(headers),
+        headers=_headers_to_json(headers),
     )
 
 
 def json_of(data: bytes | None) -> Any:
-    """Text if it is UTF-8, otherwise {"base64": …}; None becomes null."""
+    """Return bytes for JSON: as text if they are UTF-8, and otherwise as {"base64": …}. None stays None."""
     if data is None:
         return None
     try:
@@ -72,7 +72,7 @@ def _json_or_text(data: bytes) -> Any:
     return msgspec.Raw(data)
 
 
-def _headers_of(headers: Headers) -> dict[str, Any] | list[tuple[str, Any]]:
+def _headers_to_json(headers: Headers) -> dict[str, Any] | list[tuple[str, Any]]:
     items = headers.multi_items()
     if not items:
         return {}
@@ -85,14 +85,16 @@ def _headers_of(headers: Headers) -> dict[str, Any] | list[tuple[str, Any]]:
 
 
 def value_of(raw: msgspec.Raw, where: str = "value") -> tuple[bytes | None, bool]:
-    """The bytes of a value, and whether they are JSON. Raises InvalidRequest."""
+    """Convert a message's JSON `value` to the record's bytes, and say whether those are JSON. `where` names
+    the field in errors. Raises InvalidRequest.
+    """
     data = bytes(raw)
     try:
         value = msgspec.json.decode(data)
     except (ValueError, RecursionError) as error:
         raise InvalidRequest(reason=f"{where}: {error}") from None
     if isinstance(value, str):
-        return _utf8(value, where), False
+        return _encode_utf8(value, where), False
     if value is None:
         return None, False
     if isinstance(value, dict) and value.keys() == {"base64"}:
@@ -101,11 +103,11 @@ def value_of(raw: msgspec.Raw, where: str = "value") -> tuple[bytes | None, bool
 
 
 def bytes_of(text: object, where: str) -> bytes | None:
-    """The bytes of a key or a header. Raises InvalidRequest."""
+    """Convert a key or header value from text or {"base64": …} to bytes. Raises InvalidRequest."""
     if text is None:
         return None
     if isinstance(text, str):
-        return _utf8(text, where)
+        return _encode_utf8(text, where)
     if isinstance(text, dict) and text.keys() == {"base64"} and isinstance(text["base64"], str):
         try:
             return base64.b64decode(text["base64"], validate=True)
@@ -115,14 +117,14 @@ def bytes_of(text: object, where: str) -> bytes | None:
 
 
 def utf8_column(texts: list[Any], where: str) -> list[bytes | None]:
-    """The bytes of texts, some of which may be None. Raises InvalidRequest."""
+    """Encode strings as UTF-8, and keep None as it is. Raises InvalidRequest."""
     try:
         return [None if text is None else text.encode() for text in texts]
     except UnicodeEncodeError:
         raise InvalidRequest(reason=f"{where}: is not valid Unicode") from None
 
 
-def _utf8(text: str, where: str) -> bytes:
+def _encode_utf8(text: str, where: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError:
@@ -130,7 +132,7 @@ def _utf8(text: str, where: str) -> bytes:
 
 
 def headers_of(headers: Mapping[str, Any] | None, *, is_json: bool) -> tuple[tuple[str, bytes], ...] | None:
-    """Headers for a record, with one that says that its value is JSON."""
+    """Convert a message's headers to a record's. With `is_json`, add a content-type unless there is one."""
     if not headers:
         return _JSON_HEADERS if is_json else None
     pairs = tuple((name, bytes_of(value, f"header {name!r}") or b"") for name, value in headers.items())

@@ -1,4 +1,4 @@
-"""`GET /consume`, and the messages of a partition."""
+"""Routes that read one partition without a group: `GET /consume`, and a partition's messages."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ async def consume(gateway: Gateway, call: Call) -> Messages:
     topic, partition = wanted.topic, wanted.partition
     admin = (await gateway.cluster.client()).admin
     if topic is None:
-        names = _own_names(each.name for each in await admin.list_topics())
+        names = _main_topic_names(each.name for each in await admin.list_topics())
         if len(names) != 1:
             raise InvalidRequest(reason=f"parameter 'topic' is missing, and there are {len(names)} topics")
         (topic,) = names
@@ -74,19 +74,19 @@ async def consume(gateway: Gateway, call: Call) -> Messages:
             raise InvalidRequest(reason=f"parameter 'partition' is missing, and {topic!r} has {count}")
         partition = 0
     key = TopicPartition(topic, partition)
-    return await _read(gateway, call, key, wanted.offset, limit=wanted.count, wait=wanted.wait)
+    return await _read_messages(gateway, call, key, wanted.offset, limit=wanted.count, wait=wanted.wait)
 
 
-def _own_names(topics: Iterable[str]) -> list[str]:
-    """Names of topics, without those that belong to others: for urgent messages, say, and dead letters."""
+def _main_topic_names(topics: Iterable[str]) -> list[str]:
+    """Return the topic names without the priority and dead-letter topics that belong to another topic."""
     names = set(topics)
     kinds = {"dlq", *get_args(Priority)}
 
-    def belongs(name: str) -> bool:
+    def is_companion(name: str) -> bool:
         owner, _, kind = name.rpartition(".")
         return kind in kinds and owner in names
 
-    return sorted(name for name in names if not belongs(name))
+    return sorted(name for name in names if not is_companion(name))
 
 
 async def read(gateway: Gateway, call: Call) -> Messages:
@@ -98,10 +98,10 @@ async def read(gateway: Gateway, call: Call) -> Messages:
             raise InvalidRequest(reason="parameters 'offset' and 'timestamp' exclude each other")
         start = datetime.fromtimestamp(wanted.timestamp / 1000, tz=UTC)
     key = TopicPartition(call.path.topic, call.path.partition)
-    return await _read(gateway, call, key, start, limit=wanted.limit, wait=wanted.wait)
+    return await _read_messages(gateway, call, key, start, limit=wanted.limit, wait=wanted.wait)
 
 
-async def _read(
+async def _read_messages(
     gateway: Gateway,
     call: Call,
     key: TopicPartition,

@@ -1,4 +1,4 @@
-"""Consumer groups: `POST /subscribe`, what a member does, and how far groups are."""
+"""Routes for consumer groups: joining, polling, committing and leaving, and their administration."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ class OfMember(msgspec.Struct, kw_only=True):
     member: str
 
 
-def _membership(member: Member, group: str) -> Membership:
+def _membership_response(member: Member, group: str) -> Membership:
     return Membership(
         group=group,
         member=member.id,
@@ -127,13 +127,13 @@ async def subscribe(gateway: Gateway, call: Call) -> Membership:
     """Join a consumer group. Each partition is read by one of its members."""
     wanted: Subscribe = call.body
     member = await gateway.members.join(wanted.group, wanted.topics, wanted.start, wanted.timeout)
-    return _membership(member, wanted.group)
+    return _membership_response(member, wanted.group)
 
 
 async def poll(gateway: Gateway, call: Call) -> Polled:
     """Return the next messages of a member. It returns the last ones again until they are `done`."""
     wanted: Poll = call.body
-    async with gateway.members.member(call.path.group, call.path.member) as member:
+    async with gateway.members.use_member(call.path.group, call.path.member) as member:
         records = await gateway.members.poll(
             member,
             wanted.done,
@@ -146,15 +146,15 @@ async def poll(gateway: Gateway, call: Call) -> Polled:
 
 async def commit(gateway: Gateway, call: Call) -> Membership:
     """Commit what is done, without asking for more."""
-    async with gateway.members.member(call.path.group, call.path.member) as member:
+    async with gateway.members.use_member(call.path.group, call.path.member) as member:
         await gateway.members.commit(member, call.body.done)
-        return _membership(member, call.path.group)
+        return _membership_response(member, call.path.group)
 
 
 async def heartbeat(gateway: Gateway, call: Call) -> Membership:
     """Stay a member while messages take long to process. Every other request of a member does the same."""
-    async with gateway.members.member(call.path.group, call.path.member) as member:
-        return _membership(member, call.path.group)
+    async with gateway.members.use_member(call.path.group, call.path.member) as member:
+        return _membership_response(member, call.path.group)
 
 
 async def leave(gateway: Gateway, call: Call) -> None:

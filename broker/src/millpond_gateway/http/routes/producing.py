@@ -9,7 +9,7 @@ import msgspec
 from starlette.responses import Response
 
 from millpond.errors import InvalidRequest
-from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, encode, object_of, status_of
+from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, encode, error_object, status_of
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.headers import header_of
 from millpond_gateway.http.operations import (
@@ -21,7 +21,7 @@ from millpond_gateway.http.operations import (
     Timestamp,
     TopicName,
 )
-from millpond_gateway.http.sending import Columns, Result, Sending, SendOptions, send_one
+from millpond_gateway.http.sending import Columns, RequestSender, Result, SendOptions, send_one
 from millpond_gateway.http.values import CONTENT_TYPE, Text, bytes_of, headers_of, utf8_column, value_of
 
 Value = Annotated[
@@ -124,20 +124,20 @@ async def produce_many(gateway: Gateway, call: Call) -> Results | Response:
         return await _produce_bytes(gateway, call)
     messages: list[NewMessage] | list[TextMessage] = call.body if isinstance(call.body, list) else [call.body]
     if isinstance(messages[0], TextMessage):
-        sending = Sending(gateway, call.path.topic, _texts(messages), call.key)
+        sending = RequestSender(gateway, call.path.topic, _text_columns(messages), call.key)
         await sending.send(SendOptions(), range(len(messages)))
     else:
-        sending = await _send(gateway, call, messages)
+        sending = await _send_messages(gateway, call, messages)
     if not sending.errors:
         return Results(results=sending.results)
     error = next((each for each in sending.errors if not each.retriable), sending.errors[0])
     status = status_of(error)
-    body = encode({"error": object_of(error), "results": sending.results})
+    body = encode({"error": error_object(error), "results": sending.results})
     headers = {"Retry-After": RETRY_AFTER_SECONDS} if status in (429, 503) else None
     return Response(body, status, headers, "application/json")
 
 
-def _texts(messages: list[Any]) -> Columns:
+def _text_columns(messages: list[Any]) -> Columns:
     keys = [message.key for message in messages]
     return Columns(
         values=utf8_column([message.value for message in messages], "value"),
@@ -145,7 +145,8 @@ def _texts(messages: list[Any]) -> Columns:
     )
 
 
-async def _send(gateway: Gateway, call: Call, messages: list[NewMessage]) -> Sending:
+async def _send_messages(gateway: Gateway, call: Call, messages: list[NewMessage]) -> RequestSender:
+    """Send or schedule messages of any form, with one SDK call for each set of options."""
     values = [value_of(message.value) for message in messages]
     columns = Columns(
         values=[value for value, _ in values],
@@ -156,12 +157,12 @@ async def _send(gateway: Gateway, call: Call, messages: list[NewMessage]) -> Sen
         ],
         timestamps=[message.timestamp for message in messages],
     )
-    sending = Sending(gateway, call.path.topic, columns, call.key)
+    sending = RequestSender(gateway, call.path.topic, columns, call.key)
     # A call of the SDK has one partition, priority and time to live for all of its messages.
     indexes: dict[SendOptions, list[int]] = {}
     later = []
     for index, message in enumerate(messages):
-        if is_for_later(message):
+        if is_scheduled(message):
             later.append(index)
         else:
             way = SendOptions(message.partition, message.priority, message.ttl)
@@ -181,7 +182,7 @@ _FOR_LATER: Final = ("delay", "at", "cron", "every")
 _NOT_FOR_LATER: Final = ("partition", "timestamp")
 
 
-def is_for_later(message: NewMessage) -> bool:
+def is_scheduled(message: NewMessage) -> bool:
     """Whether a message is scheduled. Raises InvalidRequest if its fields do not go together."""
     if (
         message.delay is None

@@ -19,17 +19,17 @@ from millpond_gateway.http.operations import (
     Seconds,
     Timestamp,
     TopicName,
-    check_times,
+    check_milliseconds,
 )
 from millpond_gateway.http.pages import (
     After,
     Next,
     Offsets,
     Page,
+    decode_cursor,
+    encode_opaque,
+    flatten_offsets,
     page_of,
-    partitions_of,
-    text_of,
-    value_after,
 )
 from millpond_gateway.http.values import Message, message_of
 
@@ -109,7 +109,7 @@ class Chosen(OfGroup, kw_only=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         """Raises ValueError."""
-        check_times(since=self.since)
+        check_milliseconds(since=self.since)
 
 
 class PageOfChosen(Chosen, kw_only=True, forbid_unknown_fields=True):
@@ -157,13 +157,13 @@ class Changed(msgspec.Struct, kw_only=True):
     count: int
 
 
-async def _admin(gateway: Gateway) -> Admin:
+async def _admin_client(gateway: Gateway) -> Admin:
     return (await gateway.cluster.client()).admin
 
 
-async def _queue(gateway: Gateway, call: Call) -> tuple[Admin, str, str]:
+async def _resolve_queue(gateway: Gateway, call: Call) -> tuple[Admin, str, str]:
     """Return the admin client, and the topic and group that the request refers to."""
-    admin = await _admin(gateway)
+    admin = await _admin_client(gateway)
     topic, group = call.path.topic, call.query.group
     if group is None:
         groups = [each.group for each in await admin.list_queues(topic)]
@@ -175,67 +175,69 @@ async def _queue(gateway: Gateway, call: Call) -> tuple[Admin, str, str]:
     return admin, topic, group
 
 
-def _queue_of(listing: QueueListing) -> Queue:
-    """Settings that this gateway does not know are left out."""
+def _queue_response(listing: QueueListing) -> Queue:
+    """Convert a queue listing to its response. Settings that this gateway does not know are left out."""
     return msgspec.convert(listing.as_dict(), Queue)
 
 
-def _changes(settings: Settings) -> dict[str, Any]:
+def _given_settings(settings: Settings) -> dict[str, Any]:
     found = {name: getattr(settings, name) for name in Settings.__struct_fields__}
     return {name: value for name, value in found.items() if value is not msgspec.UNSET}
 
 
 async def list_queues(gateway: Gateway, call: Call) -> Queues:
     """List queues. A queue is there from when its first worker has come, or it was created."""
-    found = await (await _admin(gateway)).list_queues()
+    found = await (await _admin_client(gateway)).list_queues()
     queues, after = page_of(found, call.query, lambda each: (each.topic, each.group), tuple[str, str])
-    return Queues(queues=[_queue_of(each) for each in queues], next=after)
+    return Queues(queues=[_queue_response(each) for each in queues], next=after)
 
 
 async def create_queue(gateway: Gateway, call: Call) -> Queue:
     """Create a queue before its first worker comes, or change its settings."""
     wanted: NewQueue = call.body
-    made = await (await _admin(gateway)).alter_queue(wanted.topic, wanted.group, **_changes(wanted))
-    return _queue_of(made)
+    made = await (await _admin_client(gateway)).alter_queue(
+        wanted.topic, wanted.group, **_given_settings(wanted)
+    )
+    return _queue_response(made)
 
 
 async def alter_queue(gateway: Gateway, call: Call) -> Queue:
     """Change settings of a queue. Workers that run follow within a moment."""
-    admin, topic, group = await _queue(gateway, call)
+    admin, topic, group = await _resolve_queue(gateway, call)
     if group not in [each.group for each in await admin.list_queues(topic)]:
         raise UnknownGroup(group=group)
-    return _queue_of(await admin.alter_queue(topic, group, **_changes(call.body)))
+    return _queue_response(await admin.alter_queue(topic, group, **_given_settings(call.body)))
 
 
 async def pause_queue(gateway: Gateway, call: Call) -> None:
     """Hand out no more messages. Workers finish what they have."""
-    admin, topic, group = await _queue(gateway, call)
+    admin, topic, group = await _resolve_queue(gateway, call)
     await admin.pause_queue(topic, group)
 
 
 async def resume_queue(gateway: Gateway, call: Call) -> None:
     """Hand out messages again."""
-    admin, topic, group = await _queue(gateway, call)
+    admin, topic, group = await _resolve_queue(gateway, call)
     await admin.resume_queue(topic, group)
 
 
 async def describe_queue(gateway: Gateway, call: Call) -> QueueDescription:
     """Count the messages of a queue, and describe its workers."""
-    admin, topic, group = await _queue(gateway, call)
+    admin, topic, group = await _resolve_queue(gateway, call)
     return await admin.describe_queue(topic, group)
 
 
 async def delete_queue(gateway: Gateway, call: Call) -> None:
     """Forget a queue without workers. Its messages stay in the topic."""
-    admin, topic, group = await _queue(gateway, call)
+    admin, topic, group = await _resolve_queue(gateway, call)
     await admin.delete_queue(topic, group)
 
 
 async def peek(gateway: Gateway, call: Call) -> QueuedMessages:
     """Look at messages of a queue without taking them."""
-    admin, topic, group = await _queue(gateway, call)
+    admin, topic, group = await _resolve_queue(gateway, call)
     wanted: PageOfChosen = call.query
-    before = {} if wanted.after is None else value_after(wanted.after, Offsets)
+    before = {} if wanted.after is None else decode_cursor(wanted.after, Offsets)
     found = await admin.peek(
         topic,
         group,
@@ -243,7 +245,7 @@ async def peek(gateway: Gateway, call: Call) -> QueuedMessages:
         since=wanted.since,
         reason=wanted.reason,
         limit=wanted.limit or 100,
-        after=partitions_of(before),
+        after=flatten_offsets(before),
     )
     for each in found:
         record, known = each.record, before.setdefault(each.record.topic, {})
@@ -261,13 +263,13 @@ async def peek(gateway: Gateway, call: Call) -> QueuedMessages:
             )
             for each in found
         ],
-        next=text_of(before) if found else None,
+        next=encode_opaque(before) if found else None,
     )
 
 
 async def workers(gateway: Gateway, call: Call) -> Workers:
     """List the workers of a queue."""
-    admin, topic, group = await _queue(gateway, call)
+    admin, topic, group = await _resolve_queue(gateway, call)
     found = (await admin.describe_queue(topic, group)).members
     members, after = page_of(found, call.query, lambda each: each.id, str)
     return Workers(workers=members, next=after)
@@ -275,7 +277,7 @@ async def workers(gateway: Gateway, call: Call) -> Workers:
 
 async def redrive(gateway: Gateway, call: Call) -> Changed:
     """Hand dead letters to the workers again: all, or those that are chosen."""
-    admin, topic, group = await _queue(gateway, call)
+    admin, topic, group = await _resolve_queue(gateway, call)
     wanted: ChosenById = call.query
     if wanted.state not in (None, "dead"):
         raise InvalidRequest(reason="only dead letters are handed out again")
@@ -293,7 +295,7 @@ async def redrive(gateway: Gateway, call: Call) -> Changed:
 
 async def purge(gateway: Gateway, call: Call) -> Changed:
     """Settle messages that nobody is to work on: all but the dead letters, or those that are chosen."""
-    admin, topic, group = await _queue(gateway, call)
+    admin, topic, group = await _resolve_queue(gateway, call)
     wanted: ChosenById = call.query
     count = await admin.purge(
         topic,

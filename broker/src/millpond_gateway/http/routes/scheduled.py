@@ -1,4 +1,4 @@
-"""Messages that wait until they are due."""
+"""Routes that list and cancel scheduled messages."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ import msgspec
 from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Call, Count, Operation
-from millpond_gateway.http.pages import After, Next, text_of, value_after
+from millpond_gateway.http.pages import After, Next, decode_cursor, encode_opaque
 from millpond_gateway.http.values import Text, json_of
 
 LIST_MAX: Final = 10_000
-"""Brokers tell of no more messages than that."""
+"""The most scheduled messages that brokers list."""
 
 
 class List(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -24,8 +24,8 @@ class List(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     after: After = None
 
 
-class _Place(NamedTuple):
-    """The last message of a page, and how many there were up to then."""
+class _Cursor(NamedTuple):
+    """A page cursor: the due time and id of the page's last message, and how many were listed up to there."""
 
     at: int
     id: str
@@ -56,16 +56,16 @@ async def list_scheduled(gateway: Gateway, call: Call) -> Scheduled:
     """List the messages that wait for a topic."""
     admin = (await gateway.cluster.client()).admin
     wanted: List = call.query
-    last = _Place(0, "", 0) if wanted.after is None else value_after(wanted.after, _Place)
+    last = _Cursor(0, "", 0) if wanted.after is None else decode_cursor(wanted.after, _Cursor)
     limit = min(last.seen + wanted.limit, LIST_MAX)
     found = [
-        (_milliseconds(each.at), each) for each in await admin.list_scheduled(call.path.topic, limit=limit)
+        (_to_milliseconds(each.at), each) for each in await admin.list_scheduled(call.path.topic, limit=limit)
     ]
     page = [(at, each) for at, each in found if (at, each.id) > last[:2]][: wanted.limit]
     after = None
     if len(found) == limit < LIST_MAX:
         at, name = (page[-1][0], page[-1][1].id) if page else last[:2]
-        after = text_of(_Place(at, name, limit))
+        after = encode_opaque(_Cursor(at, name, limit))
     return Scheduled(
         scheduled=[
             Waiting(
@@ -84,7 +84,7 @@ async def list_scheduled(gateway: Gateway, call: Call) -> Scheduled:
     )
 
 
-def _milliseconds(at: datetime) -> int:
+def _to_milliseconds(at: datetime) -> int:
     return round(1000 * at.timestamp())
 
 

@@ -26,7 +26,7 @@ from millpond.errors import (
 from millpond_gateway.http.callers import Callers
 from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, status_of
 from millpond_gateway.http.gateway import Gateways
-from millpond_gateway.http.requests import Bodies, Body
+from millpond_gateway.http.requests import Body, BodyBudget
 
 if TYPE_CHECKING:
     from millpond.admin import Admin
@@ -58,11 +58,13 @@ _WORDS: Final = {
     42202: "The specified version is not a valid version id",
     42203: "Invalid compatibility level",
 }
-"""What the messages of Confluent's registry say, by which some programs know an error."""
+"""How the messages of Confluent's registry begin, by code. Some programs recognize errors by these."""
 
 
 class Refused(Exception):
-    """A request that is refused with one of Confluent's codes, which begin with the status."""
+    """A request is refused with one of Confluent's error codes, whose first three digits are the HTTP
+    status.
+    """
 
     def __init__(self, code: int, message: str) -> None:
         super().__init__(message)
@@ -70,13 +72,13 @@ class Refused(Exception):
 
 
 class SchemaRoutes:
-    """Answers all requests below a path."""
+    """Serves the schema registry's API below the path `prefix`."""
 
     def __init__(self, gateways: Gateways, callers: Callers, prefix: str = "") -> None:
         self._gateways = gateways
         self._callers = callers
         self._prefix = prefix
-        self._bodies = Bodies()
+        self._bodies = BodyBudget()
 
     async def answer(self, request: Request) -> Response:
         """Answer one request of the registry's API."""
@@ -87,14 +89,18 @@ class SchemaRoutes:
             parts = ("schemas", *parts)
         try:
             self._callers.check(request)
-            with self._gateways.of(self._callers.token(request)) as gateway, Body(self._bodies) as source:
-                body = _object(await source.read(request)) if request.method in ("POST", "PUT") else {}
+            with self._gateways.of(self._callers.token_of(request)) as gateway, Body(self._bodies) as source:
+                body = (
+                    _parse_json_object(await source.read(request))
+                    if request.method in ("POST", "PUT")
+                    else {}
+                )
                 asked = _RegistryRequest((await gateway.cluster.client()).admin, request, body)
                 answer = await asked.answer(parts)
         except ClientDisconnect:
             return Response(status_code=400)
         except (MillpondError, Refusal, Refused) as error:
-            return _failure(error)
+            return _error_response(error)
         if isinstance(answer, str):
             return Response(answer, media_type=MEDIA_TYPE)
         return Response(encode(answer), media_type=MEDIA_TYPE)
@@ -107,7 +113,7 @@ def make_schema_app(gateways: Gateways, callers: Callers) -> Starlette:
 
 
 class _RegistryRequest:
-    """One request."""
+    """One request to the schema registry: routes it by method and path, and calls the admin client."""
 
     def __init__(self, admin: Admin, request: Request, body: dict[str, Any]) -> None:
         self._admin = admin
@@ -116,20 +122,22 @@ class _RegistryRequest:
         self._body = body
 
     async def answer(self, parts: tuple[str, ...]) -> Any:
-        """An object for JSON, or a text that is JSON or a schema already."""
+        """Return the result for these path segments: an object to encode as JSON, or a text to send as
+        it is.
+        """
         match parts:
             case ():
                 return {}
             case ("schemas", *rest):
-                return await self._schemas(tuple(rest))
+                return await self._answer_schemas(tuple(rest))
             case ("subjects",) if self._method == "GET":
-                return self._page(await self._subjects())
+                return self._paginate(await self._list_subjects())
             case ("subjects", subject, *rest):
-                return await self._subject(subject, tuple(rest))
+                return await self._answer_subject(subject, tuple(rest))
             case ("compatibility", "subjects", subject, "versions", *rest) if self._method == "POST":
-                return await self._compatibility(subject, *rest[:1])
+                return await self._check_compatibility(subject, *rest[:1])
             case ("config" | "mode" as setting, *rest) if len(rest) < 2:
-                return await self._setting(setting, *rest)
+                return await self._answer_setting(setting, *rest)
             case ("contexts",) if self._method == "GET":
                 return ["."]
             case ("stats",) if self._method == "GET":
@@ -140,47 +148,51 @@ class _RegistryRequest:
 
     # --- schemas ----------------------------------------------------------------------------------------
 
-    async def _schemas(self, parts: tuple[str, ...]) -> Any:
+    async def _answer_schemas(self, parts: tuple[str, ...]) -> Any:
         match self._method, *parts:
             case "GET", "types":
                 return KINDS
             case ("GET",):
-                return await self._all()
+                return await self._list_schemas()
             case "GET", "ids", number, *rest if len(rest) < 2:
                 if not (number.isascii() and number.isdecimal() and int(number) <= ID_MAX):
                     raise Refused(40403, f"{number!r} is not the id of a schema")
                 schema, versions = await self._admin.get_schema_by_id(int(number))
-                shown = versions if self._flag("deleted") else [each for each in versions if not each.deleted]
+                shown = (
+                    versions
+                    if self._query_flag("deleted")
+                    else [each for each in versions if not each.deleted]
+                )
                 if wanted := self._query.get("subject"):
                     shown = [each for each in shown if each.subject == wanted]
                 match rest:
                     case []:
-                        return self._fields(schema)
+                        return self._schema_fields(schema)
                     case ["schema"]:
-                        return self._text(schema)
+                        return self._schema_text(schema)
                     case ["subjects"]:
-                        return self._page(sorted({each.subject for each in shown}))
+                        return self._paginate(sorted({each.subject for each in shown}))
                     case ["versions"]:
-                        return self._page(
+                        return self._paginate(
                             [{"subject": each.subject, "version": each.version} for each in shown]
                         )
         raise Refused(404, "there is no such path")
 
-    async def _all(self) -> list[dict[str, Any]]:
+    async def _list_schemas(self) -> list[dict[str, Any]]:
         prefix, latest = self._query.get("subjectPrefix", ""), dict[str, SchemaVersion]()
-        found = await self._admin.list_schemas(deleted=self._flag("deleted"))
+        found = await self._admin.list_schemas(deleted=self._query_flag("deleted"))
         found = [each for each in found if each.subject.startswith(prefix)]
-        if self._flag("latestOnly"):
+        if self._query_flag("latestOnly"):
             latest = {each.subject: each for each in found}
             found = list(latest.values())
         return [
-            self._version(await self._admin.get_schema(each.subject, each.version, deleted=True))
-            for each in self._page(found)[:ALL_MAX]
+            self._version_fields(await self._admin.get_schema(each.subject, each.version, deleted=True))
+            for each in self._paginate(found)[:ALL_MAX]
         ]
 
-    def _fields(self, schema: Schema) -> dict[str, Any]:
+    def _schema_fields(self, schema: Schema) -> dict[str, Any]:
         """Return a schema's fields as Confluent's registry does, which omits default values."""
-        fields: dict[str, Any] = {"schema": self._text(schema)}
+        fields: dict[str, Any] = {"schema": self._schema_text(schema)}
         if schema.kind != "AVRO":
             fields["schemaType"] = schema.kind
         if schema.references:
@@ -190,92 +202,94 @@ class _RegistryRequest:
             ]
         return fields
 
-    def _text(self, schema: Schema) -> str:
+    def _schema_text(self, schema: Schema) -> str:
         is_serialized = self._query.get("format") == "serialized" and schema.kind == "PROTOBUF"
         return b64encode(schema.descriptor).decode() if is_serialized else schema.text
 
-    def _version(self, found: SchemaVersion) -> dict[str, Any]:
+    def _version_fields(self, found: SchemaVersion) -> dict[str, Any]:
         assert found.schema is not None, "this is not a list"
         head = {"subject": found.subject, "id": found.id, "version": found.version}
-        return head | self._fields(found.schema) | ({"deleted": True} if found.deleted else {})
+        return head | self._schema_fields(found.schema) | ({"deleted": True} if found.deleted else {})
 
     # --- subjects ---------------------------------------------------------------------------------------
 
-    async def _subjects(self) -> list[str]:
+    async def _list_subjects(self) -> list[str]:
         prefix = self._query.get("subjectPrefix", "").removeprefix(":*:")
-        with_deleted = self._flag("deleted") or self._flag("deletedOnly")
+        with_deleted = self._query_flag("deleted") or self._query_flag("deletedOnly")
         found = await self._admin.list_schemas(deleted=with_deleted)
         live = {each.subject for each in found if not each.deleted}
         names = {each.subject for each in found if each.subject.startswith(prefix)}
-        return sorted(names - live if self._flag("deletedOnly") else names)
+        return sorted(names - live if self._query_flag("deletedOnly") else names)
 
-    async def _subject(self, subject: str, parts: tuple[str, ...]) -> Any:
-        admin, is_permanent = self._admin, self._flag("permanent")
+    async def _answer_subject(self, subject: str, parts: tuple[str, ...]) -> Any:
+        admin, is_permanent = self._admin, self._query_flag("permanent")
         match self._method, *parts:
             case ("POST",):
                 found = await admin.find_schema(
                     subject,
-                    self._schema(),
-                    normalize=self._flag("normalize"),
-                    deleted=self._flag("deleted"),
+                    self._schema_from_body(),
+                    normalize=self._query_flag("normalize"),
+                    deleted=self._query_flag("deleted"),
                 )
-                return self._version(found)
+                return self._version_fields(found)
             case ("DELETE",):
                 return list(await admin.delete_schema(subject, permanent=is_permanent))
             case "GET", "versions":
-                return self._page(await self._versions(subject))
+                return self._paginate(await self._list_versions(subject))
             case "POST", "versions":
-                return await self._register(subject)
+                return await self._register_schema(subject)
             case "GET", "versions", version:
-                return self._version(await self._get(subject, version))
+                return self._version_fields(await self._get_version(subject, version))
             case "DELETE", "versions", version:
-                number = _number(version)
+                number = _parse_version(version)
                 return (await admin.delete_schema(subject, number, permanent=is_permanent) or (number,))[0]
             case "GET", "versions", version, "schema":
-                found = await self._get(subject, version)
+                found = await self._get_version(subject, version)
                 assert found.schema is not None, "this is not a list"
-                return self._text(found.schema)
+                return self._schema_text(found.schema)
             case "GET", "versions", version, "referencedby":
-                found = await self._get(subject, version)
+                found = await self._get_version(subject, version)
                 users = await admin.list_schemas(subject, using_version=found.version)
-                return self._page(sorted({each.id for each in users if not each.deleted}))
+                return self._paginate(sorted({each.id for each in users if not each.deleted}))
         raise Refused(404, "there is no such path")
 
-    async def _get(self, subject: str, version: str) -> SchemaVersion:
-        return await self._admin.get_schema(subject, _number(version), deleted=self._flag("deleted"))
+    async def _get_version(self, subject: str, version: str) -> SchemaVersion:
+        return await self._admin.get_schema(
+            subject, _parse_version(version), deleted=self._query_flag("deleted")
+        )
 
-    async def _versions(self, subject: str) -> list[int]:
-        with_deleted = self._flag("deleted") or self._flag("deletedOnly")
+    async def _list_versions(self, subject: str) -> list[int]:
+        with_deleted = self._query_flag("deleted") or self._query_flag("deletedOnly")
         found = await self._admin.list_schemas(subject, deleted=with_deleted)
         if not found:
             raise Refused(40401, f"there is no subject {subject!r}")
-        return [each.version for each in found if each.deleted or not self._flag("deletedOnly")]
+        return [each.version for each in found if each.deleted or not self._query_flag("deletedOnly")]
 
-    async def _register(self, subject: str) -> dict[str, Any]:
+    async def _register_schema(self, subject: str) -> dict[str, Any]:
         numbers = {name: self._body.get(name) or 0 for name in ("id", "version")}
         for name, number in numbers.items():
             if not (isinstance(number, int) and -1 <= number <= ID_MAX):
                 raise Refused(42201 if name == "id" else 42202, f"{number!r} is not a valid {name}")
         found = await self._admin.register_schema(
             subject,
-            self._schema(),
-            normalize=self._flag("normalize"),
+            self._schema_from_body(),
+            normalize=self._query_flag("normalize"),
             id=max(numbers["id"], 0),
             version=max(numbers["version"], 0),
         )
         return {"id": found.id, "version": found.version}
 
-    async def _compatibility(self, subject: str, version: str | None = None) -> dict[str, Any]:
+    async def _check_compatibility(self, subject: str, version: str | None = None) -> dict[str, Any]:
         reasons = await self._admin.check_schema(
             subject,
-            self._schema(),
-            version=None if version is None else _number(version),
-            normalize=self._flag("normalize"),
+            self._schema_from_body(),
+            version=None if version is None else _parse_version(version),
+            normalize=self._query_flag("normalize"),
         )
         answer: dict[str, Any] = {"is_compatible": not reasons}
-        return answer | {"messages": reasons} if self._flag("verbose") else answer
+        return answer | {"messages": reasons} if self._query_flag("verbose") else answer
 
-    def _schema(self) -> Schema:
+    def _schema_from_body(self) -> Schema:
         text: Any = self._body.get("schema")
         kind: Any = self._body.get("schemaType") or "AVRO"
         if not isinstance(text, str):
@@ -300,47 +314,49 @@ class _RegistryRequest:
 
     # --- settings ---------------------------------------------------------------------------------------
 
-    async def _setting(self, name: str, subject: str | None = None) -> dict[str, Any]:
-        """Confluent's registry names the compatibility field differently in responses and requests."""
+    async def _answer_setting(self, name: str, subject: str | None = None) -> dict[str, Any]:
+        """Get, set or delete the mode or compatibility level, of a subject or globally. Confluent's registry
+        names the compatibility field differently in responses and requests.
+        """
         is_mode = name == "mode"
         told = "mode" if is_mode else "compatibilityLevel"
         field, default = ("mode", "READWRITE") if is_mode else ("compatibility", "BACKWARD")
         before = getattr(await self._admin.schema_settings(subject), field)
         if self._method == "PUT":
-            return await self._set(field, subject)
+            return await self._put_setting(field, subject)
         if before is None and subject is not None:
-            if self._method != "GET" or not self._flag("defaultToGlobal"):
+            if self._method != "GET" or not self._query_flag("defaultToGlobal"):
                 what = f"subject {subject!r} has no {field} of its own"
                 raise Refused(40409 if is_mode else 40408, what)
             before = getattr(await self._admin.schema_settings(), field)
         if self._method == "DELETE":
-            await self._change(subject, field, "")
+            await self._store_setting(subject, field, "")
         elif self._method != "GET":
             raise Refused(405, f"{self._method} is not possible here")
         return {told: before or default}
 
-    async def _set(self, field: str, subject: str | None) -> dict[str, Any]:
+    async def _put_setting(self, field: str, subject: str | None) -> dict[str, Any]:
         value, known = self._body.get(field), MODES if field == "mode" else LEVELS
         if unknown := [name for name, given in self._body.items() if given is not None and name != field]:
             raise Refused(422, f"`{unknown[0]}` is not supported")
         if not isinstance(value, str) or value.upper() not in known:
             code = 42204 if field == "mode" else 42203
             raise Refused(code, f"`{field}` is one of {', '.join(known)}, not {value!r}")
-        await self._change(subject, field, value.upper())
+        await self._store_setting(subject, field, value.upper())
         return {field: value.upper()}
 
-    async def _change(self, subject: str | None, field: str, value: str) -> None:
+    async def _store_setting(self, subject: str | None, field: str, value: str) -> None:
         if field == "mode":
-            await self._admin.set_schema_settings(subject, mode=value, force=self._flag("force"))
+            await self._admin.set_schema_settings(subject, mode=value, force=self._query_flag("force"))
         else:
             await self._admin.set_schema_settings(subject, compatibility=value)
 
     # --- parameters -------------------------------------------------------------------------------------
 
-    def _flag(self, name: str) -> bool:
+    def _query_flag(self, name: str) -> bool:
         return self._query.get(name, "").lower() == "true"
 
-    def _page(self, found: list[Any]) -> list[Any]:
+    def _paginate(self, found: list[Any]) -> list[Any]:
         try:
             first, count = int(self._query.get("offset", 0)), int(self._query.get("limit", -1))
         except ValueError:
@@ -355,15 +371,15 @@ class _Reference(msgspec.Struct):
     version: int = -1
 
 
-def _object(body: bytes) -> dict[str, Any]:
+def _parse_json_object(body: bytes) -> dict[str, Any]:
     try:
         return msgspec.json.decode(body, type=dict[str, Any])
     except msgspec.DecodeError as error:
         raise Refused(422, f"the body is not a JSON object: {error}") from None
 
 
-def _number(version: str) -> int:
-    """Parse a version. The latest one is 0."""
+def _parse_version(version: str) -> int:
+    """Parse a version number. `latest` and -1 become 0. Raises Refused."""
     if version in ("latest", "-1"):
         return 0
     if version.isascii() and version.isdecimal() and 0 < int(version) <= ID_MAX:
@@ -371,7 +387,7 @@ def _number(version: str) -> int:
     raise Refused(42202, f"{version!r} is neither a positive number nor `latest`")
 
 
-def _failure(error: MillpondError | Refusal | Refused) -> Response:
+def _error_response(error: MillpondError | Refusal | Refused) -> Response:
     code, headers = _code_of(error), {}
     status = int(str(code)[:3])
     if status in (429, 503):

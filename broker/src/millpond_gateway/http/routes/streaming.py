@@ -16,7 +16,7 @@ from starlette.types import Receive, Scope, Send
 
 from millpond import Consumer
 from millpond.errors import InvalidRequest, MillpondError
-from millpond_gateway.http.errors import encode, object_of
+from millpond_gateway.http.errors import encode, error_object
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.headers import header_of
 from millpond_gateway.http.operations import Call, Operation, Partition
@@ -39,7 +39,7 @@ class Stream(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class _EventStream(StreamingResponse):
-    """An answer that closes its consumer, also if the caller has gone before the first event."""
+    """A streaming response that closes its consumer, even if the caller has gone before the first event."""
 
     def __init__(self, events: AsyncIterator[bytes], stack: AsyncExitStack) -> None:
         headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
@@ -56,10 +56,10 @@ async def stream(gateway: Gateway, call: Call) -> Response:
     wanted: Stream = call.query
     if call.request.method == "HEAD":
         return Response(media_type=MEDIA_TYPE)
-    before = _positions_of(header_of(call.request, b"last-event-id") or "")
+    before = _parse_event_id(header_of(call.request, b"last-event-id") or "")
     client = await gateway.cluster.client()
     async with AsyncExitStack() as stack:
-        stack.enter_context(gateway.readers.place())
+        stack.enter_context(gateway.readers.count_reader())
         consumer = await stack.enter_async_context(
             client.consumer(
                 call.path.topic,
@@ -77,13 +77,13 @@ async def stream(gateway: Gateway, call: Call) -> Response:
                 else:  # the topic was recreated
                     await consumer.seek(*key, to="beginning")
         positions = {key.partition: consumer.position(*key) for key in consumer.assignment}
-        return _EventStream(_events(gateway, consumer, positions), stack.pop_all())
+        return _EventStream(_generate_events(gateway, consumer, positions), stack.pop_all())
 
 
-async def _events(
+async def _generate_events(
     gateway: Gateway, consumer: Consumer[bytes | None, bytes | None], positions: dict[int, int]
 ) -> AsyncIterator[bytes]:
-    yield b"retry: 2000\nid: %s\n\n" % _id_of(positions)
+    yield b"retry: 2000\nid: %s\n\n" % _encode_event_id(positions)
     looks = 0
     try:
         while not gateway.cluster.stopping.is_set():
@@ -97,19 +97,19 @@ async def _events(
                 positions[record.partition] = record.offset + 1
                 # JSON may have been written over several lines, of which each needs its own field.
                 data = b"\ndata: ".join(encode(message_of(record)).splitlines())
-                events.append(b"id: %s\ndata: %s\n\n" % (_id_of(positions), data))
+                events.append(b"id: %s\ndata: %s\n\n" % (_encode_event_id(positions), data))
             if events:
                 yield b"".join(events)
     except MillpondError as error:
-        yield b"event: failure\ndata: %s\n\n" % encode(object_of(error))
+        yield b"event: failure\ndata: %s\n\n" % encode(error_object(error))
 
 
-def _id_of(positions: dict[int, int]) -> bytes:
+def _encode_event_id(positions: dict[int, int]) -> bytes:
     return ",".join(f"{partition}:{offset}" for partition, offset in positions.items()).encode()
 
 
-def _positions_of(event_id: str) -> dict[int, int]:
-    """Where a stream was: the next offset of each partition."""
+def _parse_event_id(event_id: str) -> dict[int, int]:
+    """Parse a Last-Event-ID into the next offset of each partition. Raises InvalidRequest."""
     positions = {}
     for each in event_id.split(",") if event_id else ():
         partition, _, offset = each.partition(":")

@@ -1,4 +1,4 @@
-"""Topics, and the cluster as a whole."""
+"""Routes that manage topics, and report the cluster's status and the gateway's readiness."""
 
 from __future__ import annotations
 

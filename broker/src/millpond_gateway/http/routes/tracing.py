@@ -1,4 +1,4 @@
-"""Where a message is now, and recorded traces."""
+"""Routes that locate a message, list recorded traces, and export the gateway's metrics."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from millpond_gateway.http.operations import (
     Partition,
     Timestamp,
     TopicName,
-    check_times,
+    check_milliseconds,
 )
 from millpond_gateway.http.values import Message, message_of
 
@@ -106,7 +106,7 @@ class Found(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         """Raises ValueError."""
-        check_times(since=self.since, until=self.until)
+        check_milliseconds(since=self.since, until=self.until)
 
 
 class Counted(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -120,7 +120,7 @@ class Counted(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         """Raises ValueError."""
-        check_times(since=self.since, until=self.until)
+        check_milliseconds(since=self.since, until=self.until)
 
 
 class Step(msgspec.Struct, kw_only=True):

@@ -1,4 +1,4 @@
-"""Taking messages from work queues, and settling them. Any gateway takes a receipt of any other."""
+"""Routes that receive and settle messages of work queues. Any gateway accepts a receipt from any other."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from starlette.responses import Response
 
 from millpond.errors import InvalidRequest, MillpondError
 from millpond.receipts import Outcome, is_receipt
-from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, encode, object_of, status_of
+from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, encode, error_object, status_of
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Call, Count, GroupName, Operation, Seconds, Wait
 from millpond_gateway.http.sending import Result
@@ -114,7 +114,7 @@ async def settle(gateway: Gateway, call: Call) -> Settled | Response:
             Outcome(each.receipt, each.outcome, each.delay, each.reason) for each in chosen
         )
 
-    return await _each([each.receipt for each in wanted], change)
+    return await _apply_to_receipts([each.receipt for each in wanted], change)
 
 
 async def extend(gateway: Gateway, call: Call) -> Settled | Response:
@@ -125,10 +125,10 @@ async def extend(gateway: Gateway, call: Call) -> Settled | Response:
     async def change(numbers: list[int]) -> list[MillpondError | None]:
         return await receipts.extend([wanted.receipts[number] for number in numbers], wanted.lease)
 
-    return await _each(wanted.receipts, change)
+    return await _apply_to_receipts(wanted.receipts, change)
 
 
-async def _each(
+async def _apply_to_receipts(
     receipts: list[str], change: Callable[[list[int]], Awaitable[list[MillpondError | None]]]
 ) -> Settled | Response:
     """Apply a change to each receipt. An invalid one does not keep the others from being settled."""
@@ -140,14 +140,14 @@ async def _each(
 
 
 def _settle_response(errors: list[MillpondError | None]) -> Settled | Response:
-    results = [Result() if each is None else Result(error=object_of(each)) for each in errors]
+    results = [Result() if each is None else Result(error=error_object(each)) for each in errors]
     failed = [each for each in errors if each is not None]
     if not failed:
         return Settled(results=results)
     error = next((each for each in failed if not each.retriable), failed[0])
     status = status_of(error)
     headers = {"Retry-After": RETRY_AFTER_SECONDS} if status in (429, 503) else None
-    body = encode({"error": object_of(error), "results": results})
+    body = encode({"error": error_object(error), "results": results})
     return Response(body, status, headers, "application/json")
 
 
