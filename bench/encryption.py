@@ -98,14 +98,15 @@ async def _replicated_sends() -> list[Row]:
             await client.admin.create_topic("sends", partitions=1)
             producers[kind] = await stack.enter_async_context(client.producer())
         for turn in range(ROUNDS + 1):
-            for kind, producer in producers.items():
-                took = []
-                for _ in range(SENDS):
+            took: dict[str, list[float]] = {kind: [] for kind in KINDS}
+            for _ in range(SENDS):
+                for kind, producer in producers.items():  # send by send, so that both meet the same disk
                     began = time.perf_counter()
                     await producer.send("sends", value)
-                    took.append(1e3 * (time.perf_counter() - began))
-                if turn:  # the first one warms up
-                    medians[kind].append(statistics.median(took))
+                    took[kind].append(1e3 * (time.perf_counter() - began))
+            if turn:  # the first one warms up
+                for kind, found in took.items():
+                    medians[kind].append(statistics.median(found))
     plain = statistics.median(medians["without TLS"])
     return [
         row(f"replicated send {kind}", "ms", found, ratio=statistics.median(found) / plain)
