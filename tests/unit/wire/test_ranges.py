@@ -7,7 +7,7 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from millpond.wire.ranges import OffsetSet, ranges_of
+from millpond.wire.ranges import OffsetSet, Range, ranges_of
 
 ranges = st.tuples(st.integers(0, 40), st.integers(0, 40))
 
@@ -32,3 +32,12 @@ def test_a_set_of_offsets_is_a_set(changes, asked):
     assert made.count == len(model)
     assert [offset in made for offset in range(41)] == [offset in model for offset in range(41)]
     assert made.copy() == made == OffsetSet(made)
+
+
+def test_pop_removes_a_range_and_returns_what_the_set_had_of_it():
+    offsets = OffsetSet([(0, 3), (5, 9)])
+    assert offsets.pop(Range(2, 6)) == [(2, 3), (5, 6)]
+    assert (list(offsets), offsets.count) == ([(0, 2), (6, 9)], 5)
+    assert offsets.pop(Range(0, 2)) == [(0, 2)]
+    assert offsets.pop(Range(6, 9)) == [(6, 9)]
+    assert (offsets.pop(Range(6, 9)), offsets.count) == ([], 0)
