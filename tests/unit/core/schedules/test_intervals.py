@@ -8,7 +8,7 @@ from millpond.errors import InvalidRequest
 from millpond.wire.schedules import every
 from millpond_broker.core.schedules.cron import next_run
 from millpond_broker.core.schedules.messages import RUN_TTL, Message
-from millpond_broker.rpc.backup import _message
+from millpond_broker.rpc.backup import _message_to_schedule
 from millpond_broker.rpc.schedules import _new_message
 
 
@@ -27,5 +27,5 @@ def test_an_interval_out_of_bounds_is_refused(expression: str) -> None:
 def test_a_backup_has_the_time_to_live_of_runs() -> None:
     stored = Message(5000, b"t" * 16, b"", headers=((RUN_TTL, b"70"), ("a", b"b")), id="x", cron="@every 5s")
     assert stored.posted_headers == (("a", b"b"), ("millpond-expires", b"5070"))
-    restored = _new_message(_message(stored), is_staged=False)
+    restored = _new_message(_message_to_schedule(stored), is_staged=False)
     assert (restored.cron, restored.ttl_ms, restored.headers) == ("@every 5s", 70, (("a", b"b"),))
