@@ -45,6 +45,15 @@ def test_it_is_told_only_what_is_new_and_partitions_with_records_go_to_the_end()
     assert list(session.partitions) == [second, first]
 
 
+def test_a_partition_that_was_forgotten_and_is_added_again_is_told_anew():
+    sessions, place = Sessions(None), PartitionKey("t", 0)
+    session = sessions.apply_request(request(0, FIRST, [(0, 0)]))
+    assert session.should_include(place, 0, 3, has_more=False)
+    sessions.apply_request(request(session.id, 1, forgotten=[0]))
+    sessions.apply_request(request(session.id, 2, [(0, 3)]))
+    assert session.should_include(place, 0, 3, has_more=False)
+
+
 def test_a_session_that_is_not_there_or_not_so_far_is_an_error():
     sessions = Sessions(None)
     with pytest.raises(SessionError) as refused:

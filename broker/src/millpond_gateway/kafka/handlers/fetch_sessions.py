@@ -58,6 +58,11 @@ class Session:
         self._told: dict[PartitionKey, tuple[int, int]] = {}
         """The log start and high watermark that were last sent for each partition."""
 
+    def forget(self, place: PartitionKey) -> None:
+        """Remove a partition. If the client adds it again, the next response includes it."""
+        self.partitions.pop(place, None)
+        self._told.pop(place, None)
+
     def should_include(self, place: PartitionKey, start: int, end: int, *, has_more: bool) -> bool:
         """Record a partition's offsets, and return whether the response has to include it. `has_more`: there
         are records, or an error.
@@ -93,7 +98,7 @@ class Sessions:
         session.epoch = 1 if epoch == ID_MAX else epoch + 1
         for topic in request.forgotten_topics_data:
             for number in topic.partitions:
-                session.partitions.pop(PartitionKey(_topic_of(topic), number), None)
+                session.forget(PartitionKey(_topic_of(topic), number))
         session.partitions |= requested_partitions(request.topics)
         if len(session.partitions) > PARTITIONS_MAX:
             self._session = None
