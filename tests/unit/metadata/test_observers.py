@@ -24,7 +24,7 @@ from millpond_broker.metadata.observer import LEADERLESS_SECONDS_MAX, SILENCE_SE
 from millpond_broker.metadata.observer_feed import Subscriptions
 from millpond_broker.metadata.store import format_joiner, is_formatted
 from millpond_broker.peers.control_messages import Failed, Ready
-from millpond_broker.peers.observer_messages import Delta, SnapshotMessage
+from millpond_broker.peers.observer_messages import Delta, Refused, SnapshotMessage
 from millpond_broker.peers.port import Peer
 from millpond_broker.storage.cluster_record import (
     ClusterRecord,
@@ -247,6 +247,22 @@ def test_a_wiped_disk_under_an_old_id_is_refused() -> None:
 
         with pytest.raises(NotADataDirectory, match="needs a new id"):
             await cluster.open(4, disk="disk-4-new")
+
+    play(story)
+
+
+def test_a_new_disk_is_not_given_up_because_one_voter_does_not_know_it_yet(monkeypatch) -> None:
+    """Rule 46: voters learn of the new disk one after the other."""
+    refusals = [Refused("broker id 4 belongs to data directory old", for_good=True)]
+    real = Subscriptions._refusal_for
+    monkeypatch.setattr(
+        Subscriptions, "_refusal_for", lambda *given: refusals.pop() if refusals else real(*given)
+    )
+
+    async def story(cluster: Following) -> None:
+        log = await cluster.open(4)
+        assert not refusals
+        assert digest(log.image) == digest(cluster.voters.logs[1].image)
 
     play(story)
 

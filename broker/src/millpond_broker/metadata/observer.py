@@ -49,6 +49,8 @@ LEADERLESS_SECONDS_MAX: Final = 1.5
 """How long a voter may know no leader. An election takes less, so the voter is probably cut off."""
 RETRY_SECONDS: Final = 0.25
 """The pause before the next voter is tried, if the previous one has sent nothing."""
+REFUSED_SECONDS_MAX: Final = 3.0
+"""How long a broker without metadata goes on asking voters after one has refused its identity."""
 LOG_SECONDS: Final = 10.0
 """How often the log repeats which voters do not answer, unless that changes."""
 
@@ -83,6 +85,7 @@ class Observer:
         self._stream: PeerStream | None = None
         self._reported_voters: dict[int, str] = {}  # voters that were named by a broker that does not vote
         self._leaderless_since: float | None = None
+        self._refused_since: float | None = None
         self._announced_version = 0  # the version that the voter has announced
         self._last_waits: dict[str, str] = {}
         self._log_again_at = 0.0
@@ -148,10 +151,9 @@ class Observer:
             stream = await self._streams.open(*target, Purpose.SUBSCRIPTION, OPEN_SECONDS_MAX)
         except PeerRefused as refused:
             if self.image is EMPTY:
-                # A refusal is final: the identity of this broker contradicts the metadata of the cluster.
-                raise self._directory_error(
+                self._raise_unless_voter_may_lag(
                     f"broker {target.broker_id} refuses the connection: {refused}"
-                ) from None
+                )
             return str(refused)
         except PeerUnreachable as error:
             return str(error)
@@ -221,9 +223,19 @@ class Observer:
 
     def _handle_refusal(self, refused: Refused) -> str:
         if refused.for_good:
-            raise self._directory_error(refused.reason)
+            self._raise_unless_voter_may_lag(refused.reason)
         self._reported_voters.update(refused.voters)
         return refused.reason
+
+    def _raise_unless_voter_may_lag(self, reason: str) -> None:
+        """Raise NotADataDirectory, because this broker's identity contradicts a voter's metadata. A broker
+        without metadata first tries the other voters: this one may not know its new disk yet (rule 46).
+        """
+        now = asyncio.get_running_loop().time()
+        if self._refused_since is None:
+            self._refused_since = now
+        if self.image is not EMPTY or now - self._refused_since >= REFUSED_SECONDS_MAX:
+            raise self._directory_error(reason) from None
 
     def _check_cluster_id(self, image: MetadataImage) -> None:
         """Refuse the metadata of another cluster, which would delete all partitions of this data
