@@ -47,7 +47,7 @@ def leader_counts_its_log_end(self: Leader[Any], log_end: int, durable_end: int)
 
 def followers_count_their_log_end(self: Followers, sender: Member, said: Acknowledgement) -> None:
     """Rule 6."""
-    follower = self._current(sender, said.leader_epoch, said.session)
+    follower = self._follower_of_session(sender, said.leader_epoch, said.session)
     if follower is not None:
         follower.end = max(follower.end, said.log_end)
 
@@ -103,7 +103,7 @@ def one_that_diverges_is_counted(
     """Rule 3."""
     answer = _stated(self, statement, epochs, registered_epoch)
     if isinstance(answer, Diverging):
-        self._open(self._by_id[statement.follower], statement)
+        self._open_session(self._by_id[statement.follower], statement)
         self._by_id[statement.follower].has_session = True
     return answer
 
@@ -114,7 +114,7 @@ def divergence_is_not_looked_for(
     """Rule 3."""
     answer = _stated(self, statement, epochs, registered_epoch)
     if isinstance(answer, Diverging) and statement.fetch_offset <= self._ends.log_end:
-        self._open(self._by_id[statement.follower], statement)
+        self._open_session(self._by_id[statement.follower], statement)
         ends = self._ends
         return Serving(
             answer.leader_epoch, answer.session, statement.fetch_offset, ends.high_watermark, ends.log_start
@@ -149,7 +149,7 @@ def answers_of_any_session_are_heard(self: Follower, said: Answer | Push) -> boo
 def the_damaged_log_is_emptied_at_once(self: Follower) -> FollowerEffects:
     """Rule 15."""
     self._enter(FollowerState.LEAVING)
-    return self._empty(self.position.log_start)
+    return self._empty_log(self.position.log_start)
 
 
 class Mutant(NamedTuple):
@@ -185,7 +185,7 @@ MUTANTS = [
     ),
     Mutant(
         Follower,
-        "_is_current",
+        "_is_of_current_session",
         answers_of_any_session_are_heard,
         Plan(waits_for_sync=False, trouble=0.02, is_harsh=True),
     ),

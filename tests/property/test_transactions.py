@@ -85,7 +85,7 @@ _take = TransactionMachine._claim_id
     ("place", "name", "bug"),
     [
         (Producers, "_end_epoch", a_marker_does_not_end_the_epoch),
-        (Producers, "_is_writing", retries_are_forgotten_while_a_transaction_is_open),
+        (Producers, "_has_open_transaction", retries_are_forgotten_while_a_transaction_is_open),
         (LogTransactions, "stable_end", open_transactions_are_read),
         (LogTransactions, "is_aborted", aborted_records_are_read),
         (machine, "_outcome_for_inquiry", late_batches_are_committed_with_the_others),

@@ -313,7 +313,7 @@ class Broker:
             streams=streams,
             troubles=self.troubles,
             cleaning=self._cleaning,
-            lacks_descriptors=self._files.is_crowded,
+            lacks_descriptors=self._files.is_short_of_descriptors,
         )
         peer_requests.follow(metadata, controller, partitions)
         if streams is not None:
@@ -376,7 +376,7 @@ class Broker:
         while True:
             self._files.look(self.options.data_dir)
             self.troubles.look(partitions, partitions.syncer, self._files)
-            self.troubles.look_at_clock(
+            self.troubles.check_clock_skew(
                 self._clock, is_serving=self.phase is Phase.RUNNING and self.is_in_touch()
             )
             await asyncio.sleep(POLL_SECONDS)

@@ -60,7 +60,7 @@ async def chore(clock: Clock, work: Callable[[], Awaitable[None]]) -> None:
 
 
 class ClusterClock:
-    """Implements `Clock` with the cluster's time instead of the machine's (rule 45)."""
+    """A `Clock` whose wall-clock time is the cluster's instead of the machine's (rule 45)."""
 
     def __init__(self, machine: Clock, *, is_alone: bool) -> None:
         self.machine: Final = machine
@@ -101,7 +101,7 @@ class ClusterClock:
             self._behind = min(first, report.own_ms), max(last, report.own_ms)
         return report
 
-    def take_behind(self) -> range | None:
+    def take_times_behind(self) -> range | None:
         """Return the range of times that the machine's clock has shown while it was behind, since the last
         call. Files that were written then seem older than they are.
         """
@@ -110,7 +110,7 @@ class ClusterClock:
         return None if behind is None else range(behind[0] - SKEW_MS_MAX, behind[1] + SKEW_MS_MAX)
 
     def told(self, time: ClusterTime | None) -> None:
-        """Take the time from the controller's answer, as `Correction.told`."""
+        """Adjust this clock to the cluster's time from the controller, as `Correction.told`."""
         self._correction.told(time, self.own_ms(), self._steady_ms())
 
 
@@ -124,7 +124,7 @@ class Blocking(Protocol):
 
 
 class DiskThread:
-    """Implements `Blocking` with a thread of its own, or with several that run calls concurrently.
+    """Runs blocking calls in a thread of its own, or concurrently in several.
 
     Every sync comes through here. An executor of the standard library takes twice the CPU time for each call.
     """
@@ -133,7 +133,7 @@ class DiskThread:
         self._name = name
         self._threads_max = threads
         self._threads: list[threading.Thread] = []
-        self._calls: queue.SimpleQueue[_Call | None] = queue.SimpleQueue()
+        self._calls: queue.SimpleQueue[_ThreadCall | None] = queue.SimpleQueue()
         """None ends a thread."""
         self._running = 0
         self._is_closed = False
@@ -141,13 +141,15 @@ class DiskThread:
     async def run(
         self, call: Callable[[], T], then: Callable[[T], None] | None = None, block_seconds: float = 0.0
     ) -> T:
-        """As `Blocking.run`. For the other arguments see `run_then`."""
+        """Run `call` in a thread and return its result, as `Blocking.run`. For the other arguments see
+        `run_then`.
+        """
         assert not self._is_closed, "whoever needs the disk ends before this"
         if self._running >= len(self._threads) < self._threads_max:
             thread = threading.Thread(target=self._work, name=f"{self._name}_{self._running}", daemon=True)
             self._threads.append(thread)
             thread.start()
-        made = _Call(call, then, asyncio.get_running_loop(), is_blocking=block_seconds > 0)
+        made = _ThreadCall(call, then, asyncio.get_running_loop(), is_blocking=block_seconds > 0)
         self._running += 1
         self._calls.put(made)
         try:
@@ -193,7 +195,7 @@ async def run_then(
             then(result)
 
 
-class _Call:
+class _ThreadCall:
     """A call that a thread carries out, and the task that waits for it."""
 
     __slots__ = ("_call", "_done", "_is_over", "_loop", "_then", "_token", "_waiter", "error", "result")

@@ -178,7 +178,7 @@ _begin: Final[Callable[..., Any]] = follower.Follower.begin
 
 def _begins_earlier_at_once(self: Any, answer: Any) -> Any:
     if self.position.last_epoch is None and answer.starts_at != self.position.log_end:
-        return self._empty(answer.starts_at)
+        return self._empty_log(answer.starts_at)
     return _out_of_range(self, answer)
 
 
@@ -211,7 +211,7 @@ MUTANTS: Final = (
     Mutant(
         "a follower acknowledges what it has not synced",
         follower.Follower,
-        "_acknowledgement",
+        "_next_acknowledgement",
         _acknowledges_unsynced,
         ("isr-reaches-hw", "leader-completeness"),
         found_by=0,
@@ -323,7 +323,7 @@ MUTANTS: Final = (
     Mutant(
         "a replica without room keeps its place (rule 40)",
         full_disk.FullDisk,
-        "step_aside",
+        "suspend_replica",
         lambda *_: None,
         ("held-up",),
         found_by=0,

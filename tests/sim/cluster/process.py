@@ -44,7 +44,7 @@ CROWDED_EVERY: Final = 7
 
 
 class _Crowded(WatchedFiles):
-    def is_crowded(self) -> bool:
+    def is_short_of_descriptors(self) -> bool:
         return True
 
 

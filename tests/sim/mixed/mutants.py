@@ -362,7 +362,7 @@ ENDS: Final = (
     Mutant(
         "a restore ends before followers know where an empty log begins",
         ("isr-reaches-hw", "leader-completeness"),
-        ((Partition, "trimmed_everywhere", _nothing_awaited),),
+        ((Partition, "wait_until_isr_trimmed", _nothing_awaited),),
         story(
             *("restore", "trimming"),
             then=a_disk_is_slow,
@@ -380,7 +380,7 @@ ENDS: Final = (
     Mutant(
         "markers count as records in a gap",
         ("false-gap",),
-        ((fetch, "hidden_in", lambda _partition: lambda _start, _end: 0),),
+        ((fetch, "hidden_offset_counter", lambda _partition: lambda _start, _end: 0),),
         story(
             *("transactions", "groups", "trimming"),
             seconds=4,
@@ -446,7 +446,7 @@ COMPACTION: Final = (
     Mutant(
         "nothing bounds how long an old value stays",
         ("not-erased",),
-        ((log, "is_sweep_due", lambda *_: False),),
+        ((log, "is_full_compaction_due", lambda *_: False),),
         story("compaction", seconds=1, writer_rests=0.1, compaction_every=9.0, erases_within=2000),
     ),
     Mutant(

@@ -50,7 +50,7 @@ class Watch:
     @contextmanager
     def installed(self) -> Iterator[None]:
         """While it lasts, logs tell what they append, trim and clean."""
-        put, trim, note_cleaned = StoredLog._put, StoredLog.trim, StoredLog.note_cleaned
+        put, trim, note_cleaned = StoredLog._write_batches, StoredLog.trim, StoredLog.note_cleaned
 
         def putting(log: StoredLog, headers: Sequence[BatchHeader], buffers: Any, *rest: Any) -> None:
             put(log, headers, buffers, *rest)
@@ -68,7 +68,7 @@ class Watch:
                 if report.records_removed and self.counts_compaction and topic.id.hex() in log.directory.name:
                     topic.features.add("compaction")
 
-        with patch.multiple(StoredLog, _put=putting, trim=trimming, note_cleaned=cleaned):
+        with patch.multiple(StoredLog, _write_batches=putting, trim=trimming, note_cleaned=cleaned):
             yield
 
     @property

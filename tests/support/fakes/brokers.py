@@ -203,7 +203,7 @@ class Node:
         """Start, register, and run."""
         await self._recover()
         recovered = self.recovered
-        cuts = (*recovered.cuts, *await self.partitions.recover_seats(self.cluster.latest))
+        cuts = (*recovered.cuts, *await self.partitions.recover_missing_logs(self.cluster.latest))
         self.task = self.cluster.tasks.create_task(self._run())
         epoch = self.cluster.propose(
             RegisterBroker(

@@ -34,7 +34,7 @@ class NoPartitions:
         self.seats_in: list[MetadataImage] = []
         """Where it looked."""
 
-    async def recover_seats(
+    async def recover_missing_logs(
         self, latest: Callable[[], Awaitable[MetadataImage]]
     ) -> tuple[TruncationReport, ...]:
         """It has lost none."""

@@ -20,7 +20,7 @@ def test_what_retention_takes_from_a_queue_without_workers_is_counted(monkeypatc
     groups = {"gone": QueueSettings(seen_day=1), "here": QueueSettings(seen_day=99)}
     monkeypatch.setattr(backlogs, "groups_of", lambda _topic_id: groups.items())
     monkeypatch.setattr(backlogs, "state", lambda _group, _partition: state)
-    monkeypatch.setattr(queue_backlogs, "hidden_in", lambda _partition: lambda _start, _end: 0)
+    monkeypatch.setattr(queue_backlogs, "hidden_offset_counter", lambda _partition: lambda _start, _end: 0)
     assert backlogs.is_needed(partition, 10, is_cut=False)
     assert not counters
     del groups["here"]

@@ -17,7 +17,14 @@ from millpond_broker.storage.document import read_document, write_document
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.inventory import Inventory, LostRange
 from millpond_broker.storage.log import Log, LogOptions
-from millpond_broker.storage.missing import OFFSETS_UNSEEN, Missing, go_on, known_of, loss_of, open_log
+from millpond_broker.storage.missing import (
+    OFFSETS_UNSEEN,
+    Missing,
+    describe_loss,
+    go_on,
+    inventory_entry_of,
+    open_log,
+)
 from millpond_broker.storage.segment import segment_bases, segment_path
 from tests.sim.disk import SimFiles
 
@@ -43,7 +50,7 @@ class Disk:
 
     def close(self, log: Log) -> None:
         log.close(broker_epoch=1)
-        self.inventory.note(HERE.name, known_of(log))
+        self.inventory.note(HERE.name, inventory_entry_of(log))
         self.inventory.close()
 
     def filled(self, records: int = 20) -> None:
@@ -222,10 +229,10 @@ def test_the_only_replica_goes_on_without_segments_that_are_missing(disk: Disk, 
 
 @pytest.mark.parametrize("which", [0, 1, -1])
 def test_verifying_a_closed_log_names_the_offsets_of_a_missing_segment(disk: Disk, which: int) -> None:
-    assert loss_of(disk.files, HERE) is None
+    assert describe_loss(disk.files, HERE) is None
     bases = disk.remove_segments(lambda bases: [bases[which]])
     before, end = disk.copy(), [*bases[1:], 20][which]
-    assert loss_of(disk.files, HERE) == f"it has a gap from offset {bases[which]}, and goes on at {end}"
+    assert describe_loss(disk.files, HERE) == f"it has a gap from offset {bases[which]}, and goes on at {end}"
     assert disk.copy() == before
 
 
@@ -234,7 +241,7 @@ def test_verifying_a_closed_log_finds_a_changed_bit_anywhere_and_changes_nothing
         for bit in range(0, size * 8, 97):
             disk.files.flip_bit(segment_path(HERE, base), bit)
             before = disk.copy()
-            assert "it is damaged from offset" in (loss_of(disk.files, HERE) or ""), (base, bit)
+            assert "it is damaged from offset" in (describe_loss(disk.files, HERE) or ""), (base, bit)
             assert disk.copy() == before
             disk.files.flip_bit(segment_path(HERE, base), bit)
 
@@ -243,7 +250,7 @@ def test_verifying_a_closed_log_takes_a_segment_that_cannot_be_read_for_damage(d
     base = list(segment_bases(disk.files, HERE))[1]
     disk.files.fail_reads(segment_path(HERE, base))
     assert f"it is damaged from offset {base} on ({segment_path(HERE, base)}: " in (
-        loss_of(disk.files, HERE) or ""
+        describe_loss(disk.files, HERE) or ""
     )
 
 
@@ -256,13 +263,13 @@ def test_verifying_a_closed_log_does_not_take_an_interrupted_compaction_for_a_lo
     disk.files.open(new, create=True).write_at(0, joined)
     replacing.begin(disk.files, new, HERE, third)
     disk.files.unlink(segment_path(HERE, second))
-    assert loss_of(disk.files, HERE) is None
+    assert describe_loss(disk.files, HERE) is None
 
 
 def test_verifying_a_closed_log_tells_of_the_bytes_that_a_start_would_cut(disk: Disk) -> None:
     base, size = max(segment_bases(disk.files, HERE).items())
     disk.files.open(segment_path(HERE, base)).write_at(size, (b"half a batch",))
-    assert loss_of(disk.files, HERE) == "its last write, at offset 20, is damaged or was interrupted"
+    assert describe_loss(disk.files, HERE) == "its last write, at offset 20, is damaged or was interrupted"
 
 
 def test_an_old_copy_that_was_put_back_lacks_what_came_after_it(disk: Disk) -> None:

@@ -191,7 +191,7 @@ def test_a_crash_at_any_step_loses_nothing_confirmed_and_brings_nothing_back() -
     crash_everywhere()
 
 
-@pytest.mark.parametrize("skipped", ["release_prepared", "discard_rest"])
+@pytest.mark.parametrize("skipped", ["release_prepared", "discard_torn_tail"])
 def test_the_crashes_reveal_a_planted_bug(skipped: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A sealed segment keeps its filler; a start leaves what follows a lost page."""
     monkeypatch.setattr(Segment, skipped, lambda _: None)

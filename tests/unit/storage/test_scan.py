@@ -11,7 +11,7 @@ from millpond.wire.errors import UnsupportedFormat
 from millpond.wire.frame import FRAME_BYTES
 from millpond.wire.header import HEADER_BYTES
 from millpond_broker.storage.files import File
-from millpond_broker.storage.scan import BadBatch, scan, sound_frame_saw
+from millpond_broker.storage.scan import BadBatch, is_recorded_as_durable, scan
 from tests.sim.disk import SimFiles
 from tests.support.builders.storage import EPOCH, batch, get, placed
 
@@ -131,11 +131,11 @@ def test_a_later_sound_batch_that_knew_a_durable_end_past_the_bad_one_convicts_i
     """Batches 3 and 4 saw 1 and 2 records durable."""
     at = positions(file)
     end = file.size()
-    assert sound_frame_saw(file, at[0] + 1, end, 0)
-    assert sound_frame_saw(file, at[1] + 1, end, 1)
-    assert not sound_frame_saw(file, at[2] + 1, end, 2)
-    assert not sound_frame_saw(file, at[4] + 1, end, 0), "none is left to see it"
-    assert not sound_frame_saw(file, at[3] + 1, end - 1, 1), "one that is torn itself says nothing"
+    assert is_recorded_as_durable(file, at[0] + 1, end, 0)
+    assert is_recorded_as_durable(file, at[1] + 1, end, 1)
+    assert not is_recorded_as_durable(file, at[2] + 1, end, 2)
+    assert not is_recorded_as_durable(file, at[4] + 1, end, 0), "none is left to see it"
+    assert not is_recorded_as_durable(file, at[3] + 1, end - 1, 1), "one that is torn itself says nothing"
 
 
 @pytest.mark.parametrize("chunk_bytes", [FRAME_BYTES + 21, 64, 100, 333])
@@ -147,22 +147,22 @@ def test_a_frame_is_found_wherever_it_lies_between_two_reads(
         path = Path(f"/junk-{junk}")
         file = files.open(path, create=True)
         file.write_at(0, [b"\x03" * junk, placed(batch(b"x"), 9, durable_end=8), b"\x03" * 50])
-        assert sound_frame_saw(file, 0, file.size(), 7)
-        assert not sound_frame_saw(file, 0, file.size(), 8)
+        assert is_recorded_as_durable(file, 0, file.size(), 7)
+        assert not is_recorded_as_durable(file, 0, file.size(), 8)
 
 
 def test_a_frame_at_a_smaller_offset_is_no_witness(files: SimFiles) -> None:
     """A payload that quotes an older batch must not convict."""
     file = files.open(PATH, create=True)
     file.write_at(0, [placed(batch(b"x"), 5, durable_end=5)])
-    assert sound_frame_saw(file, 0, file.size(), 4)
-    assert not sound_frame_saw(file, 0, file.size(), 5)
-    assert not sound_frame_saw(file, 0, file.size(), 9)
+    assert is_recorded_as_durable(file, 0, file.size(), 4)
+    assert not is_recorded_as_durable(file, 0, file.size(), 5)
+    assert not is_recorded_as_durable(file, 0, file.size(), 9)
 
 
 def test_a_distance_too_long_to_store_says_nothing(files: SimFiles) -> None:
     """A distance that does not fit says nothing."""
     file = files.open(PATH, create=True)
     file.write_at(0, [placed(encode_batch([b"x"], 0), 2**33, durable_end=3)])
-    assert not sound_frame_saw(file, 0, file.size(), 1)
+    assert not is_recorded_as_durable(file, 0, file.size(), 1)
     assert get(files, PATH)[4:8] == b"\xff" * 4

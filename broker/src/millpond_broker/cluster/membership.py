@@ -96,7 +96,7 @@ class Membership:
         while True:
             await self._wait_for_fencing()
             try:
-                lost = await self.partitions.recover_seats(self._fetch_latest_metadata)
+                lost = await self.partitions.recover_missing_logs(self._fetch_latest_metadata)
                 registration = replace(registration, cuts=(*registration.cuts, *lost))
                 is_plain = self.metadata.image.feature_level < REPLICATION_LEVEL
                 plain = replace(registration, feature_level=0, previous_epoch=0, cuts=())

@@ -33,7 +33,7 @@ from millpond_broker.storage.cluster_record import (
 )
 from millpond_broker.storage.directory import DataDirectory, partition_of
 from millpond_broker.storage.files import Files
-from millpond_broker.storage.missing import loss_of
+from millpond_broker.storage.missing import describe_loss
 from millpond_broker.system import Blocking
 
 _log: Final = logging.getLogger(__name__)
@@ -177,7 +177,7 @@ async def losses_of(
     found = []
     for (topic_id, number), name in logs.items():
         if topic_id in image.topics:
-            read = partial(loss_of, files, directory.log_directory(name, topic_id.hex()))
+            read = partial(describe_loss, files, directory.log_directory(name, topic_id.hex()))
             if (loss := await on_disk(disk, directory, read)) is not None:
                 found.append(Gap(f"{name.topic}-{number}", f"lacks records: {loss}", (topic_id, number)))
     return found

@@ -244,7 +244,7 @@ class MachineHost:
         return True
 
     async def _read(self) -> StoredState | None:
-        while self.is_leading and not self.leader.answers_offsets:
+        while self.is_leading and not self.leader.can_report_offsets:
             await self._change()
         if not self.is_leading:
             return None

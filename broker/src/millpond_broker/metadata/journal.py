@@ -29,7 +29,7 @@ from millpond_broker.metadata.journal_records import (
     scan,
 )
 from millpond_broker.storage.atomic_file import put_in_place, write_beside
-from millpond_broker.storage.files import DISK_FULL, File, Files, check_there
+from millpond_broker.storage.files import DISK_FULL, File, Files, check_not_removed
 
 FORMAT: Final = 1
 """The format of the file. Files with a greater one are refused."""
@@ -279,7 +279,7 @@ class Journal:
         end = self._end
         try:
             self._file.sync()
-            check_there(self._file, self._path)
+            check_not_removed(self._file, self._path)
         except OSError as error:
             raise self._fail(error) from None
         self._durable_end = end

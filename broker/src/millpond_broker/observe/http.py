@@ -68,7 +68,7 @@ class _Answer(NamedTuple):
     keep_alive: bool = False
 
 
-def _encode(
+def _encode_answer(
     talk: h11.Connection,
     status: int,
     content_type: str,
@@ -100,7 +100,7 @@ def _encode(
 
 def _status_only_answer(talk: h11.Connection, status: HTTPStatus) -> _Answer:
     """Return an answer that has only a status and ends the connection."""
-    return _encode(talk, status, _PLAIN, f"{status.phrase}\n".encode())
+    return _encode_answer(talk, status, _PLAIN, f"{status.phrase}\n".encode())
 
 
 class HttpServer:
@@ -168,7 +168,7 @@ class HttpServer:
     ) -> None:
         if self._stopping:
             return
-        if len(self._connections) > self._limits.connections_max and not self._end_an_idle_one():
+        if len(self._connections) > self._limits.connections_max and not self._close_longest_idle():
             await self._send(
                 writer, _status_only_answer(h11.Connection(h11.SERVER), HTTPStatus.SERVICE_UNAVAILABLE)
             )
@@ -182,7 +182,7 @@ class HttpServer:
                 await self._linger(reader, writer)
                 return
 
-    def _end_an_idle_one(self) -> bool:
+    def _close_longest_idle(self) -> bool:
         """Close the connection that was idle for the longest time. Return False if all are busy."""
         for longest in self._idle:
             del self._idle[longest]
@@ -231,7 +231,7 @@ class HttpServer:
             return _status_only_answer(talk, HTTPStatus.BAD_REQUEST)
         status, kind, body = self._call_route(request.target.decode("ascii"))
         with_body = request.method == b"GET"
-        return _encode(talk, status, kind, body, keep_alive=not is_last, with_body=with_body)
+        return _encode_answer(talk, status, kind, body, keep_alive=not is_last, with_body=with_body)
 
     def _call_route(self, target: str) -> tuple[int, str, bytes]:
         path = target if target in self._routes else target.partition("?")[0]

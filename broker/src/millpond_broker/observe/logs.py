@@ -63,29 +63,29 @@ class JsonLines(logging.Formatter):
         }
         fields: dict[str, Any] = {}
         for name, value in getattr(record, _FIELDS, {}).items():
-            fields[f"{name}_" if name in _RESERVED - {"trace"} else name] = _plain(value)
+            fields[f"{name}_" if name in _RESERVED - {"trace"} else name] = _loggable_value(value)
         if record.exc_info and record.exc_info[1] is not None:
             fields["trace"] = _traceback_text(record.exc_info[1])
-        return _line(head, fields)
+        return _json_line(head, fields)
 
 
-def _line(head: dict[str, str], fields: dict[str, Any]) -> str:
+def _json_line(head: dict[str, str], fields: dict[str, Any]) -> str:
     try:
-        line = json.dumps(head | fields, default=_text, allow_nan=False)
+        line = json.dumps(head | fields, default=_safe_str, allow_nan=False)
     except (ValueError, TypeError, RecursionError):  # NaN, a cycle, or an invalid key
-        line = json.dumps(head | {name: _text(value) for name, value in fields.items()})
+        line = json.dumps(head | {name: _safe_str(value) for name, value in fields.items()})
     if len(line) > LINE_CHARACTERS_MAX:
         line = json.dumps(head | {"fields_left_out": f"{len(line)} characters"})
     return without_secrets(line)
 
 
-def _plain(value: object) -> object:
+def _loggable_value(value: object) -> object:
     if isinstance(value, BaseException):
         return _traceback_text(value)
     return _shorten(value) if isinstance(value, str) else value
 
 
-def _text(value: object) -> str:
+def _safe_str(value: object) -> str:
     try:
         return _shorten(str(value))
     except Exception as error:  # of any kind: logging must not fail

@@ -41,7 +41,7 @@ Gauge = tuple[str, Mapping[str, str], float]
 
 
 class Histogram:
-    """A histogram of times, which keeps only counts."""
+    """A histogram of durations, which keeps only bucket counts and the sum."""
 
     __slots__ = ("_bounds", "_counts", "sum_seconds")
 
@@ -52,13 +52,13 @@ class Histogram:
         self.sum_seconds = 0.0
 
     def observe(self, seconds: float) -> None:
-        """Record one time."""
+        """Record one duration."""
         self._counts[bisect_left(self._bounds, seconds)] += 1
         self.sum_seconds += seconds
 
     @property
     def count(self) -> int:
-        """The number of recorded times."""
+        """The number of recorded durations."""
         return sum(self._counts)
 
     def buckets(self) -> list[tuple[str, float]]:
@@ -74,7 +74,7 @@ OTHER_TOPICS: Final = "(others)"
 
 
 class Traffic:
-    """What producers sent to a topic, and what went to its consumers."""
+    """Counts the records and bytes produced to a topic, and the bytes fetched from it."""
 
     __slots__ = ("bytes_in", "bytes_out", "records_in")
 
@@ -145,7 +145,7 @@ class BrokerMetrics:
         self.batches_in += 1
         self.records_in += records
         self.bytes_in += size_bytes
-        traffic = self.topics.get(topic) or self._traffic(topic)
+        traffic = self.topics.get(topic) or self._add_topic_traffic(topic)
         traffic.records_in += records
         traffic.bytes_in += size_bytes
 
@@ -153,9 +153,9 @@ class BrokerMetrics:
         """Count batches that were read for a consumer."""
         self.batches_out += batches
         self.bytes_out += size_bytes
-        (self.topics.get(topic) or self._traffic(topic)).bytes_out += size_bytes
+        (self.topics.get(topic) or self._add_topic_traffic(topic)).bytes_out += size_bytes
 
-    def _traffic(self, topic: str) -> Traffic:
+    def _add_topic_traffic(self, topic: str) -> Traffic:
         if len(self.topics) >= TOPICS_MAX:
             topic = OTHER_TOPICS
         return self.topics.setdefault(topic, Traffic())
@@ -286,7 +286,7 @@ class BrokerCollector(Collector):
             yield family
 
 
-def _looked_up(gauges: Iterable[Gauge]) -> str:
+def _render_gauges(gauges: Iterable[Gauge]) -> str:
     """Render the computed gauges, one family for each name in any order.
 
     There are several for each partition, which is most of the output, and the event loop is blocked
@@ -298,7 +298,7 @@ def _looked_up(gauges: Iterable[Gauge]) -> str:
     text = ""
     for name, its_labels, value in gauges:
         if its_labels is not labels:  # most gauges of a partition share one object
-            labels, text = its_labels, _labels(its_labels)
+            labels, text = its_labels, _render_labels(its_labels)
         if (lines := families.get(name)) is None:
             title = _LOOKED_UP.get(name, name)
             kind = "counter" if name.endswith("_total") else "gauge"
@@ -311,7 +311,7 @@ def _looked_up(gauges: Iterable[Gauge]) -> str:
 _ESCAPES: Final = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 
-def _labels(labels: Mapping[str, str]) -> str:
+def _render_labels(labels: Mapping[str, str]) -> str:
     pairs = ",".join(f'{name}="{value.translate(_ESCAPES)}"' for name, value in labels.items())
     return f"{{{pairs}}}" if pairs else ""
 
@@ -321,4 +321,4 @@ def render(metrics: BrokerMetrics) -> tuple[int, str, bytes]:
     registry = CollectorRegistry()
     registry.register(BrokerCollector(metrics))
     ProcessCollector(registry=registry)
-    return 200, CONTENT_TYPE_LATEST, generate_latest(registry) + _looked_up(metrics.gauges()).encode()
+    return 200, CONTENT_TYPE_LATEST, generate_latest(registry) + _render_gauges(metrics.gauges()).encode()

@@ -45,12 +45,12 @@ class RecentBatches:
             self._known.append(batch)
             self._by_partition.setdefault(batch.partition, deque()).append(batch)
             if len(self._known) > BATCHES_MAX:
-                self._forget_first()
+                self._forget_oldest()
         latest = islice(reversed(self._by_partition.get(partition, ())), LOOKED_AT_MAX)
         last = next((each for each in latest if each.base_offset <= offset), None)
         return last if last is not None and offset < last.next_offset else None
 
-    def _forget_first(self) -> None:
+    def _forget_oldest(self) -> None:
         partition = self._known.popleft().partition
         batches = self._by_partition[partition]
         batches.popleft()

@@ -24,7 +24,7 @@ from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
 from millpond_broker.queues.counters import QueueCounters
 from millpond_broker.queues.dispatcher import Dispatchers
-from millpond_broker.replication.lag import hidden_in
+from millpond_broker.replication.lag import hidden_offset_counter
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock
@@ -177,7 +177,7 @@ class Backlogs:
         place = group, partition.topic_id, partition.name.partition
         start = max(progress.head, self._cut_to.get(place, 0))
         self._cut_to[place] = max(start, end)
-        hidden = hidden_in(partition)
+        hidden = hidden_offset_counter(partition)
         if lost := sum(
             part.end - part.start - hidden(*part) for part in progress.settled.missing(start, end)
         ):

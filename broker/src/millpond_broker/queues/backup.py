@@ -133,5 +133,5 @@ async def _wait_until_committed(partition: Partition) -> Bounds:
     if not leader.wait(partition.bounds().log_end, Acks.ALL, answer):
         await answer.done
     # Without records, only its start says where the log goes on. The next leader must not begin again at 0.
-    await partition.trimmed_everywhere(partition.bounds().log_start)
+    await partition.wait_until_isr_trimmed(partition.bounds().log_start)
     return partition.bounds()

@@ -17,7 +17,7 @@ from millpond_broker.core.queues.settings import day_of, queue_topic
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.queues.backlog import Backlogs
 from millpond_broker.queues.dispatcher import Dispatchers
-from millpond_broker.replication.lag import hidden_in, lag_at
+from millpond_broker.replication.lag import hidden_offset_counter, lag_at
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 
@@ -72,7 +72,7 @@ class QueueGauges:
                 if state is None or main is None:
                     continue
                 counts = found.setdefault((main.name, group), Counter())
-                described = describe(state, now_ms, count_hidden=hidden_in(partition))
+                described = describe(state, now_ms, count_hidden=hidden_offset_counter(partition))
                 for name in SUMMED:
                     counts[name] += getattr(described, name)
                 labels = _labels(main.name, group, partition)

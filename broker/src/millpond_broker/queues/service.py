@@ -46,7 +46,7 @@ from millpond_broker.queues.registry import QueueRegistry
 from millpond_broker.queues.transactions import JoinedMessages
 from millpond_broker.queues.webhooks import Webhooks
 from millpond_broker.queues.worker_stream import CHUNK_BYTES, Leased, WorkSession
-from millpond_broker.replication.lag import hidden_in
+from millpond_broker.replication.lag import hidden_offset_counter
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock, chore
 from millpond_broker.transactions.markers import Marker
@@ -153,7 +153,7 @@ class WorkQueues:
         self._check_level()
         table = await self._dispatchers.view(*queue)
         partition = self._partitions.find(queue.topic_id, queue.number)
-        return describe(table, self._clock.now_ms(), end, count_hidden=hidden_in(partition))
+        return describe(table, self._clock.now_ms(), end, count_hidden=hidden_offset_counter(partition))
 
     async def list_records(
         self, queue: Queue, state: State, start: int, limit: int, *, reason: str

@@ -42,7 +42,7 @@ cleaned sooner."""
 
 
 class Cleaning(Protocol):
-    """Cleans segments without holding up the event loop."""
+    """Runs compaction jobs without blocking the event loop."""
 
     async def run(self, job: CleaningJob, take: Callable[[CleanedSegment], None]) -> CleaningReport:
         """Do the job. `take` is called on the event loop for each new segment; if it raises, the job ends.
@@ -53,7 +53,7 @@ class Cleaning(Protocol):
 
 
 class BlockingCleaning:
-    """Implements `Cleaning` with one blocking call for each new segment."""
+    """Runs compaction jobs in this process, with one blocking call for each new segment."""
 
     def __init__(self, files: Files, blocking: Blocking) -> None:
         self._files = files
@@ -77,7 +77,7 @@ class PassResult(NamedTuple):
     records_removed: int
 
 
-class _Outdated(Exception):
+class _PassOutdated(Exception):
     """The log has changed, so the results of the pass are of no use."""
 
 
@@ -109,7 +109,7 @@ class Cleaner:
         self._retry_at: dict[Partition, float] = {}
 
     async def run(self, partitions: Callable[[], Iterable[Partition]]) -> None:
-        """Clean what is due until cancelled."""
+        """Compact the logs that are due, until cancelled."""
         look_at = self._clock.monotonic() + POLL_SECONDS
         while True:
             await asyncio.sleep(min(SOON_SECONDS, POLL_SECONDS))
@@ -185,24 +185,24 @@ class Cleaner:
         def take(cleaned: CleanedSegment) -> None:
             nonlocal removed_bytes
             if not job.is_dry:
-                self._put_in_place(partition, log, job, cleaned)
+                self._install_cleaned_segment(partition, log, job, cleaned)
             removed_bytes += cleaned.size_bytes_before - cleaned.size_bytes
 
         try:
             report = await self._cleaning.run(job, take)
             if not job.is_dry:
                 if partition.log is not log or log.generation != job.generation:
-                    raise _Outdated
+                    raise _PassOutdated
                 log.note_cleaned(report)
             return PassResult(size_bytes, removed_bytes, report.records_removed)
-        except (_Outdated, FileNotFoundError):  # trimmed or truncated, or the leader has changed
-            if partition.log is log and (offset := self._first_removed(log)) is not None:
-                return self._damage(partition, log, LogDamaged(offset, "a segment is missing"))
+        except (_PassOutdated, FileNotFoundError):  # trimmed or truncated, or the leader has changed
+            if partition.log is log and (offset := self._first_missing_segment(log)) is not None:
+                return self._report_damage(partition, log, LogDamaged(offset, "a segment is missing"))
             return BrokerNotReady(reason="the log has changed")
         except MillpondError as error:
             return error
         except LogDamaged as found:
-            return self._damage(partition, log, found)
+            return self._report_damage(partition, log, found)
         except OSError as error:
             if error.errno in DISK_FULL:
                 return StorageFull(path=str(log.directory))
@@ -212,22 +212,22 @@ class Cleaner:
             if not job.is_dry:
                 await self._remove_leftovers(log)
 
-    def _put_in_place(
+    def _install_cleaned_segment(
         self, partition: Partition, log: Log, job: CleaningJob, cleaned: CleanedSegment
     ) -> None:
         if partition.log is not log or not log.is_current(job, partition.settled_end):
-            raise _Outdated
+            raise _PassOutdated
         if partition.leader is not None:
             partition.leader.settle(job.rules.settled_below)
         if not log.put_cleaned(job, cleaned):
-            raise _Outdated
+            raise _PassOutdated
 
-    def _first_removed(self, log: Log) -> int | None:
+    def _first_missing_segment(self, log: Log) -> int | None:
         """Return the base offset of the first segment whose file somebody has removed."""
         offsets = (info.base_offset for info in log.segments())
         return next((at for at in offsets if not self._files.exists(segment_path(log.directory, at))), None)
 
-    def _damage(self, partition: Partition, log: Log, found: LogDamaged) -> MillpondError:
+    def _report_damage(self, partition: Partition, log: Log, found: LogDamaged) -> MillpondError:
         """Make the log detect the damage too, so that it is repaired (rule 15). Return the error."""
         try:
             if partition.log is log:
@@ -249,7 +249,7 @@ class Cleaner:
             event(_log, logging.WARNING, "cleaning_not_removed", log=str(log.directory), error=str(error))
 
     async def forget(self, partition: Partition) -> None:
-        """End the work on a log that is about to be truncated, closed or deleted."""
+        """Cancel and await any compaction of a log that is about to be truncated, closed or deleted."""
         self._retry_at.pop(partition, None)
         if self._pass is not None and self._pass[0] is partition:
             running = self._pass[1]

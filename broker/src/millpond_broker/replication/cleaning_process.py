@@ -26,19 +26,19 @@ COMMAND: Final = (sys.executable, "-P", "-m", "millpond_broker.log_cleaner")
 
 
 class ProcessCleaning:
-    """Implements `Cleaning`."""
+    """Runs each compaction job in a child process."""
 
     async def run(self, job: CleaningJob, take: Callable[[CleanedSegment], None]) -> CleaningReport:
         process = await asyncio.create_subprocess_exec(*COMMAND, stdin=PIPE, stdout=PIPE, stderr=DEVNULL)
         try:
-            return await self._follow(process, job, take)
+            return await self._run_job_in(process, job, take)
         finally:
             # The process is no longer needed. Files that it leaves behind when killed are ignored.
             if process.returncode is None:
                 process.kill()
             await process.wait()
 
-    async def _follow(
+    async def _run_job_in(
         self, process: Process, job: CleaningJob, take: Callable[[CleanedSegment], None]
     ) -> CleaningReport:
         assert process.stdin is not None, "it is a pipe"

@@ -21,8 +21,10 @@ FLUSH_STALL_SECONDS: Final = 5.0
 """A sync that takes longer means that the disk hangs."""
 
 
-class Stalls:
-    """Call `tick` several times a second, and `meet` for each replica that starts to follow."""
+class DiskStalls:
+    """Takes replicas out of service while a sync hangs. Call `tick` several times a second, and
+    `withdraw_if_stalled` for each replica that starts to follow.
+    """
 
     def __init__(
         self,
@@ -36,7 +38,9 @@ class Stalls:
         self._is_stalled = False
 
     def tick(self) -> None:
-        """Check whether the disk hangs, and act on it."""
+        """Resign leaderships and withdraw followers if the disk hangs; resume the followers once it works
+        again.
+        """
         seconds = self._syncer.pending_seconds
         was_stalled, self._is_stalled = self._is_stalled, seconds > FLUSH_STALL_SECONDS
         if not self._is_stalled and not was_stalled:
@@ -61,7 +65,7 @@ class Stalls:
                 else:
                     partition.following.resume()
 
-    def meet(self, partition: Partition) -> None:
+    def withdraw_if_stalled(self, partition: Partition) -> None:
         """Withdraw a replica that has just started to follow, if the disk hangs."""
         if self._is_stalled and partition.options.waits_for_sync and partition.following is not None:
             partition.following.withdraw()

@@ -45,7 +45,7 @@ class FollowerHost(Protocol):
         """Truncate the log in another thread, then call `log_ready`."""
 
     def empty(self, partition: Partition, offset: int) -> None:
-        """Empty the log in another thread so that it starts at the offset, then call `log_ready`."""
+        """Delete all records in another thread, so the log starts at the offset; then call `log_ready`."""
 
     def cannot_write(self, partition: Partition) -> None:
         """Report that an operation was refused for lack of disk space or file descriptors."""
@@ -103,7 +103,9 @@ class Following:
         return self._machine.state
 
     def serves(self, leader_epoch: int) -> bool:
-        """Whether consumers may read from this replica, whose log then matches the leader's of this epoch."""
+        """Whether this replica follows the leader of this epoch with a matching log, so that consumers may
+        read from it.
+        """
         return self.leader_epoch == leader_epoch and self.state is FollowerState.FOLLOWING
 
     @property
@@ -122,7 +124,7 @@ class Following:
     def connected(self, send: Callable[[Any], None]) -> None:
         """Begin to follow on a stream to the leader that was just opened."""
         self._send = send
-        self._begin()
+        self._send_position()
 
     def disconnected(self) -> None:
         """Handle the end of the stream to the leader."""
@@ -159,7 +161,7 @@ class Following:
         except (CorruptBatch, UnsupportedFormat) as error:
             # Damaged by the leader's disk or on the way, or written by a newer version. Ask for it again.
             self._log_trouble("push_refused", error)
-            self._interrupt()
+            self._interrupt_and_retry()
             return
         turn = self._machine.pushed(push, parsed.bounds)
         if not turn.append:
@@ -176,10 +178,12 @@ class Following:
         self._apply_effects(self._machine.appended(log.position()))
 
     def _limit_deletion(self, message: FromLeader, log: Log) -> FromLeader:
-        """Return the leader's message without a deletion that this replica does not follow."""
+        """Return the leader's message, with a lower log start if the local clock says that the records have
+        not expired (rule 45).
+        """
         if not log.log_start < message.log_start <= log.log_end:
             return message
-        start = self._partition.followed_start(log, message.log_start)
+        start = self._partition.log_start_to_follow(log, message.log_start)
         return message if start == message.log_start else replace(message, log_start=start)
 
     # --- the log and the metadata ---------------------------------------------------------------------
@@ -196,7 +200,7 @@ class Following:
         assert log is not None, "a log that is ready has been handed back"
         if self.state in (FollowerState.CUTTING, FollowerState.IDLE):
             self._apply_effects(self._machine.cut(log.position()))
-            self._begin()
+            self._send_position()
 
     def log_failed(self) -> None:
         """Pause because the log has failed. Nothing is appended until it is reopened."""
@@ -217,7 +221,7 @@ class Following:
     def resume(self) -> None:
         """The disk works again: rejoin the ISR like any other replica (rule 10)."""
         self._is_withdrawn = False
-        self._begin()
+        self._send_position()
 
     def saw(self, partition_epoch: int, floor: int, *, is_member: bool) -> None:
         """Pass on newer metadata of the same leader epoch, as `Follower.saw`."""
@@ -229,7 +233,7 @@ class Following:
 
     # --- effects --------------------------------------------------------------------------------------
 
-    def _begin(self) -> None:
+    def _send_position(self) -> None:
         self._cancel_retry()
         log = self._partition.log
         if self._send is not None and log is not None and log.failure is None:
@@ -237,9 +241,9 @@ class Following:
             if self._is_withdrawn:  # tell a new leader, which would otherwise wait for this replica
                 self._apply_effects(self._machine.withdraw())
 
-    def _begin_later(self) -> None:
+    def _send_position_later(self) -> None:
         if self._again is None and not self._is_withdrawn:
-            self._again = asyncio.get_running_loop().call_later(self._again_seconds, self._begin)
+            self._again = asyncio.get_running_loop().call_later(self._again_seconds, self._send_position)
             self._again_seconds = min(2 * self._again_seconds, AGAIN_SECONDS_MAX)
 
     def _cancel_retry(self) -> None:
@@ -247,9 +251,9 @@ class Following:
             self._again.cancel()
             self._again = None
 
-    def _interrupt(self) -> None:
+    def _interrupt_and_retry(self) -> None:
         self._apply_effects(self._machine.interrupted())
-        self._begin_later()
+        self._send_position_later()
 
     def _apply_effects(self, turn: FollowerEffects) -> None:
         """Carry out the effects that the machine asks for, in order."""
@@ -276,7 +280,7 @@ class Following:
             event(_log, logging.WARNING, "log_emptied", log=str(partition.name), offset=turn.empty_at)
             self._host.empty(partition, turn.empty_at)
         if turn.begin_later:
-            self._begin_later()
+            self._send_position_later()
         if turn.trouble is not None:
             self._handle_fault(turn.trouble)
 
@@ -306,7 +310,7 @@ class Following:
             if isinstance(error, StorageFull | StorageFailed):
                 self._write_error = "no space left" if isinstance(error, StorageFull) else error.reason
                 self._host.cannot_write(self._partition)
-            self._interrupt()
+            self._interrupt_and_retry()
 
     def _log_trouble(self, name: str, error: object) -> None:
         event(

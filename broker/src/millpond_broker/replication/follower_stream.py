@@ -98,7 +98,7 @@ class StreamToLeader:
             while not self._followings:
                 self._retry_now.clear()
                 await self._retry_now.wait()
-            if await self._one_stream():
+            if await self._run_one_stream():
                 pause = PAUSE_SECONDS_MIN
             self._retry_now.clear()
             with suppress(TimeoutError):
@@ -106,7 +106,7 @@ class StreamToLeader:
                     await self._retry_now.wait()
             pause = min(2 * pause, PAUSE_SECONDS_MAX)
 
-    async def _one_stream(self) -> bool:
+    async def _run_one_stream(self) -> bool:
         """Open a stream and use it until it breaks. Return whether any message was received."""
         address, me = self._address(), self._me()
         if address is None or me is None:
@@ -122,7 +122,7 @@ class StreamToLeader:
             self._stream = stream
             for following in list(self._followings.values()):
                 following.connected(self._send)
-            await deliver(stream, self._take)
+            await deliver(stream, self._dispatch_messages)
         except StreamClosed as closed:
             event(_log, logging.INFO, "leader_lost", leader=self.leader, error=str(closed))
         finally:
@@ -133,7 +133,7 @@ class StreamToLeader:
                 following.disconnected()
         return self._has_heard
 
-    def _take(self, messages: list[object]) -> None:
+    def _dispatch_messages(self, messages: list[object]) -> None:
         self._has_heard = True
         for message in messages:
             match message:

@@ -25,8 +25,8 @@ OUT_SECONDS: Final = 3.0
 
 
 class FullDisk:
-    """Call `tick` several times a second. `follow_again` is called for each replica whose OUT_SECONDS have
-    passed.
+    """Keeps replicas that cannot write out of service for a while. Call `tick` several times a second.
+    `follow_again` is called for each replica whose OUT_SECONDS have passed.
     """
 
     def __init__(
@@ -37,7 +37,7 @@ class FullDisk:
         self._follow_again = follow_again
         self._out_until: dict[Partition, float] = {}  # at most the partitions of this broker
 
-    def step_aside(self, partition: Partition, topic: TopicImage, state: PartitionImage) -> None:
+    def suspend_replica(self, partition: Partition, topic: TopicImage, state: PartitionImage) -> None:
         """Take a member of the ISR that could not write out of service. If the others are too few to accept
         records, it stays: clients then learn the true cause, and its log can still be read and trimmed.
         """
@@ -52,7 +52,7 @@ class FullDisk:
             self._resign(partition)
 
     def is_out(self, partition: Partition) -> bool:
-        """Whether the replica must not follow now."""
+        """Whether the replica is suspended after a failed write, and must not follow yet."""
         return partition in self._out_until
 
     def tick(self) -> None:

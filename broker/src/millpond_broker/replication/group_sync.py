@@ -114,21 +114,21 @@ class Syncer:
                 await self._idle
             elif block_seconds:
                 await asyncio.sleep(0)  # the event loop never stands still twice in a row
-            records = self._begin()
+            records = self._begin_due_syncs()
             if not self._syncing:
                 continue
             block_seconds = BLOCK_SECONDS_MAX if self._was_quick and records <= FEW_RECORDS else 0.0
             self._began = self._clock.monotonic()
             try:
                 sync = partial(self._group_commit.sync, [*self._syncing.values()])
-                await run_then(self._disk, sync, self._settle, block_seconds)
+                await run_then(self._disk, sync, self._apply_sync_results, block_seconds)
             finally:
                 self._began, self._syncing = None, {}
                 if self._synced is not None:
                     self._synced.set()
                     self._synced = None
 
-    def _begin(self) -> int:
+    def _begin_due_syncs(self) -> int:
         """Move the partitions that are due to `_syncing`. Return the number of their unsynced records."""
         due, self._due, records = self._due, {}, 0
         for partition in due:
@@ -144,7 +144,7 @@ class Syncer:
                 partition.advance()  # the log has synced itself: it does so to remove a refused append
         return records
 
-    def _settle(self, results: Sequence[Synced]) -> None:
+    def _apply_sync_results(self, results: Sequence[Synced]) -> None:
         assert self._began is not None, "a sync is running"
         seconds, self._began = self._clock.monotonic() - self._began, None
         self._was_quick = seconds <= QUICK_SECONDS

@@ -60,9 +60,9 @@ class _Resignation(NamedTuple):
     leader_epoch: int
     partition_epoch: int
 
-    def has_come_true(self, state: PartitionImage, me: Member, floor: int) -> bool:
-        """Whether the metadata show that the request was applied, or that nothing is left to give up (rule
-        12). `floor` is the greatest one that the metadata have had for this replica.
+    def is_applied(self, state: PartitionImage, me: Member, floor: int) -> bool:
+        """Whether the metadata show that the resignation was applied, or that nothing is left to give up
+        (rule 12). `floor` is the greatest one that the metadata have had for this replica.
         """
         if self.leaves:
             return max(floor, dict(state.floors).get(me.broker_id, 0)) > self.partition_epoch
@@ -100,7 +100,9 @@ class Requests:
         request is repeated until the metadata show the result.
         """
         if (found := self._state_of(partition.key)) is not None:
-            self._keep(partition, _Resignation(leaves, partition.last_epoch, found[1].partition_epoch))
+            self._queue_resignation(
+                partition, _Resignation(leaves, partition.last_epoch, found[1].partition_epoch)
+            )
             self._wake.set()
 
     def lead_again(self, partition: Partition, partition_epoch: int) -> None:
@@ -110,7 +112,7 @@ class Requests:
         self._returning[partition] = partition_epoch
         self._wake.set()
 
-    def _keep(self, partition: Partition, wish: _Resignation) -> None:
+    def _queue_resignation(self, partition: Partition, wish: _Resignation) -> None:
         before = self._given_up.get(partition)
         if partition.state is not State.CLOSED and (before is None or wish.leaves or not before.leaves):
             self._given_up[partition] = wish
@@ -132,8 +134,8 @@ class Requests:
             if me is None:
                 continue  # not registered yet, so this broker leads nothing
             # First, because it may make requested ISR changes obsolete.
-            await self._give_up(me)
-            await self._alter(me)
+            await self._send_resignations(me)
+            await self._send_isr_changes(me)
             await self._request_leadership_back(me)
 
     async def _request_leadership_back(self, me: Member) -> None:
@@ -153,7 +155,7 @@ class Requests:
             except MillpondError as error:
                 event(_log, logging.WARNING, "not_elected", partitions=len(elections), error=str(error))
 
-    async def _alter(self, me: Member) -> None:
+    async def _send_isr_changes(self, me: Member) -> None:
         wanted = list(self._wanted.items())[:CHANGES_MAX]
         for partition, _ in wanted:
             del self._wanted[partition]
@@ -181,17 +183,17 @@ class Requests:
                 partition.altered(isr, outcome)
             return
         assert isinstance(refused, tuple), "the result lists the refused items"
-        outcomes = dict(map(_outcome, refused))
+        outcomes = dict(map(_position_and_outcome, refused))
         for position, (partition, isr) in enumerate(wanted):
             partition.altered(isr, outcomes.get(position, AlterOutcome.ACCEPTED))
 
-    async def _give_up(self, me: Member) -> None:
+    async def _send_resignations(self, me: Member) -> None:
         image = self._metadata.image
         items, asked = [], []
         for partition, wish in list(self._given_up.items())[:CHANGES_MAX]:
             del self._given_up[partition]  # first, so that a new request in the meantime is kept
             state = _state_of(image, partition)
-            if state is not None and not wish.has_come_true(state, me, partition.floor):
+            if state is not None and not wish.is_applied(state, me, partition.floor):
                 seen = state.partition_epoch
                 items.append(GiveUp(partition.topic_id, partition.name.partition, seen, wish.leaves))
                 asked.append((partition, wish))
@@ -206,7 +208,7 @@ class Requests:
             assert isinstance(refused, tuple), "the result lists the refused items"
             failed = [item.position for item in refused]
         for position in failed:
-            self._keep(*asked[position])
+            self._queue_resignation(*asked[position])
 
 
 def _state_of(image: MetadataImage, partition: Partition) -> PartitionImage | None:
@@ -216,7 +218,7 @@ def _state_of(image: MetadataImage, partition: Partition) -> PartitionImage | No
     return topic.partitions[partition.name.partition]
 
 
-def _outcome(item: RefusedItem) -> tuple[int, AlterOutcome]:
+def _position_and_outcome(item: RefusedItem) -> tuple[int, AlterOutcome]:
     match item.refused.error:
         case IneligibleReplica():
             return item.position, AlterOutcome.INELIGIBLE

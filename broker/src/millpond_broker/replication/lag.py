@@ -26,7 +26,7 @@ KNOWN_MAX: Final = 10_000
 """The maximum number of partitions for which a `LagReader` caches a timestamp."""
 
 
-def hidden_in(partition: Partition) -> Callable[[int, int], int]:
+def hidden_offset_counter(partition: Partition) -> Callable[[int, int], int]:
     """Return a function that counts the offsets in a range that readers do not see. See `LogTransactions`."""
     log = partition.log
     return _count_nothing if log is None else log.producers.transactions.count_hidden
@@ -36,8 +36,8 @@ def _count_nothing(_start: int, _end: int) -> int:
     return 0
 
 
-class _SameTime(NamedTuple):
-    """Records that follow each other and have the same timestamp."""
+class _TimestampRun(NamedTuple):
+    """A range of consecutive records that have the same timestamp."""
 
     start: int
     end: int
@@ -51,7 +51,9 @@ def lag_at(partition: Partition, next_offset: int) -> Lag:
     return _lag_at(partition, next_offset, None)[0]
 
 
-def _lag_at(partition: Partition, next_offset: int, known: _SameTime | None) -> tuple[Lag, _SameTime | None]:
+def _lag_at(
+    partition: Partition, next_offset: int, known: _TimestampRun | None
+) -> tuple[Lag, _TimestampRun | None]:
     bounds, _ = partition.offsets(None)
     offset = max(next_offset, bounds.log_start)
     records = partition.leading()[0].producers.transactions.count_records(offset, bounds.high_watermark)
@@ -62,7 +64,7 @@ def _lag_at(partition: Partition, next_offset: int, known: _SameTime | None) -> 
     return Lag(records, None if known is None else known.timestamp), known
 
 
-def _first_record(partition: Partition, offset: int) -> tuple[int, _SameTime | None]:
+def _first_record(partition: Partition, offset: int) -> tuple[int, _TimestampRun | None]:
     """Return the offset of the first record from `offset` on, and the run of records known to share its
     timestamp. If no record is found, return the offset that the search has reached, and None.
     """
@@ -79,12 +81,12 @@ def _first_record(partition: Partition, offset: int) -> tuple[int, _SameTime | N
             try:
                 timestamps, offsets = decode_times(stored.batch)
             except CorruptBatch:  # the producer encoded the records badly; the header was checked
-                return offset, _SameTime(offset, header.next_offset, header.base_timestamp)
+                return offset, _TimestampRun(offset, header.next_offset, header.base_timestamp)
             first = bisect_left(offsets, offset)
             if first < len(offsets):
                 is_same = min(timestamps) == max(timestamps)
                 end = header.next_offset if is_same else offset + 1
-                return offsets[first], _SameTime(offset, end, timestamps[first])
+                return offsets[first], _TimestampRun(offset, end, timestamps[first])
             offset = header.next_offset
     return offset, None
 
@@ -110,7 +112,7 @@ class Counter:
         return round(lag.seconds(self._now_ms) * 1000), records, first
 
     def held(self) -> int:
-        """Return how many records are unreadable only because of open transactions before them."""
+        """Return how many records consumers cannot read yet because an open transaction precedes them."""
         return self._transactions.count_held(self._bounds.high_watermark)
 
     def shifted(self, offset: int, records: int) -> int:
@@ -127,7 +129,7 @@ class LagReader:
 
     def __init__(self, partitions: ReplicaManager) -> None:
         self._partitions = partitions
-        self._known: dict[tuple[bytes, int], tuple[Leader[Any], _SameTime | None]] = {}
+        self._known: dict[tuple[bytes, int], tuple[Leader[Any], _TimestampRun | None]] = {}
         """The cached timestamps, each with the leadership in which it was read: under another leader the
         records may differ.
         """

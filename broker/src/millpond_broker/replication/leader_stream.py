@@ -87,7 +87,7 @@ class CatchUpThrottle:
         return self._throttle.wait_ms(self._clock.monotonic() * 1000) / 1000
 
     def took(self, size_bytes: int) -> None:
-        """Count bytes that were pushed."""
+        """Charge pushed bytes to the catch-up rate."""
         self._throttle.took(size_bytes, self._clock.monotonic() * 1000)
 
 
@@ -134,8 +134,8 @@ class StreamToFollower:
     async def run(self, messages: list[object]) -> None:
         """Serve the stream until it is closed. `messages` were received together with the first one."""
         try:
-            self._take_all(messages)
-            await deliver(self._stream, self._take_all)
+            self._handle_messages(messages)
+            await deliver(self._stream, self._handle_messages)
         except StreamClosed:
             if self._failure is not None:
                 raise self._failure from None
@@ -151,7 +151,7 @@ class StreamToFollower:
 
     # --- messages of the follower ---------------------------------------------------------------------
 
-    def _take_all(self, messages: list[object]) -> None:
+    def _handle_messages(self, messages: list[object]) -> None:
         for message in messages:
             match message:
                 case Acknowledged(topic_id, number, acknowledgement):
@@ -214,14 +214,14 @@ class StreamToFollower:
                     return
                 if (turn := credit.take()) is None:
                     return
-                if not self._is_paced(turn.key) and (size := self._push(*turn)) is not None:
+                if not self._defer_if_throttled(turn.key) and (size := self._push(*turn)) is not None:
                     left_bytes -= size + PUSH_COST_BYTES
         except Exception as error:  # a callback of the event loop: raised by `run`, in the owner's task
             self._failure = error
             self._stream.close()
 
-    def _is_paced(self, key: Key) -> bool:
-        """Whether a partition that is catching up has to wait. It is scheduled again."""
+    def _defer_if_throttled(self, key: Key) -> bool:
+        """Whether a catching-up partition must wait for its throttle. If so, it is scheduled again."""
         partition = self._find(key)
         if partition is None or partition.is_in_sync(self._member.broker_id):
             self._throttles.pop(key, None)
@@ -301,8 +301,8 @@ class StreamsToFollowers:
         self._throttle = throttle
         # One stream for each other broker.
         self._current: dict[int, StreamToFollower] = {}
-        self._owed = _Owed(lambda: TELL_RACKS_SECONDS if has_racks() else TELL_SECONDS)
-        self._owed_internal = _Owed(lambda: TELL_INTERNAL_SECONDS)
+        self._owed = _HighWatermarkNotifier(lambda: TELL_RACKS_SECONDS if has_racks() else TELL_SECONDS)
+        self._owed_internal = _HighWatermarkNotifier(lambda: TELL_INTERNAL_SECONDS)
 
     async def serve(self, stream: PeerStream) -> None:
         """Serve a stream that another broker has opened, until it is closed."""
@@ -315,7 +315,7 @@ class StreamsToFollowers:
             return
         current = self._current.get(first.broker_id)
         if current is not None:
-            if _rank(current.hello) >= _rank(first):
+            if _stream_order(current.hello) >= _stream_order(first):
                 return  # a newer stream has overtaken this one (rule 37)
             current.close()
         served = self._current[first.broker_id] = StreamToFollower(stream, first, self._find, self._throttle)
@@ -332,7 +332,7 @@ class StreamsToFollowers:
             if (stream := self._current.get(follower)) is not None:
                 stream.ready(partition)
 
-    def tell_later(self, partition: Partition) -> None:
+    def announce_high_watermark(self, partition: Partition) -> None:
         """Send a new high watermark soon, unless batches carry it before."""
         if self._current:
             (self._owed_internal if is_internal(partition.topic_id) else self._owed).add(partition)
@@ -343,7 +343,7 @@ class StreamsToFollowers:
         self._owed_internal.close()
 
 
-class _Owed:
+class _HighWatermarkNotifier:
     """Sends new high watermarks to followers after a delay, unless a push has carried them by then."""
 
     def __init__(self, seconds: Callable[[], float]) -> None:
@@ -357,9 +357,9 @@ class _Owed:
         if partition not in self._since:
             self._since[partition] = partition.high_watermark
         if self._telling is None:
-            self._telling = asyncio.get_running_loop().call_later(self._seconds(), self._tell)
+            self._telling = asyncio.get_running_loop().call_later(self._seconds(), self._notify_followers)
 
-    def _tell(self) -> None:
+    def _notify_followers(self) -> None:
         self._telling = None
         since, self._since = self._since, {}
         for partition, high_watermark in since.items():
@@ -373,5 +373,5 @@ class _Owed:
             self._telling.cancel()
 
 
-def _rank(hello: Hello) -> tuple[int, int]:
+def _stream_order(hello: Hello) -> tuple[int, int]:
     return hello.broker_epoch, hello.number

@@ -22,7 +22,7 @@ from millpond_broker.storage.files import Files
 from millpond_broker.storage.inventory import Inventory, KnownEnd
 from millpond_broker.storage.log import Log, LogOptions
 from millpond_broker.storage.mending import Mending
-from millpond_broker.storage.missing import Missing, go_on, known_of, open_log
+from millpond_broker.storage.missing import Missing, go_on, inventory_entry_of, open_log
 from millpond_broker.system import Blocking
 
 _log: Final = logging.getLogger(__name__)
@@ -56,7 +56,7 @@ class Clear:
 
 @dataclass(frozen=True, slots=True)
 class Mend:
-    """Put a mended segment in the place of the damaged one, and open the log again (rule 48)."""
+    """Replace the damaged segment by the repaired one, and open the log again (rule 48)."""
 
     mending: Mending
 
@@ -124,9 +124,9 @@ class LogWork:
         """Carry out operations until cancelled. Running ones are finished."""
         async with asyncio.TaskGroup() as tasks:
             for number in range(self._at_once):
-                tasks.create_task(self._work(), name=f"log work {number}")
+                tasks.create_task(self._run_worker(), name=f"log work {number}")
 
-    async def _work(self) -> None:
+    async def _run_worker(self) -> None:
         while True:
             await self._wake.wait()
             self._wake.clear()
@@ -134,11 +134,11 @@ class LogWork:
             while (
                 partition := next((one for one in self._due if one not in self._under_way), None)
             ) is not None:
-                await self._do_one(partition, self._due.pop(partition))
+                await self._run_and_report(partition, self._due.pop(partition))
 
     @property
     def inventory(self) -> Inventory:
-        """The record of which logs should exist, and of what they lost."""
+        """The inventory, which lists the logs that should exist and the records that they have lost."""
         assert self._inventory is not None, "`names` has read it"
         return self._inventory
 
@@ -151,7 +151,7 @@ class LogWork:
 
         return await self._disk.run(read)
 
-    async def note_ends(self, partitions: Iterable[Partition]) -> None:
+    async def record_log_ends(self, partitions: Iterable[Partition]) -> None:
         """Record in the inventory where these logs end and which losses are still to be reported. The timing
         does not matter.
         """
@@ -165,7 +165,7 @@ class LogWork:
                 or partition.missing is not None
             ):
                 continue
-            inventory.note(log.directory.name, known_of(log))
+            inventory.note(log.directory.name, inventory_entry_of(log))
             if inventory.lost(log.directory.name) != partition.lost_records:
                 inventory.note_lost(log.directory.name, partition.lost_records)
         try:
@@ -175,7 +175,9 @@ class LogWork:
 
     async def open_all(self, partitions: Iterable[Partition], options: LogOptions) -> None:
         """Open all these logs. Must be called before `run`."""
-        await self._for_each_partition(partitions, lambda partition: self._do_one(partition, Open(options)))
+        await self._for_each_partition(
+            partitions, lambda partition: self._run_and_report(partition, Open(options))
+        )
         await self._disk.run(self.inventory.begin)
 
     async def open_missing(self, partitions: Sequence[Partition], options: LogOptions) -> None:
@@ -184,7 +186,9 @@ class LogWork:
         """
         for partition in partitions:
             self.inventory.note(self.directory_of(partition).name, KnownEnd(0, 0, 0))
-        await self._for_each_partition(partitions, lambda partition: self._do_one(partition, Open(options)))
+        await self._for_each_partition(
+            partitions, lambda partition: self._run_and_report(partition, Open(options))
+        )
 
     async def _for_each_partition(
         self, partitions: Iterable[Partition], call: Callable[[Partition], Coroutine[None, None, None]]
@@ -199,7 +203,7 @@ class LogWork:
             for _ in range(self._at_once):
                 tasks.create_task(some())
 
-    async def _do_one(self, partition: Partition, work: Work) -> None:
+    async def _run_and_report(self, partition: Partition, work: Work) -> None:
         assert partition not in self._under_way, "operations on one log do not overlap"
         self._under_way.add(partition)
         try:
@@ -338,7 +342,7 @@ class LogWork:
     async def _delete(self, partition: Partition, log: Log | None) -> None:
         if log is not None:
             log.abandon()
-        await self._remove(self.directory_of(partition))
+        await self._remove_log_directory(self.directory_of(partition))
 
     async def close_all(self, partitions: Mapping[Partition, int | None]) -> None:
         """Close the logs. Each becomes durable and is marked as complete under its broker epoch; None leaves
@@ -366,14 +370,14 @@ class LogWork:
         def close() -> None:
             log.close(broker_epoch)
             if partition.missing is None and log.corruption is None:
-                self.inventory.note(log.directory.name, known_of(log))
+                self.inventory.note(log.directory.name, inventory_entry_of(log))
 
         try:
             await self._disk.run(close)
         except MillpondError as error:
             event(_log, logging.ERROR, "log_not_closed", log=str(log.directory), error=str(error))
 
-    async def remove_unknown(self, known: frozenset[str]) -> None:
+    async def remove_logs_of_unknown_topics(self, known: frozenset[str]) -> None:
         """Delete the logs of all topics except those given by their ids in hex, since their deletion was
         interrupted. This broker has registered by now, and so reported which logs are missing.
         """
@@ -384,9 +388,9 @@ class LogWork:
         for name in await self._disk.run(lambda: self._files.list(self._directory.partitions)):
             topic_id = topic_id_of(name)
             if topic_id is not None and topic_id not in known:
-                await self._remove(self._directory.partitions / name)
+                await self._remove_log_directory(self._directory.partitions / name)
 
-    async def _remove(self, where: Path) -> None:
+    async def _remove_log_directory(self, where: Path) -> None:
         def remove() -> None:
             self.inventory.forget(where.name)
             remove_log(self._files, where)

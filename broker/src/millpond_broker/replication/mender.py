@@ -38,7 +38,7 @@ AGAIN_SECONDS_MAX: Final = 15.0
 
 
 @dataclass(slots=True)
-class _Case:
+class _MendingAttempts:
     """The attempts to mend one damaged log."""
 
     log: Log
@@ -74,7 +74,7 @@ class Mender:
         self._name = name
         self._lenders = lenders
         self._place_again = place_again
-        self._cases: dict[Partition, _Case] = {}  # at most the partitions of this broker
+        self._cases: dict[Partition, _MendingAttempts] = {}  # at most the partitions of this broker
         self._mendings = 0
         self._wake = asyncio.Event()
 
@@ -87,7 +87,7 @@ class Mender:
             # Damage at the same offset that was mended last cannot be cured by mending.
             assert log.corruption is not None, "only a damaged log is mended"
             is_in_vain = partition.mended_at == log.corruption.offset and log.recovery.corruption is not None
-            case = _Case(log, self._clock.monotonic())
+            case = _MendingAttempts(log, self._clock.monotonic())
             if is_in_vain:
                 case.attempts, case.due_at = ATTEMPTS_BEFORE_COPY, case.due_at + AGAIN_SECONDS_MAX
             self._cases[partition] = case
@@ -103,17 +103,17 @@ class Mender:
                         await self._wake.wait()
                 self._wake.clear()
                 for partition, case in list(self._cases.items()):
-                    await self._look_at(partition, case)
+                    await self._mend_if_due(partition, case)
         finally:
             await self._others.close()
 
-    async def _look_at(self, partition: Partition, case: _Case) -> None:
+    async def _mend_if_due(self, partition: Partition, case: _MendingAttempts) -> None:
         if self._work.is_due(partition) or self._cases[partition] is not case:
             return
         log = case.log
         if partition.log is not log or log.corruption is None or partition.state is State.CLOSED:
             del self._cases[partition]
-        elif self._is_idle(partition, log) and case.due_at <= self._clock.monotonic():
+        elif self._can_mend_now(partition, log) and case.due_at <= self._clock.monotonic():
             try:
                 await self._mend(partition, log)
             except (Unmendable, UnsupportedFormat, OSError) as error:
@@ -123,7 +123,7 @@ class Mender:
             case.attempts += 1
             self._place_again(partition.key)
 
-    def _is_idle(self, partition: Partition, log: Log) -> bool:
+    def _can_mend_now(self, partition: Partition, log: Log) -> bool:
         """Whether the log is still the damaged one, and nothing else is about to change it."""
         return (
             partition.log is log
@@ -137,7 +137,7 @@ class Mender:
         if not self._lenders(partition.key):
             raise Unmendable("no other replica runs a version that lends batches")
         await self._cleaner.forget(partition)
-        if not self._is_idle(partition, log):
+        if not self._can_mend_now(partition, log):
             return
         self._mendings += 1
         damage, generation = log.corruption, log.generation
@@ -152,7 +152,7 @@ class Mender:
         except (Unmendable, UnsupportedFormat, OSError):
             await self._disk.run(mending.discard)
             raise
-        if damage is None or log.generation != generation or not self._is_idle(partition, log):
+        if damage is None or log.generation != generation or not self._can_mend_now(partition, log):
             await self._disk.run(mending.discard)
             return
         partition.mended_at = damage.offset

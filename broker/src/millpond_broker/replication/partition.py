@@ -74,11 +74,11 @@ class AckReceiver(Protocol):
     """Receives the acknowledgement of a batch."""
 
     def settle(self, error: MillpondError | None) -> None:
-        """Receive the outcome, once: the batch is stored as its acks require, or that will never be known."""
+        """Receive the outcome, once: None if the batch is stored as its acks require, else the error."""
 
 
 class WaitingCaller:
-    """Implements `AckReceiver` for a caller that waits for replicas: to trim their logs, say."""
+    """An `AckReceiver` that completes a future, for a caller that awaits the replicas."""
 
     def __init__(self, done: asyncio.Future[None]) -> None:
         self.done = done
@@ -101,7 +101,7 @@ class Watcher(Protocol):
 
 @dataclass(slots=True)
 class Appended:
-    """The position of a batch. `settled` means that it needs no further acknowledgement."""
+    """The result of producing a batch. `settled` means that it needs no further acknowledgement."""
 
     base_offset: int
     records: int
@@ -162,9 +162,9 @@ class PartitionHost(Protocol):
         """
 
     def push(self, partition: Partition, followers: list[int]) -> None:
-        """The partition has something to send to these followers."""
+        """Schedule a push of the partition to these followers."""
 
-    def tell_later(self, partition: Partition) -> None:
+    def announce_high_watermark(self, partition: Partition) -> None:
         """The high watermark has moved. Call `owe` soon, unless the followers learn of it before."""
 
 
@@ -283,7 +283,7 @@ class Partition:
             self.log.call(self.name)
 
     def opened(self, log: Log) -> None:
-        """The log was opened, truncated, or opened again."""
+        """Adopt a log that was just opened, truncated or reopened, and update the known high watermark."""
         self.log = log
         known = max(self.known_high_watermark, log.high_watermark)
         self.known_high_watermark = max(log.log_start, min(known, log.durable_end))
@@ -322,7 +322,7 @@ class Partition:
         self._step_down(error)
 
     def _with_broker_id(self, error: MillpondError) -> MillpondError:
-        """Return an error of the disk with this broker in it, since all brokers may have the same paths."""
+        """Add this broker's id to the path in a storage error, since all brokers may have the same paths."""
         if isinstance(error, StorageFull | StorageFailed):
             path = f"{error.path} on broker {self._host.broker_id}"
             if isinstance(error, StorageFull):
@@ -421,8 +421,8 @@ class Partition:
         )
 
     def mark(self, transaction: Transaction, answer: AckReceiver, *, is_committed: bool) -> bool:
-        """Write how a transaction has ended, unless the log says so already (rule 20). Return whether all
-        replicas in sync have it; if not, `answer` is called later. Raises as `produce`.
+        """Append the commit or abort marker of a transaction, unless the log has it already (rule 20). Return
+        whether all replicas in sync have it; if not, `answer` is called later. Raises as `produce`.
         """
         log, leader = self.leading()
         leader.check_in_sync(has_lease=self._host.has_lease())
@@ -442,7 +442,7 @@ class Partition:
                 self._host.request_sync(self)  # this also schedules the repair of failed logs
             raise self._with_broker_id(error) from None
         except CorruptBatch as error:
-            raise self._unreadable(error) from None
+            raise self._handle_read_error(error) from None
         self._latest.add(*appended, log.last_append)
         metrics = self._metrics
         metrics.append_seconds.observe(self._clock.monotonic() - began)
@@ -453,7 +453,9 @@ class Partition:
         return appended.base_offset
 
     def advance(self) -> None:
-        """The log was appended to, synced or trimmed: acknowledge, push and wake accordingly."""
+        """Send acknowledgements and pushes, and wake readers, after the log was appended to, synced or
+        trimmed.
+        """
         log, leader = self.log, self.leader
         if self.following is not None:
             self.following.advance()
@@ -480,7 +482,7 @@ class Partition:
         if step.high_watermark_moved:
             if self._watchers:
                 self._wake_watchers()
-            self._host.tell_later(self)
+            self._host.announce_high_watermark(self)
 
     def _lease_expired_error(self, outcome: Outcome) -> NotLeader | None:
         """Return an error if the lease has expired, since another broker may lead by now (rule 39)."""
@@ -522,7 +524,7 @@ class Partition:
             self._apply_effects(self.leader.acknowledged(sender, acknowledgement, self._monotonic_ms()))
 
     def lost(self, sender: Member, leader_epoch: int, session: int) -> None:
-        """The stream of a follower's session was closed."""
+        """End a follower's session because its stream was closed."""
         if self.leader is not None and self.leader.term.leader_epoch == leader_epoch:
             self._apply_effects(self.leader.lost(sender, session, self._monotonic_ms()))
 
@@ -557,14 +559,14 @@ class Partition:
         try:
             return log.read_framed(offset, bytes_max, log.log_end)
         except (StorageFailed, CorruptBatch) as error:
-            raise self._unreadable(error) from None
+            raise self._handle_read_error(error) from None
 
     def owe(self, high_watermark: int) -> None:
-        """Tell the followers this high watermark unless a push already has."""
+        """Push this high watermark to the followers that have not received it yet."""
         if self.leader is not None and (followers := self.leader.owe(high_watermark)):
             self._host.push(self, followers)
 
-    def _unreadable(self, error: StorageFailed | CorruptBatch) -> MillpondError:
+    def _handle_read_error(self, error: StorageFailed | CorruptBatch) -> MillpondError:
         """Handle a damaged log: the replica resigns if there are others (rule 15), and the damaged part is
         not read. Return the error for the caller, which may retry if another replica can lead soon.
         """
@@ -599,7 +601,7 @@ class Partition:
         try:
             batches = log.read(offset, bytes_max, below)
         except (StorageFailed, CorruptBatch) as error:
-            raise self._unreadable(error) from None
+            raise self._handle_read_error(error) from None
         self._metrics.fetch_read_seconds.observe(self._clock.monotonic() - began)
         return batches
 
@@ -621,11 +623,15 @@ class Partition:
         return Bounds(log.log_start, end, log.log_end)
 
     def stable_bounds(self) -> Bounds:
-        """As `bounds`, for a reader of committed records."""
+        """Return the bounds with the last stable offset as the high watermark, for a reader of committed
+        records.
+        """
         return self.bounds(self.stable_end)
 
     def diverged_at(self, offset: int, leader_epoch: int) -> int | None:
-        """See `LeaderEpochs`. Raises NotLeader, also if the epoch is later than that of this leadership."""
+        """Return the offset from which this log lacks records that a reader has read, or None. Raises
+        NotLeader, also if the epoch is later than that of this leadership.
+        """
         log, leader = self.leading()
         if leader_epoch > leader.term.leader_epoch:
             raise NotLeader(topic=self.name.topic, partition=self.name.partition)
@@ -643,13 +649,13 @@ class Partition:
         if not self._host.has_lease():
             name = f"{self.name.topic}-{self.name.partition}"
             raise BrokerNotReady(reason=f"no controller answers this broker; another may lead {name} by now")
-        if not leader.answers_offsets:
+        if not leader.can_report_offsets:
             raise BrokerNotReady(reason=f"{self.name.topic}-{self.name.partition} has a new leader")
         try:
             end = self.stable_end if is_committed else leader.high_watermark
             found = None if timestamp is None else log.find_time(timestamp, end)
         except (StorageFailed, CorruptBatch) as error:
-            raise self._unreadable(error) from None
+            raise self._handle_read_error(error) from None
         return self.bounds(end), None if found is None else found[0]
 
     def watch(self, watcher: Watcher) -> None:
@@ -661,7 +667,7 @@ class Partition:
         self._watchers.pop(watcher, None)
 
     def followed(self) -> None:
-        """The high watermark that the leader tells has moved."""
+        """Wake the readers of this follower, after its high watermark has moved or its stream has closed."""
         if self._watchers:
             self._wake_watchers()
 
@@ -702,7 +708,7 @@ class Partition:
         """How long an appended batch may wait for its sync."""
         return 0.0 if self.options.waits_for_sync else self.options.flush_interval_ms / 1000
 
-    async def trimmed_everywhere(self, log_start: int) -> None:
+    async def wait_until_isr_trimmed(self, log_start: int) -> None:
         """Wait until all in-sync replicas have trimmed their logs; before that, a fail-over could bring back
         deleted records (rule 7). The caller sets the time-out. Raises the errors of `leading` if the
         leadership ends.
@@ -734,7 +740,7 @@ class Partition:
             fields = {"from_offset": start, "next_offset": log.log_start, "why": why}
             event(_log, logging.INFO, "records_deleted", log=str(self.name), **fields)
 
-    def followed_start(self, log: Log, leaders_start: int) -> int:
+    def log_start_to_follow(self, log: Log, leaders_start: int) -> int:
         """Return the offset before which this follower deletes its records (rule 45).
 
         Normally that is `leaders_start`, the leader's first offset. If only other brokers' clocks say that

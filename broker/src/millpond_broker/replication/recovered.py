@@ -11,7 +11,7 @@ from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.replication.partition import Key, Partition
 
 
-def seats_of(image: MetadataImage, broker_id: int) -> Iterator[tuple[Key, TopicImage]]:
+def partitions_relying_on(image: MetadataImage, broker_id: int) -> Iterator[tuple[Key, TopicImage]]:
     """Yield the partitions in whose ISR or ELR this broker is, so that its log is relied on."""
     for topic_id, topic in image.topics.items():
         for number, state in enumerate(topic.partitions):

@@ -47,7 +47,7 @@ class ReplicaRepair:
         self._me = me
         self._state_of = state_of
 
-    def gives_up_as_corrupt(self, partition: Partition, state: PartitionImage) -> bool:
+    def give_up_if_corrupt(self, partition: Partition, state: PartitionImage) -> bool:
         """Whether the log is damaged and other replicas exist, so that this one must not lead. It then leaves
         the ISR and the ELR (rule 15), which takes the partition offline if no other member is left. If it
         continued to lead, the other replicas would truncate records that they still have. Without other
@@ -61,7 +61,7 @@ class ReplicaRepair:
             self._requests.give_up(partition, leaves=True)
         return True
 
-    def leads_again(self, partition: Partition, log: Log, state: PartitionImage) -> None:
+    def lead_again_if_mended(self, partition: Partition, log: Log, state: PartitionImage) -> None:
         """Request the leadership of a partition that went offline with this replica, if its log has been
         mended.
         """
@@ -74,9 +74,9 @@ class ReplicaRepair:
         ):
             self._requests.lead_again(partition, state.partition_epoch)
 
-    def goes_on_without(self, partition: Partition, log: Log, state: PartitionImage) -> bool:
-        """Whether the leader's log lacks records that no replica can provide. It then continues without
-        them.
+    def skip_missing_records(self, partition: Partition, log: Log, state: PartitionImage) -> bool:
+        """Skip the missing records if the leader's log lacks some that no replica can provide. Return whether
+        that was scheduled.
         """
         is_only = set(state.replicas) == {self._broker_id}
         found = log.corruption
@@ -85,7 +85,7 @@ class ReplicaRepair:
         self._work.ask(partition, SkipMissing())
         return True
 
-    def resigns_to_go_on(self, partition: Partition, state: PartitionImage) -> bool:
+    def resign_if_files_missing(self, partition: Partition, state: PartitionImage) -> bool:
         """Whether the only replica leads and lacks files. It then resigns, and continues in its next
         epoch.
         """
@@ -96,8 +96,8 @@ class ReplicaRepair:
         return True
 
     def gives_up(self, partition: Partition, state: PartitionImage) -> bool:
-        """Whether other members of the ISR or the ELR have the acknowledged records. This replica then leaves
-        both.
+        """Leave the ISR and the ELR if they have other members, which hold the acknowledged records. Return
+        whether there are such members.
         """
         me = self._broker_id
         seats = {*state.isr, *state.elr}
@@ -107,7 +107,7 @@ class ReplicaRepair:
             self._requests.give_up(partition, leaves=True)
         return True
 
-    def lacks_what_it_had(self, partition: Partition, state: PartitionImage) -> bool:
+    def handle_unreported_loss(self, partition: Partition, state: PartitionImage) -> bool:
         """Whether the log lost records after this broker had registered, while the ISR or the ELR relies on
         them (rule 15). The replica then takes no part until it has left both. The last member waits for a
         restart, which reports the loss. If there are no other replicas, it continues.
@@ -147,7 +147,9 @@ class ReplicaRepair:
             self._requests.give_up(partition, leaves=True)
 
     def has_led_in_this_epoch(self, partition: Partition) -> bool:
-        """Whether the log must not be truncated before the next leader epoch (rule 12)."""
+        """Whether this replica has led in the current leader epoch, so that its log must not be truncated
+        before the next one (rule 12).
+        """
         found = self._state_of(partition.key)
         if found is None or found[1].leader != self._broker_id:
             return False

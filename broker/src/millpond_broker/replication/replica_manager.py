@@ -47,7 +47,7 @@ from millpond_broker.peers.control_messages import Borrow, Coordinated
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.peers.port import PeerStream, PeerStreams
 from millpond_broker.replication.cleaner import BlockingCleaning, Cleaner, Cleaning
-from millpond_broker.replication.disk_stalls import Stalls
+from millpond_broker.replication.disk_stalls import DiskStalls
 from millpond_broker.replication.follower import Following
 from millpond_broker.replication.follower_stream import StreamToLeader
 from millpond_broker.replication.full_disk import FullDisk
@@ -57,7 +57,7 @@ from millpond_broker.replication.leader_stream import CatchUpThrottle, StreamsTo
 from millpond_broker.replication.log_tasks import Clear, Delete, LogWork, Mend, Open, Truncate, Work
 from millpond_broker.replication.mender import Mender
 from millpond_broker.replication.partition import Key, Partition, PartitionOptions, State
-from millpond_broker.replication.recovered import Recovered, seats_of
+from millpond_broker.replication.recovered import Recovered, partitions_relying_on
 from millpond_broker.replication.repair import ReplicaRepair
 from millpond_broker.replication.scrubber import Scrubber, ScrubOptions
 from millpond_broker.replication.troubles import Troubles
@@ -135,7 +135,7 @@ class ReplicaManager:
         self._work = LogWork(files, directory, disk, self.syncer, done, cleaner=self.cleaner, at_once=at_once)
         self._requests = Requests(metadata, self._me, self._state_of)
         resign = partial(self.give_up, leaves=False)
-        self._stalls = Stalls(self.syncer, lambda: list(self), resign)
+        self._stalls = DiskStalls(self.syncer, lambda: list(self), resign)
         self._full_disk = FullDisk(clock, resign, self._follow_again)
         self._repair = ReplicaRepair(
             options.broker_id,
@@ -152,7 +152,10 @@ class ReplicaManager:
         self._followers = StreamsToFollowers(
             self._held.get, throttle, lambda: any(broker.rack for broker in self._image.brokers.values())
         )
-        self.push, self.tell_later = self._followers.push, self._followers.tell_later
+        self.push, self.announce_high_watermark = (
+            self._followers.push,
+            self._followers.announce_high_watermark,
+        )
         self._image: MetadataImage = EMPTY
         # One stream for each broker that was ever followed.
         self._leaders: dict[int, StreamToLeader] = {}
@@ -190,7 +193,7 @@ class ReplicaManager:
             disk=self._disk,
             clock=self._clock,
             name=self._options.incarnation.hex(),
-            lenders=self._lenders,
+            lenders=self._replicas_to_borrow_from,
             place_again=self._place_again,
         )
 
@@ -251,12 +254,12 @@ class ReplicaManager:
         await self._work.open_all(list(self._held.values()), log_options_of(TopicConfig()))
         return Recovered.of(self._held.values())
 
-    async def recover_seats(
+    async def recover_missing_logs(
         self, latest: Callable[[], Awaitable[MetadataImage]]
     ) -> tuple[TruncationReport, ...]:
         """If the inventory was not complete, find missing logs by the metadata, before registering."""
         is_known = self._work.inventory.was_complete or self._directory.is_new
-        seats = () if is_known else seats_of(await latest(), self._options.broker_id)
+        seats = () if is_known else partitions_relying_on(await latest(), self._options.broker_id)
         missing = [
             self._new_partition(key, topic.name, topic.config)
             for key, topic in seats
@@ -288,11 +291,11 @@ class ReplicaManager:
             await asyncio.sleep(TICK_SECONDS)
             self._stalls.tick()
             self._full_disk.tick()
-            self._spare_descriptors()
+            self._close_idle_files_if_needed()
             for partition in list(self._held.values()):
                 partition.tick()
 
-    def _spare_descriptors(self) -> None:
+    def _close_idle_files_if_needed(self) -> None:
         if self._lacks_descriptors():
             for partition in self._held.values():
                 if partition.log is not None:
@@ -303,7 +306,7 @@ class ReplicaManager:
         await self._followers.serve(stream)
 
     async def lend(self, asked: Borrow) -> Coordinated:
-        """Answer another replica that asks for batches to mend its log with."""
+        """Return batches to another replica that needs them to repair its log."""
         return await self._mender.lend(self._held.get((asked.topic_id, asked.partition)), asked.offset)
 
     async def reached(self, version: int) -> None:
@@ -317,7 +320,9 @@ class ReplicaManager:
 
     async def remove_orphans(self) -> None:
         """Delete logs of topics that are not in the metadata, including logs that could not be opened."""
-        await self._work.remove_unknown(frozenset(topic_id.hex() for topic_id in self._image.topics))
+        await self._work.remove_logs_of_unknown_topics(
+            frozenset(topic_id.hex() for topic_id in self._image.topics)
+        )
 
     # --- following the metadata -----------------------------------------------------------------------
 
@@ -344,10 +349,10 @@ class ReplicaManager:
             for topic_id in changed:
                 if (topic := image.topics.get(topic_id)) is not None:
                     for number, state in topic.changed_since(known.get(topic_id)):
-                        self._place((topic_id, number), topic, state)
+                        self._assign_role((topic_id, number), topic, state)
             if is_new or any(_may_lose_replicas(known.get(key), image.topics.get(key)) for key in changed):
-                for key in [key for key in self._held if not self._is_ours(key)]:
-                    self._drop(self._held[key])
+                for key in [key for key in self._held if not self._is_assigned_here(key)]:
+                    self._drop_partition(self._held[key])
         self._signal_progress()
 
     def _note_losses_reported(self) -> None:
@@ -358,11 +363,11 @@ class ReplicaManager:
 
     def _note_loss_reported(self, partition: Partition, log: Log, *, is_copied: bool = False) -> None:
         try:
-            log.loss_is_told(is_copied=is_copied)
+            log.note_loss_reported(is_copied=is_copied)
         except MillpondError as error:  # reported again at the next start, which does no harm
             event(_log, logging.WARNING, "no_checkpoint", log=str(partition.name), error=str(error))
 
-    def _is_ours(self, key: Key) -> bool:
+    def _is_assigned_here(self, key: Key) -> bool:
         state = self._state_of(key)
         return state is not None and self._options.broker_id in state[1].replicas
 
@@ -376,7 +381,7 @@ class ReplicaManager:
         found = self._state_of(partition.key)
         return () if found is None else found[1].isr
 
-    def _lenders(self, key: Key) -> list[int]:
+    def _replicas_to_borrow_from(self, key: Key) -> list[int]:
         """Return the other replicas that can be asked for batches, those in sync first. A broker of an older
         version would end the stream.
         """
@@ -387,7 +392,7 @@ class ReplicaManager:
         able = [at.broker_id for at in others if at.feature_level >= LENDING_LEVEL and not at.is_lost]
         return sorted(able, key=lambda member: member not in state.isr)
 
-    def _place(self, key: Key, topic: TopicImage, state: PartitionImage) -> None:
+    def _assign_role(self, key: Key, topic: TopicImage, state: PartitionImage) -> None:
         """Assign the role from the metadata to a replica on this broker. While an operation on its log is
         running, the replica can only keep its role; `_log_task_done` calls this again.
         """
@@ -400,7 +405,7 @@ class ReplicaManager:
         partition.configure(shown_name(topic), self._options_for(topic.config), log_options_of(topic.config))
         partition.floor = max(partition.floor, dict(state.floors).get(me, 0))
         if self._work.is_due(partition):
-            if not self._is_as_before(partition, state):
+            if not self._follows_same_epoch(partition, state):
                 self._stand_by(partition, state)
             return
         if partition.log is None:
@@ -410,8 +415,8 @@ class ReplicaManager:
             self._repair.start_over(partition, partition.log, state)
         elif self._is_being_mended(partition, partition.log, state):
             self._stand_by(partition, state)
-            self._repair.gives_up_as_corrupt(partition, state)
-        elif self._repair.lacks_what_it_had(partition, state):
+            self._repair.give_up_if_corrupt(partition, state)
+        elif self._repair.handle_unreported_loss(partition, state):
             self._stand_by(partition, state)
         elif state.leader == me:
             self._lead(partition, partition.log, topic, state)
@@ -419,8 +424,8 @@ class ReplicaManager:
             self._follow(partition, partition.log, state)
         else:
             self._stand_by(partition, state)
-            self._repair.gives_up_as_corrupt(partition, state)
-            self._repair.leads_again(partition, partition.log, state)
+            self._repair.give_up_if_corrupt(partition, state)
+            self._repair.lead_again_if_mended(partition, partition.log, state)
 
     def _is_being_mended(self, partition: Partition, log: Log, state: PartitionImage) -> bool:
         me = self._options.broker_id
@@ -428,7 +433,7 @@ class ReplicaManager:
             return False
         return self._mender.takes(partition, log, can_copy=state.leader not in (None, me))
 
-    def _is_as_before(self, partition: Partition, state: PartitionImage) -> bool:
+    def _follows_same_epoch(self, partition: Partition, state: PartitionImage) -> bool:
         following = partition.following
         return following is not None and following.leader_epoch == state.leader_epoch
 
@@ -444,7 +449,7 @@ class ReplicaManager:
             return
         if partition.last_epoch >= state.leader_epoch:
             return  # the log failed in this epoch, and the replica has resigned (rule 12)
-        if self._repair.gives_up_as_corrupt(partition, state):
+        if self._repair.give_up_if_corrupt(partition, state):
             self._stand_by(partition, state)
             return
         if log.failure is not None:
@@ -452,7 +457,7 @@ class ReplicaManager:
             self._repair_log(partition)
             return
         self._stand_by(partition, state)
-        if self._repair.goes_on_without(partition, log, state):
+        if self._repair.skip_missing_records(partition, log, state):
             return
         if log.durable_end < log.log_start:
             partition.fail(CorruptBatch(reason="no record after the log start is intact", offset=None))
@@ -506,7 +511,7 @@ class ReplicaManager:
             partition, machine, self, known_in=known_in, on_end=lambda: self._unfollow(link, partition)
         )
         partition.follow(following, error)
-        self._stalls.meet(partition)
+        self._stalls.withdraw_if_stalled(partition)
         if log.corruption is not None:
             following.log_corrupt()
         link.add(partition.key, following)
@@ -525,7 +530,7 @@ class ReplicaManager:
                 self._streams,
                 address=lambda: self._peer_address(leader),
                 me=self._me,
-                next_number=self._next_number,
+                next_number=self._next_stream_number,
             )
             if self._tasks is not None:
                 self._tasks.create_task(link.run(), name=f"stream to {leader}")
@@ -535,7 +540,7 @@ class ReplicaManager:
         broker = self._image.brokers.get(broker_id)
         return None if broker is None else broker.peer_address
 
-    def _next_number(self) -> int:
+    def _next_stream_number(self) -> int:
         self._stream_number += 1
         return self._stream_number
 
@@ -563,7 +568,7 @@ class ReplicaManager:
             has_transactions=self._image.feature_level >= TRANSACTIONS_LEVEL,
         )
 
-    def _drop(self, partition: Partition) -> None:
+    def _drop_partition(self, partition: Partition) -> None:
         if partition.state is not State.CLOSED:
             name, found = partition.name, self._state_of(partition.key)
             error: MillpondError = UnknownTopic(topic=name.topic)
@@ -589,19 +594,19 @@ class ReplicaManager:
         if found is None:
             return False
         repair, state = self._repair, found[1]
-        return repair.gives_up_as_corrupt(partition, state) or repair.resigns_to_go_on(partition, state)
+        return repair.give_up_if_corrupt(partition, state) or repair.resign_if_files_missing(partition, state)
 
     def cannot_write(self, partition: Partition) -> None:
-        """Handle a replica that lacks space or descriptors: others go on without it, if they are enough."""
+        """Suspend a replica that lacks disk space or descriptors, if enough other replicas are in sync."""
         found = self._state_of(partition.key)
         if found is not None and self.broker_id in found[1].isr:
-            self._full_disk.step_aside(partition, *found)
+            self._full_disk.suspend_replica(partition, *found)
 
     def _follow_again(self, partition: Partition) -> None:
         if self._held.get(partition.key) is partition and partition.state is not State.CLOSED:
             if partition.following is not None:
                 partition.following.resume()
-                self._stalls.meet(partition)
+                self._stalls.withdraw_if_stalled(partition)
             self._place_again(partition.key)
 
     def _handle_scrubbed_damage(self, partition: Partition) -> None:
@@ -649,12 +654,12 @@ class ReplicaManager:
             self._repair.reopen(partition)
         elif log is None and found is not None:
             self._repair.gives_up(partition, found[1])  # the log could not be opened
-        self._spare_descriptors()
+        self._close_idle_files_if_needed()
         self._signal_progress()
 
     def _place_again(self, key: Key) -> None:
         if self._me() is not None and (state := self._state_of(key)) is not None:
-            self._place(key, *state)
+            self._assign_role(key, *state)
 
     def _repair_log(self, partition: Partition) -> None:
         if partition.spoilt_in is None:
@@ -682,7 +687,9 @@ class ReplicaManager:
         await self._upkeep.run(is_needed)
 
     def end_waits(self) -> None:
-        """No other broker is left to acknowledge batches: their outcome stays unknown (rule 8)."""
+        """Stop leading partitions that need other brokers' acknowledgements, since none is left; waiting
+        batches get an unknown outcome (rule 8).
+        """
         for partition in self._held.values():
             if partition.leader is not None and len(partition.leader.in_sync.maximal) > 1:
                 partition.stand_by(BrokerNotReady(reason="the broker is stopping"))

@@ -45,7 +45,7 @@ class ScrubOptions:
     """The pause before each round."""
 
 
-class _Step(NamedTuple):
+class _ScrubProgress(NamedTuple):
     """How far a segment is intact, and the damage found there, if any."""
 
     position: int
@@ -89,7 +89,7 @@ class Scrubber:
             await self.round(held[at:] + held[:at])
 
     async def round(self, partitions: Iterable[Partition]) -> None:
-        """Read these logs once."""
+        """Verify each of these logs once."""
         left_as_they_are: set[TopicPartition] = set()
         for partition in partitions:
             if (reason := await self._scrub(partition)) is not None:
@@ -134,8 +134,8 @@ class Scrubber:
             self._damaged(partition)
         return True
 
-    async def _scrub_segment(self, directory: Path, info: SegmentInfo) -> _Step:
-        step = _Step(0, info.base_offset)
+    async def _scrub_segment(self, directory: Path, info: SegmentInfo) -> _ScrubProgress:
+        step = _ScrubProgress(0, info.base_offset)
         while step.position < info.size_bytes and step.damage is None:
             step = await self._disk.run(partial(_read_next_part, self._files, directory, info, step))
             await asyncio.sleep(step.cost_bytes / self._options.bytes_per_second)
@@ -150,7 +150,9 @@ def _is_only_appended_to(log: Log, generation: int, info: SegmentInfo) -> bool:
     return now == info or (log.options.compaction is None and now.size_bytes > info.size_bytes)
 
 
-def _read_next_part(files: Files, directory: Path, info: SegmentInfo, before: _Step) -> _Step:
+def _read_next_part(
+    files: Files, directory: Path, info: SegmentInfo, before: _ScrubProgress
+) -> _ScrubProgress:
     position, next_offset, cost_bytes = before.position, before.next_offset, BATCH_COST_BYTES
     try:
         file = files.open(segment_path(directory, info.base_offset))
@@ -163,5 +165,5 @@ def _read_next_part(files: Files, directory: Path, info: SegmentInfo, before: _S
         finally:
             file.close()
     except (BadBatch, UnsupportedFormat, OSError) as error:
-        return _Step(position, next_offset, cost_bytes, str(error))
-    return _Step(position, next_offset, cost_bytes)
+        return _ScrubProgress(position, next_offset, cost_bytes, str(error))
+    return _ScrubProgress(position, next_offset, cost_bytes)

@@ -52,14 +52,14 @@ class Troubles:
 
     def report(self, kind: TroubleKind, partition: TopicPartition | None = None, *, reason: str = "") -> None:
         """Report a problem until it is cleared. Reporting it again replaces the reason."""
-        found = Problem(kind, _name(partition), reason)
+        found = Problem(kind, _partition_label(partition), reason)
         if self._reported.get((kind, found.partition)) != found:
             self._reported[kind, found.partition] = found
             self._update()
 
     def clear(self, kind: TroubleKind, partition: TopicPartition | None = None) -> None:
         """Clear a problem. One that was not reported is ignored."""
-        if self._reported.pop((kind, _name(partition)), None) is not None:
+        if self._reported.pop((kind, _partition_label(partition)), None) is not None:
             self._update()
 
     def look(self, partitions: Iterable[Partition], syncer: Syncer, files: WatchedFiles) -> None:
@@ -73,13 +73,13 @@ class Troubles:
             if leader is not None and not leader.in_sync.has_enough:
                 few[partition.key] = looks = self._few.get(partition.key, 0) + 1
                 if looks > FEW_LOOKS_MIN:
-                    seen.append(_too_few(partition, leader.in_sync.committed))
+                    seen.append(_too_few_in_sync_problem(partition, leader.in_sync.committed))
         self._few = few
         if seen != self._seen:
             self._seen = seen
             self._update()
 
-    def look_at_clock(self, clock: ClusterClock, *, is_serving: bool) -> None:
+    def check_clock_skew(self, clock: ClusterClock, *, is_serving: bool) -> None:
         """Check whether this machine's clock disagrees with the others, or has jumped (rule 45)."""
         report = clock.report()
         if report.is_off:
@@ -112,7 +112,7 @@ class Troubles:
                 event(_log, logging.INFO, "trouble_over", kind=trouble.kind.value)
 
 
-def _name(partition: TopicPartition | None) -> str:
+def _partition_label(partition: TopicPartition | None) -> str:
     return "" if partition is None else f"{partition.topic}-{partition.partition}"
 
 
@@ -127,7 +127,7 @@ def _disk_problems(syncer: Syncer, files: WatchedFiles) -> Iterator[Problem]:
 
 def _log_problems(partition: Partition) -> Iterator[Problem]:
     """Yield the problems of one replica's log."""
-    log, name = partition.log, _name(partition.name)
+    log, name = partition.log, _partition_label(partition.name)
     if log is not None and log.corruption is not None:
         yield Problem(TroubleKind.LOG_DAMAGED, name, log.corruption.reason)
     elif log is not None and log.failure is not None:
@@ -137,16 +137,16 @@ def _log_problems(partition: Partition) -> Iterator[Problem]:
     elif partition.state is State.OFFLINE and isinstance(partition.error, StorageFailed):
         yield Problem(TroubleKind.LOG_FAILED, name, partition.error.reason)
     if lost := partition.lost_records[:NAMED_MAX]:
-        yield Problem(TroubleKind.RECORDS_LOST, name, ", ".join(_range(each) for each in lost))
+        yield Problem(TroubleKind.RECORDS_LOST, name, ", ".join(_describe_lost_range(each) for each in lost))
 
 
-def _range(lost: LostRange) -> str:
+def _describe_lost_range(lost: LostRange) -> str:
     if lost.first_offset < lost.next_offset:
         return f"from offset {lost.first_offset} to {lost.next_offset}"
     # An earlier version, which keeps no inventory, may also have crashed before it created the log.
     return "everything in its missing log, which is nothing if the topic was created just before a crash"
 
 
-def _too_few(partition: Partition, committed: Committed) -> Problem:
+def _too_few_in_sync_problem(partition: Partition, committed: Committed) -> Problem:
     reason = f"{len(committed.isr)} in sync, {committed.min_insync} needed"
-    return Problem(TroubleKind.TOO_FEW_IN_SYNC, _name(partition.name), reason)
+    return Problem(TroubleKind.TOO_FEW_IN_SYNC, _partition_label(partition.name), reason)

@@ -58,14 +58,14 @@ class Upkeep:
         self._is_in_sync = is_in_sync
 
     async def run(self, is_needed: IsNeeded) -> None:
-        """Do one round, with turns for other tasks in between."""
+        """Do one round of upkeep over all partitions, yielding to other tasks in between."""
         checkpoints_until = self._clock.monotonic() + CHECKPOINTS_SECONDS_MAX
-        behind = self._clock.take_behind()
+        behind = self._clock.take_times_behind()
         turn_until = 0.0
         for partition in list(self._held.values()):
             if partition.log is not None and partition.state in (State.LEADING, State.FOLLOWING):
                 if behind is not None:
-                    self._redate(partition, partition.log, behind)
+                    self._correct_file_times(partition, partition.log, behind)
                 partition.log.note_high_watermark(partition.high_watermark)
                 if self._clock.monotonic() < checkpoints_until:
                     self._checkpoint(partition, partition.log)
@@ -73,7 +73,7 @@ class Upkeep:
                     self._drop_asides(partition, partition.log)
                 self._release_idle_space(partition, partition.log)
             if partition.state is State.LEADING:
-                self._retain(partition, is_needed)
+                self._apply_retention(partition, is_needed)
             elif not self._work.is_due(partition) and partition.state is not State.CLOSED:
                 if partition.log is not None and partition.log.failure is not None:
                     self._log_failed(partition)
@@ -82,16 +82,18 @@ class Upkeep:
             if self._clock.monotonic() >= turn_until:
                 await asyncio.sleep(0)
                 turn_until = self._clock.monotonic() + TURN_SECONDS
-        await self._work.note_ends(self._held.values())
+        await self._work.record_log_ends(self._held.values())
 
-    def _redate(self, partition: Partition, log: Log, behind: range) -> None:
-        """Retention goes by the times of files, which the machine's clock sets (rules 35 and 45)."""
+    def _correct_file_times(self, partition: Partition, log: Log, behind: range) -> None:
+        """Correct the times of segment files that were written while the machine's clock was behind, since
+        retention depends on them (rules 35 and 45).
+        """
         try:
             log.redate(behind, self._clock.now_ms())
         except OSError as error:
             event(_log, logging.WARNING, "not_redated", log=str(partition.name), error=str(error))
 
-    def _retain(self, partition: Partition, is_needed: IsNeeded) -> None:
+    def _apply_retention(self, partition: Partition, is_needed: IsNeeded) -> None:
         if partition.log is not None and partition.log.corruption is not None:
             self._corrupt(partition)
         try:

@@ -228,7 +228,7 @@ class ScheduledLog(MachineHost):
         return found, offset if stored else None
 
     async def _restore(self) -> bool:
-        while self.is_leading and not self.leader.answers_offsets:
+        while self.is_leading and not self.leader.can_report_offsets:
             await self._change()
         if not self.is_leading:
             return False

@@ -249,7 +249,7 @@ class Topics:
         try:
             async with asyncio.timeout(seconds):
                 for number, partition in found.items():
-                    await partition.trimmed_everywhere(starts[number])
+                    await partition.wait_until_isr_trimmed(starts[number])
         except TimeoutError:
             raise OperationTimeout(what="trimming on every replica", timeout=seconds) from None
         return starts

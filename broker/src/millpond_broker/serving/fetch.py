@@ -19,7 +19,7 @@ from millpond.wire.errors import InvalidRequest, MillpondError, OffsetOutOfRange
 from millpond_broker.access.quotas import Hold
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.replication.follower_reads import read_as_follower
-from millpond_broker.replication.lag import hidden_in
+from millpond_broker.replication.lag import hidden_offset_counter
 from millpond_broker.replication.partition import Bounds, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 
@@ -289,7 +289,7 @@ class FetchSession:
                 )
         except MillpondError as error:
             hidden = (
-                hidden_in(partition)(error.offset, error.log_start)
+                hidden_offset_counter(partition)(error.offset, error.log_start)
                 if isinstance(error, OffsetOutOfRange)
                 else 0
             )

@@ -45,7 +45,7 @@ NEVER_COMPACTED: Final = Compacted()
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """The content of the document."""
+    """The stored state of a log, which the next start relies on without reading batches."""
 
     log_start: int = 0
     """The first offset that may be read. Segments that lie completely below it may have been deleted."""
@@ -81,7 +81,7 @@ class Checkpoint:
     compacted: Compacted = NEVER_COMPACTED
 
     def write(self, files: Files, directory: Path) -> None:
-        """Replace the document durably."""
+        """Write the checkpoint file durably."""
         content: dict[str, object] = {
             "log_start": self.log_start,
             "durable_end": self.durable_end,

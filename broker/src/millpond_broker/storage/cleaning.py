@@ -41,13 +41,15 @@ Pace = Callable[[int], None]
 """Called with the number of bytes that were read or written. It may wait."""
 
 
-def _unpaced(_size_bytes: int) -> None:
+def _no_pacing(_size_bytes: int) -> None:
     pass
 
 
 @dataclass(frozen=True, kw_only=True)
 class CleaningJob:
-    """What to clean. `segments` are the sealed ones, in order; for a dry run also the last one."""
+    """The input of one compaction pass over a log. `segments` are the sealed ones, in order; for a dry run
+    also the last one.
+    """
 
     directory: Path
     output: Path
@@ -69,7 +71,7 @@ class CleaningJob:
 
 
 class CleanedSegment(NamedTuple):
-    """The segments from `base_offset` to `next_offset` have been cleaned to one, which takes `size_bytes`."""
+    """A new segment of `size_bytes` that replaces the segments from `base_offset` to `next_offset`."""
 
     base_offset: int
     next_offset: int
@@ -78,7 +80,7 @@ class CleanedSegment(NamedTuple):
 
 
 class CleaningReport(NamedTuple):
-    """The last result of a pass."""
+    """The summary of a compaction pass, yielded after all its segments."""
 
     cleaned_to: int
     """Below this offset, each key has one record."""
@@ -87,7 +89,9 @@ class CleaningReport(NamedTuple):
     """When the next tombstones may be removed."""
 
 
-def clean(files: Files, job: CleaningJob, pace: Pace = _unpaced) -> Iterator[CleanedSegment | CleaningReport]:
+def clean(
+    files: Files, job: CleaningJob, pace: Pace = _no_pacing
+) -> Iterator[CleanedSegment | CleaningReport]:
     """Run a cleaning job, and yield each new segment and finally the report. Segments from which nothing is
     removed are not reported, and stay as they are.
 
@@ -103,12 +107,12 @@ def clean(files: Files, job: CleaningJob, pace: Pace = _unpaced) -> Iterator[Cle
         files.make_directory(job.output)
         is_short = files.free_bytes(job.output) < 2 * job.segment_bytes + job.spare_bytes
     if is_short:
-        rules = cautious(rules)
-    for group in _groups(job, end):
+        rules = rules_keeping_tombstones(rules)
+    for group in _segment_groups(job, end):
         start, next_offset = group[0].base_offset, group[-1].next_offset
         compaction = Compaction(latest, rules, start)
         is_cleaned = len(group) == 1 and next_offset <= job.dirty_from
-        if not is_cleaned or _changes(_read(files, job, group, pace), compaction, next_offset):
+        if not is_cleaned or _would_change(_read_batches(files, job, group, pace), compaction, next_offset):
             if not job.is_dry and not _has_room(files, job, group, Compaction(latest, rules, start), pace):
                 if not is_short:
                     raise OSError(errno.ENOSPC, "no room for another segment", str(job.output))
@@ -117,8 +121,8 @@ def clean(files: Files, job: CleaningJob, pace: Pace = _unpaced) -> Iterator[Cle
                 continue
             cleaned += 1
             compaction = Compaction(latest, rules, start)
-            left = _surviving_batches(_read(files, job, group, pace), compaction, next_offset)
-            size_bytes = _stored_bytes(left) if job.is_dry else _write(files, job, group, left, pace)
+            left = _surviving_batches(_read_batches(files, job, group, pace), compaction, next_offset)
+            size_bytes = _stored_bytes(left) if job.is_dry else _write_segment(files, job, group, left, pace)
             size_bytes_before = sum(info.size_bytes for info in group)
             yield CleanedSegment(start, next_offset, size_bytes, size_bytes_before)
         records_removed += compaction.records_removed
@@ -131,7 +135,7 @@ def clean(files: Files, job: CleaningJob, pace: Pace = _unpaced) -> Iterator[Cle
     )
 
 
-def cautious(rules: Rules) -> Rules:
+def rules_keeping_tombstones(rules: Rules) -> Rules:
     """Return the rules for a pass that may skip segments: tombstones stay, since the values that they delete
     may be in the skipped segments.
     """
@@ -146,7 +150,7 @@ def _has_room(
     if room_bytes >= sum(info.size_bytes for info in group):
         return True
     return room_bytes >= _stored_bytes(
-        _surviving_batches(_read(files, job, group, pace), compaction, group[-1].next_offset)
+        _surviving_batches(_read_batches(files, job, group, pace), compaction, group[-1].next_offset)
     )
 
 
@@ -158,7 +162,7 @@ def _latest_by_key(files: Files, job: CleaningJob, pace: Pace) -> tuple[KeyMap, 
     dirty = [info for info in job.segments if info.next_offset > job.dirty_from and info.base_offset < end]
     start = min(job.dirty_from, end) if not dirty else dirty[0].base_offset
     latest, aborted = KeyMap(start, end - start, job.slots_max), OffsetSet(job.rules.aborted)
-    for batch in _read(files, job, dirty, pace):
+    for batch in _read_batches(files, job, dirty, pace):
         header = batch.header
         if header.next_offset > end:
             return latest, header.base_offset
@@ -178,7 +182,7 @@ def _latest_by_key(files: Files, job: CleaningJob, pace: Pace) -> tuple[KeyMap, 
     return latest, end
 
 
-def _groups(job: CleaningJob, end: int) -> Iterator[list[SegmentInfo]]:
+def _segment_groups(job: CleaningJob, end: int) -> Iterator[list[SegmentInfo]]:
     """Yield the segments that are to be cleaned, small neighbours together."""
     group: list[SegmentInfo] = []
     size_bytes = 0
@@ -198,7 +202,9 @@ def _groups(job: CleaningJob, end: int) -> Iterator[list[SegmentInfo]]:
         yield group
 
 
-def _read(files: Files, job: CleaningJob, segments: Sequence[SegmentInfo], pace: Pace) -> Iterator[Batch]:
+def _read_batches(
+    files: Files, job: CleaningJob, segments: Sequence[SegmentInfo], pace: Pace
+) -> Iterator[Batch]:
     """Yield all batches. Raises LogDamaged, OSError."""
     for info in segments:
         file = files.open(segment_path(job.directory, info.base_offset))
@@ -223,7 +229,7 @@ def _surviving_batches(batches: Iterator[Batch], compaction: Compaction, next_of
     yield from compaction.finish(next_offset)
 
 
-def _changes(batches: Iterator[Batch], compaction: Compaction, next_offset: int) -> bool:
+def _would_change(batches: Iterator[Batch], compaction: Compaction, next_offset: int) -> bool:
     """Whether compaction changes anything. If not, `compaction` has seen all batches."""
     taken: deque[Batch] = deque()
 
@@ -242,7 +248,7 @@ def _stored_bytes(batches: Iterator[Batch]) -> int:
     return sum(FRAME_BYTES + batch.header.size_bytes for batch in batches)
 
 
-def _write(
+def _write_segment(
     files: Files, job: CleaningJob, group: Sequence[SegmentInfo], batches: Iterator[Batch], pace: Pace
 ) -> int:
     """Write a segment with its indexes. Return its size. Its content is then durable, but its name is not."""
@@ -280,7 +286,7 @@ CleanerMessage = CleanedSegment | CleaningReport | DamageFound | DiskFailed
 class SegmentWriter:
     """Fills a new segment, and gathers batches for larger writes."""
 
-    def __init__(self, segment: Segment, pace: Pace = _unpaced) -> None:
+    def __init__(self, segment: Segment, pace: Pace = _no_pacing) -> None:
         self._segment = segment
         self._pace = pace
         self._headers: list[BatchHeader] = []
@@ -306,7 +312,7 @@ class SegmentWriter:
         self._segment.flush_indexes()
 
     def flush(self) -> None:
-        """Write what was gathered. Raises OSError."""
+        """Write the buffered batches to the segment. Raises OSError."""
         if self._segment.write(self._buffers) < self._gathered_bytes:
             raise OSError(errno.ENOSPC, "the disk is full", str(self._segment.path))
         for header in self._headers:

@@ -36,7 +36,7 @@ class DirectoryRole(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class ClusterRecord:
-    """The content of the document."""
+    """The cluster to which a data directory belongs, and the directory's role among the voters."""
 
     cluster_id: bytes
     part: DirectoryRole
@@ -70,7 +70,7 @@ def read_cluster_record(files: Files, directory: Path) -> ClusterRecord | None:
 
 
 def write_cluster_record(files: Files, directory: Path, cluster_record: ClusterRecord) -> None:
-    """Write the document durably. Raises OSError."""
+    """Write the directory's cluster record durably. Raises OSError."""
     content: dict[str, object] = {
         "cluster_id": cluster_record.cluster_id.hex(),
         "part": cluster_record.part.value,

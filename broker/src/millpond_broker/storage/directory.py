@@ -59,7 +59,7 @@ class DataDirectory:
         damaged identity, or a file system that cannot sync a directory) or UnsupportedFormat (a newer
         layout). The directory is not changed then.
         """
-        _check_before_touching(files, path)
+        _check_before_locking(files, path)
         if not files.exists(path):
             files.make_directory(path)
             files.sync_directory(path.parent)
@@ -68,7 +68,7 @@ class DataDirectory:
         except BlockingIOError:
             raise DirectoryInUse(path=str(path), holder="another process or object") from None
         try:
-            identity = _identity(files, path)
+            identity = _read_identity(files, path)
             is_new = identity is None
             if identity is None:
                 identity = {"layout": LAYOUT, "directory_id": new_id, "role": role}
@@ -125,12 +125,12 @@ def remove_log(files: Files, log_directory: Path) -> None:
     files.sync_directory(log_directory.parent)
 
 
-def _check_before_touching(files: Files, path: Path) -> None:
+def _check_before_locking(files: Files, path: Path) -> None:
     """Refuse a foreign directory before a lock file is created in it."""
     if not files.exists(path):
         if not files.exists(path.parent):
             raise NotADataDirectory(path=str(path), reason=f"its parent {path.parent} does not exist")
-        _check_syncs(files, path, path.parent)
+        _check_directory_sync(files, path, path.parent)
         return
     try:
         names = set(files.list(path))
@@ -138,11 +138,11 @@ def _check_before_touching(files: Files, path: Path) -> None:
         raise NotADataDirectory(path=str(path), reason="it is a file") from None
     if _IDENTITY not in names and (foreign := names - _OURS - OF_FILE_SYSTEMS):
         raise NotADataDirectory(path=str(path), reason=f"it contains other files, such as {min(foreign)!r}")
-    _identity(files, path)
-    _check_syncs(files, path, path)
+    _read_identity(files, path)
+    _check_directory_sync(files, path, path)
 
 
-def _check_syncs(files: Files, path: Path, existing: Path) -> None:
+def _check_directory_sync(files: Files, path: Path, existing: Path) -> None:
     """Refuse file systems that cannot sync a directory, such as some network shares: new files would not be
     durable.
     """
@@ -155,7 +155,7 @@ def _check_syncs(files: Files, path: Path, existing: Path) -> None:
         raise NotADataDirectory(path=str(path), reason=reason) from error
 
 
-def _identity(files: Files, path: Path) -> dict[str, Any] | None:
+def _read_identity(files: Files, path: Path) -> dict[str, Any] | None:
     try:
         identity = read_document(files, path / _IDENTITY, _IDENTITY)
     except DocumentDamaged as error:

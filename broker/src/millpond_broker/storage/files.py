@@ -152,7 +152,7 @@ _STATX_INODE: Final = 0x100
 _AT_CURRENT_DIRECTORY: Final = -100
 
 
-def _identity_at(path: Path) -> tuple[int, int]:
+def _device_and_inode(path: Path) -> tuple[int, int]:
     """Return the device and the inode of a path. Raises OSError.
 
     statx(2) asks for nothing else. Once the times of a file were read, Linux 6.13 and later record the exact
@@ -167,7 +167,7 @@ def _identity_at(path: Path) -> tuple[int, int]:
 
 
 class OsFile:
-    """Implements `File` with a descriptor and explicit positions."""
+    """An open file of the operating system, read and written at explicit positions."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -201,7 +201,7 @@ class OsFile:
 
     def is_at(self, path: Path) -> bool:
         try:
-            return _identity_at(path) == (self._identity or self._identify())
+            return _device_and_inode(path) == (self._identity or self._identify())
         except (FileNotFoundError, NotADirectoryError):
             return False
 
@@ -225,7 +225,7 @@ def removed(path: Path) -> FileNotFoundError:
     return FileNotFoundError(errno.ENOENT, "the file was removed", str(path))
 
 
-def check_there(file: File, path: Path) -> None:
+def check_not_removed(file: File, path: Path) -> None:
     """Raise FileNotFoundError if the open file was removed, moved or replaced: the next start would not find
     what is synced into it.
     """
@@ -339,7 +339,7 @@ def descriptors_left() -> int:
 
 
 class OsLock:
-    """Implements `Lock` with flock, which the kernel releases when the process ends for any reason.
+    """A file lock with flock, which the kernel releases when the process ends for any reason.
 
     The lock belongs to the open file, which a forked child shares. The child closes its copy; otherwise it
     would keep the lock after its parent has ended.
@@ -367,7 +367,7 @@ os.register_at_fork(after_in_child=_drop_locks_in_child)
 
 
 class OsFiles:
-    """Implements `Files` with the operating system."""
+    """The real file layer, which calls the operating system."""
 
     def open(self, path: Path, *, create: bool = False) -> File:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT | os.O_EXCL if create else 0)

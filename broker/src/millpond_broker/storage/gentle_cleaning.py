@@ -33,7 +33,7 @@ POLL_SECONDS: Final = 0.02
 
 
 class Pacer:
-    """Keeps the rate within BYTES_PER_SECOND."""
+    """Sleeps after each piece of compaction work, to keep its rate within BYTES_PER_SECOND."""
 
     def __init__(self) -> None:
         self._free_at = time.monotonic()
@@ -45,7 +45,7 @@ class Pacer:
 
 
 def clean_gently(job_line: bytes) -> Iterator[bytes]:
-    """Do a job, and yield the lines for the broker (`CleanerMessage`)."""
+    """Run a compaction job at a limited rate, and yield the encoded `CleanerMessage`s for the broker."""
     files, job = OsFiles(), from_line(job_line, CleaningJob)
     try:
         for result in clean(files, job, Pacer()):

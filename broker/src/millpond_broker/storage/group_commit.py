@@ -36,8 +36,8 @@ class PendingSync(NamedTuple):
 
 
 class Synced(NamedTuple):
-    """The result for one log. `error` is None if the sync succeeded. `is_gone`: the file was not at its path
-    afterwards. `is_alone`: it was not part of a larger group.
+    """The result of a group commit for one log. `error` is None if the sync succeeded. `is_gone`: the file
+    was not at its path afterwards. `is_alone`: it was not part of a larger group.
     """
 
     pending: PendingSync
@@ -98,8 +98,8 @@ class GroupCommit:
 
 
 def _sync_result(part: PendingSync, error: OSError | None, *, is_alone: bool) -> Synced:
-    """Return the result. Whether the file still exists is checked in this thread, since that may take long on
-    a busy disk.
+    """Return the result of one log's sync. Whether the file still exists is checked in this thread, since
+    that may take long on a busy disk.
     """
     is_gone = False
     if error is None:

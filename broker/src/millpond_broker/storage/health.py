@@ -18,7 +18,8 @@ from millpond_broker.storage.scan import LogDamaged
 
 
 class Health:
-    """The base class of `Log`, which is all that its reader needs to know of it.
+    """Tracks whether a log has failed or is corrupt. It is the base class of `Log`, and all that `LogReader`
+    needs of it.
 
     `failure` is set by a failed sync, write or truncation, and cleared when the log is reopened. Meanwhile,
     nothing beyond the durable end can be read. `corruption` is the point from which the log is known to be
@@ -56,7 +57,7 @@ class Health:
         return self.corruption is None or next_offset <= self.corruption.offset
 
     def corrupt(self, corruption: Corruption) -> CorruptBatch:
-        """Return the error for this damage."""
+        """Return the CorruptBatch error that describes this corruption."""
         topic, partition = self.partition
         return CorruptBatch(reason=f"{topic}-{partition}: {corruption.reason}", offset=corruption.offset)
 
@@ -81,15 +82,15 @@ class Health:
 
     @contextmanager
     def safely(self) -> Iterator[None]:
-        """Raise errors of the disk as `raise_translated` does."""
+        """Translate `OSError` and `LogDamaged` in the block into millpond errors, with `raise_translated`."""
         try:
             yield
         except (LogDamaged, OSError) as error:
             self.raise_translated(error)
 
     def raise_translated(self, error: LogDamaged | OSError) -> NoReturn:
-        """After a full disk or a lack of descriptors, the caller can retry; other errors make the log refuse
-        changes.
+        """Raise the millpond error for a disk error or damage. After a full disk or a lack of descriptors,
+        the caller can retry; other errors make the log refuse changes.
         """
         if isinstance(error, LogDamaged):
             self.note_damage(error)

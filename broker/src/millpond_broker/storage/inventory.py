@@ -76,7 +76,7 @@ class Inventory:
         lines = self._file.read() or [self._read_topic(name) for name in self._replaced]
         for line in lines:
             for name, entry in ({} if line is None else line).items():
-                self._set(name, entry)
+                self._set_entry(name, entry)
         is_whole = None not in lines[:-1] and lines[:1] != [None]  # a crash can damage only an appended line
         self.was_complete = is_whole and bool(lines) and files.exists(self._path / _COMPLETE)
         """Whether all logs were listed. If not, an earlier version has written them, or the inventory was
@@ -92,7 +92,7 @@ class Inventory:
         assert content is not None, "it was listed"
         return {log: [*known, content["lost"].get(log, ())] for log, known in content["logs"].items()}
 
-    def _set(self, name: str, entry: list[Any] | None) -> None:
+    def _set_entry(self, name: str, entry: list[Any] | None) -> None:
         self._logs.pop(name, None)
         self._lost.pop(name, None)
         if entry is not None:
@@ -110,7 +110,7 @@ class Inventory:
             return iter(list(self._logs))
 
     def known(self, name: str) -> KnownEnd | None:
-        """Return the entry of a log, or None."""
+        """Return the recorded start and end of a log, or None if it is not listed."""
         with self._lock:
             return self._logs.get(name)
 
@@ -164,7 +164,7 @@ class Inventory:
         with self._lock:
             if name not in self._logs:
                 return
-            self._set(name, None)
+            self._set_entry(name, None)
             self._exact.discard(name)
             self._note_change(name)
         try:

@@ -30,7 +30,7 @@ from millpond.wire.frame import FRAME_BYTES, pack_frame
 from millpond.wire.header import CRC_START, BatchHeader
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.replication.messages import Position
-from millpond_broker.core.storage.compaction import DIRTY_BYTES_MIN, Rules, is_due, is_sweep_due
+from millpond_broker.core.storage.compaction import DIRTY_BYTES_MIN, Rules, is_due, is_full_compaction_due
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.core.storage.retention import IsNeeded, nothing_needed
@@ -111,14 +111,14 @@ class Log(Health):
             open_max=options.sealed_segments_open_max,
             may_have_gaps=found.checkpoint.may_have_gaps,
         )
-        self._reader = LogReader(self._segments, self, self._readable)
+        self._reader = LogReader(self._segments, self, self._readable_range)
         # The latest `note_high_watermark`, limited to the durable end at that time and lowered by
         # truncations.
         self._noted_high_watermark = found.checkpoint.high_watermark
         # The offset of an unfinished restart, which `reopen` has to complete.
         self._restarting_at: int | None = None
         self._demand = Demand()
-        self._check()
+        self._check_invariants()
 
     @classmethod
     def open(cls, files: Files, directory: Path, partition: TopicPartition, options: LogOptions) -> Self:
@@ -175,7 +175,7 @@ class Log(Health):
 
     @property
     def is_dirty(self) -> bool:
-        """Whether a sync would confirm anything."""
+        """Whether the log has unsynced records, and has not failed."""
         return self.durable_end < self.log_end and self.failure is None
 
     def is_gone(self) -> bool:
@@ -186,7 +186,7 @@ class Log(Health):
         """Return the segments, oldest first."""
         return self._segments.infos()
 
-    def _check(self) -> None:
+    def _check_invariants(self) -> None:
         assert self.log_end == self._segments.last.next_offset, "a log ends with its last segment"
         assert self.durable_end <= self.log_end, "only appended records are durable"
         if self.corruption is None:
@@ -196,8 +196,10 @@ class Log(Health):
         """Record the high watermark that this replica knows (rule 7). `checkpoint` stores it."""
         self._noted_high_watermark = min(offset, self.durable_end)
 
-    def loss_is_told(self, *, is_copied: bool = False) -> None:
-        """A loss was reported (rule 15); `is_copied`: a leader has the records. Raises as `checkpoint`."""
+    def note_loss_reported(self, *, is_copied: bool = False) -> None:
+        """Clear the checkpoint's loss flag once the loss was reported (rule 15); `is_copied`: a leader has
+        the records. Raises as `checkpoint`.
+        """
         now = self._checkpoint.current
         if now.has_lost or (is_copied and now.next_offset_min):
             with self.safely():
@@ -209,7 +211,7 @@ class Log(Health):
             return
         if self.high_watermark != self._checkpoint.current.high_watermark:
             with self.safely():
-                self._segments.last.check_there()
+                self._segments.last.check_not_removed()
                 self._save_checkpoint()
 
     def _save_checkpoint(
@@ -224,7 +226,7 @@ class Log(Health):
         )
         self.log_start = self._checkpoint.current.log_start
 
-    def _readable(self) -> Readable:
+    def _readable_range(self) -> Readable:
         # After a failure, the content beyond the durable end is unknown.
         served_end = self.log_end if self.failure is None else self.durable_end
         end = max(self.log_end, self._checkpoint.current.next_offset_min)  # readers may be past a loss
@@ -286,7 +288,7 @@ class Log(Health):
                 self._segments.last.size_bytes, Batch(headers[0], framed[FRAME_BYTES:]), framed
             )
             buffers = [framed]
-        self._put(headers, buffers, added_bytes)
+        self._write_batches(headers, buffers, added_bytes)
         self.last_append = last
         return Appended(base_offset, offset)
 
@@ -307,7 +309,7 @@ class Log(Health):
             raise UnsupportedFormat(what=f"offsets from {self.log_end} to {next_offset} in one segment")
         has_gaps = pushed.has_gaps or base_offset > self.log_end
         self._before_append(pushed.headers, next_offset, pushed.size_bytes, has_gaps=has_gaps)
-        self._put(pushed.headers, pushed.framed(self.durable_end), pushed.size_bytes)
+        self._write_batches(pushed.headers, pushed.framed(self.durable_end), pushed.size_bytes)
         return Appended(base_offset, next_offset)
 
     def _before_append(
@@ -348,7 +350,7 @@ class Log(Health):
             self._segments.last.prepare(min(end + -end % PAGE_BYTES, self.options.segment_bytes))
 
     def release_idle_space(self) -> None:
-        """Give back the prepared space if nothing was appended since the last call. A crash may undo that.
+        """Free the preallocated space if nothing was appended since the last call. A crash may undo that.
         Raises StorageFailed, StorageFull.
         """
         if self._idle_at == self.log_end and self.failure is None and self.corruption is None:
@@ -366,7 +368,9 @@ class Log(Health):
             save_epochs(self._files, self.directory, epochs)
             self.epochs = epochs
 
-    def _put(self, headers: Sequence[BatchHeader], buffers: Sequence[Buffer], added_bytes: int) -> None:
+    def _write_batches(
+        self, headers: Sequence[BatchHeader], buffers: Sequence[Buffer], added_bytes: int
+    ) -> None:
         """Write all batches or none, and update the state."""
         last = self._segments.last
         try:
@@ -376,7 +380,7 @@ class Log(Health):
                 raise self.fail(error) from error
             written = 0
         if written < added_bytes:
-            self._take_back()
+            self._undo_partial_write()
             raise StorageFull(path=str(self.directory))
         try:
             for header in headers:
@@ -390,7 +394,7 @@ class Log(Health):
             self.log_end = last.next_offset
         assert self.log_start <= self.durable_end < self.log_end, "appended records are not durable yet"
 
-    def _take_back(self) -> None:
+    def _undo_partial_write(self) -> None:
         """Remove an incomplete write durably: it is reported as not written, and must not reappear."""
         last = self._segments.last
         try:
@@ -402,16 +406,18 @@ class Log(Health):
     # --- durability -----------------------------------------------------------------------------------
 
     def begin_sync(self) -> PendingSync | None:
-        """Return what a sync would confirm, or None. Answer each by `confirm` or `sync_failed`, in order."""
+        """Return the pending sync for the unsynced records, or None if there are none or the log has failed.
+        Answer each by `confirm` or `sync_failed`, in order.
+        """
         if self.durable_end == self.log_end or self.failure is not None:
             return None
         path = self._segments.last.path
         return PendingSync(self, self._segments.lend_last(), path, self.generation, self.log_end)
 
     def confirm(self, pending: PendingSync, *, is_gone: bool = False, is_alone: bool = True) -> None:
-        """Count what a sync covered as durable, unless truncated since. `is_gone`: the file was not at its
-        path then. The log fails, unless it has removed the file itself. `is_alone`: the sync was not
-        part of a larger group.
+        """Advance the durable end after a successful sync, unless the log was truncated since. `is_gone`: the
+        file was not at its path then. The log fails, unless it has removed the file itself. `is_alone`: the
+        sync was not part of a larger group.
         """
         is_removed = is_gone and not self._segments.has_retired(pending.file)
         self._segments.give_back()
@@ -508,7 +514,7 @@ class Log(Health):
         self.check_writable()
         if offset < self.log_end:
             with self.safely():
-                end = self._segments.end_of_cut(offset)
+                end = self._segments.end_after_truncation(offset)
             self._cut_to(end)
         return self.log_end
 
@@ -522,7 +528,7 @@ class Log(Health):
             if self.failure is None:
                 self.fail(OSError(errno.EIO, f"the truncation at {end} is unfinished: {error}"))
             raise
-        self._check()
+        self._check_invariants()
 
     def _cut_or_fail(self, end: int) -> None:
         with self.safely():
@@ -573,7 +579,7 @@ class Log(Health):
             self.log_end = self._segments.last.next_offset
         self._restarting_at = None
         self.failure = self.corruption = None
-        self._check()
+        self._check_invariants()
 
     def _restart_or_fail(self, offset: int) -> None:
         with self.safely():
@@ -596,7 +602,9 @@ class Log(Health):
             self._segments.may_have_gaps = False
 
     def drop_asides(self, *, is_in_sync: bool) -> None:
-        """Delete the segments of a damaged copy that this log has passed. Raises OSError."""
+        """Delete the segments that were set aside after damage, once this log has grown past them. Raises
+        OSError.
+        """
         if self.has_asides and self.corruption is None:
             self.has_asides = drop_asides(
                 self._files, self.directory, self.durable_end, is_in_sync=is_in_sync
@@ -612,32 +620,34 @@ class Log(Health):
         assert log_start <= self.durable_end, "only durable records can be trimmed"
         log_start = max(log_start, self.log_start)
         is_all = log_start == self.log_end and self._segments.last.size_bytes > 0
-        if log_start == self.log_start and not is_all and not self._segments.has_dead(log_start):
+        if log_start == self.log_start and not is_all and not self._segments.has_segments_below(log_start):
             return
         self.check_writable()
         with self.safely():
             if log_start > self.log_start:
                 self._save_checkpoint(log_start=log_start)
-            self._segments.drop_dead(log_start)
+            self._segments.drop_segments_below(log_start)
             if is_all:
-                self._drop_last()
+                self._drop_last_segment()
             if not self.size_bytes:
                 self.last_epoch = None  # the last batch was deleted, and a restart would find none either
             if self.epochs.cut_before(log_start):
                 save_epochs(self._files, self.directory, self.epochs)
 
-    def _drop_last(self) -> None:
+    def _drop_last_segment(self) -> None:
         """Replace the last segment, which has no records left. On a full disk, the next `retain` does it."""
         try:
             self._checkpoint.mark_in_use()
             self._roll()
-            self._segments.drop_dead(self.log_start)
+            self._segments.drop_segments_below(self.log_start)
         except OSError as error:
             if error.errno not in DISK_FULL:
                 raise
 
     def redate(self, wrong_ms: range, now_ms: int) -> None:
-        """Let segments whose files were written at these times count as written now. Raises OSError."""
+        """Set the modification time to `now_ms` for segment files whose time is in `wrong_ms`. Raises
+        OSError.
+        """
         for segment in self._segments.as_list():
             if self._files.written_ms(segment.path) in wrong_ms:
                 self._files.set_written_ms(segment.path, now_ms)
@@ -651,7 +661,9 @@ class Log(Health):
             return
         self.check_writable()
         with self.safely():
-            start = self._segments.retained_from(self.log_start, options, now_ms, below, is_needed)
+            start = self._segments.log_start_after_retention(
+                self.log_start, options, now_ms, below, is_needed
+            )
         self.trim(start)
 
     # --- close ----------------------------------------------------------------------------------------
@@ -684,8 +696,8 @@ class Log(Health):
             self.abandon()
 
     def rest(self) -> None:
-        """Give back the descriptors that are not needed now. A file with unsynced bytes keeps its own, since
-        only that is sure to learn of a failed write (rule 40).
+        """Close the files that are not needed now, to free their descriptors. A file with unsynced bytes
+        keeps its own, since only that is sure to learn of a failed write (rule 40).
         """
         if self.failure is None and self.corruption is None:
             self._segments.rest(keeps_last=self.is_dirty)
@@ -700,7 +712,7 @@ class Log(Health):
 
     @property
     def compacted(self) -> Compacted:
-        """How far compaction has got in this log."""
+        """The compaction progress of this log, from its checkpoint."""
         return self._checkpoint.current.compacted
 
     def plan_cleaning(
@@ -713,7 +725,7 @@ class Log(Health):
         is_forced: bool = False,
         is_dry: bool = False,
     ) -> CleaningJob | None:
-        """Return what to clean now, or None if it is not worth it.
+        """Return the next compaction job, or None if a pass is not worthwhile.
 
         `below` is the last stable offset, and all replicas have everything below `settled_below`. `unique`
         is a name for the pass. With `is_forced`, everything is cleaned that may be. Seals the last segment
@@ -725,10 +737,12 @@ class Log(Health):
         if options is None:
             return None
         self.check_writable()
-        is_swept = is_forced or is_sweep_due(self._swept_ms, now_ms, options.lag_ms_min, options.lag_ms_max)
+        is_swept = is_forced or is_full_compaction_due(
+            self._swept_ms, now_ms, options.lag_ms_min, options.lag_ms_max
+        )
         if is_swept and not is_dry:
             if self._segments.last.size_bytes:
-                self._seal()
+                self._seal_last_segment()
             self._owed_to, self._swept_ms = self.log_end, now_ms
         compacted, last, sealed = self.compacted, self._segments.last, self._segments.sealed
         end = self._end_of_old_segments(min(below, self.durable_end), now_ms - options.lag_ms_min)
@@ -746,7 +760,7 @@ class Log(Health):
         ):
             return None
         if not is_dry and last_bytes >= DIRTY_BYTES_MIN:
-            self._seal()
+            self._seal_last_segment()
         segments = self._segments.infos()
         if not is_dry:
             segments.pop()
@@ -773,7 +787,7 @@ class Log(Health):
         )
 
     def _end_of_old_segments(self, end: int, latest_ms: int) -> int:
-        """Return where the first segment begins that has newer records, or was written to later, at most
+        """Return the base offset of the first segment with a record or a write after `latest_ms`, at most
         `end`. Those that were cleaned before are not asked again.
         """
         if self.options.compaction is None or not self.options.compaction.lag_ms_min:
@@ -789,7 +803,7 @@ class Log(Health):
                     return segment.base_offset
         return end
 
-    def _seal(self) -> None:
+    def _seal_last_segment(self) -> None:
         """Seal the last segment, so that it can be cleaned. On a full disk it stays as it is."""
         with self.safely():
             try:
@@ -811,8 +825,8 @@ class Log(Health):
         )
 
     def put_cleaned(self, job: CleaningJob, cleaned: CleanedSegment) -> bool:
-        """Put a cleaned segment in its place. Return False if the old ones are not there any more. Durable
-        when it returns.
+        """Replace old segments by their compacted copy. Return False if the old ones are not there any more.
+        Durable when it returns.
 
         Raises StorageFailed, StorageFull; if it was interrupted, `reopen` completes it.
         """
@@ -846,7 +860,9 @@ class Log(Health):
             raise
 
     def note_cleaned(self, report: CleaningReport) -> None:
-        """A pass has ended, and all its results are in place. Raises StorageFailed, StorageFull."""
+        """Store the progress of a compaction pass whose segments are all in place. Raises StorageFailed,
+        StorageFull.
+        """
         compacted = self.compacted._replace(
             cleaned_to=report.cleaned_to, next_deletion_ms=report.next_deletion_ms
         )
@@ -855,8 +871,8 @@ class Log(Health):
         self.producers.transactions.forget_before(report.cleaned_to)
 
     def adopt_settled(self, settled_below: int) -> None:
-        """The leader's log may lack tombstones below this offset, and this log ends before it: so may this
-        one from now on (rule 43). Durable when it returns. Raises StorageFailed, StorageFull.
+        """Record that tombstones may be missing below this offset, if this log ends before it and so copies
+        that range from the leader (rule 43). Durable when it returns. Raises StorageFailed, StorageFull.
         """
         if self.log_end < settled_below > self.compacted.settled_below:
             with self.safely():

@@ -14,7 +14,7 @@ from dataclasses import replace
 from millpond.wire.batch import Batch
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.frame import FRAME_BYTES
-from millpond_broker.core.storage.compaction import without_records
+from millpond_broker.core.storage.compaction import batch_without_records
 from millpond_broker.core.storage.mending import Borrower, Filling, Hole, Loan
 from millpond_broker.storage import replacing
 from millpond_broker.storage.checkpoint import Checkpoint
@@ -126,7 +126,7 @@ class Mending:
         if self._hole.first_offset < self._hole.next_offset and (
             filling := self._borrower.trimmed(self._hole)
         ):
-            self._take(filling)
+            self._add_filling(filling)
 
     def _check_filled(self) -> None:
         """Check that the batches that filled a hole are no larger than the hole, unless the log is compacted.
@@ -150,7 +150,7 @@ class Mending:
             return False
         if filling is None:
             return False
-        self._take(filling)
+        self._add_filling(filling)
         self.borrowed_batches += len(filling.batches)
         if any(loan.marks):  # this log is now compacted as far as these batches are (rule 43)
             compacted = self._checkpoint.compacted
@@ -159,7 +159,7 @@ class Mending:
             self._checkpoint = replace(self._checkpoint, may_have_gaps=True, compacted=compacted)
         return True
 
-    def _take(self, filling: Filling) -> None:
+    def _add_filling(self, filling: Filling) -> None:
         before = self._size_bytes
         for batch in filling.batches:
             self._add(batch)
@@ -178,7 +178,7 @@ class Mending:
             raise Unmendable("the end of the log is missing")
         if self._written_to < self._offset:  # a segment must end with a batch, where the next one begins
             epoch = self._borrower.epochs.at(self._offset - 1)
-            self._add(without_records(self._offset - 1, self._offset, epoch or 0))
+            self._add(batch_without_records(self._offset - 1, self._offset, epoch or 0))
         self._writer.finish()
         if self._old is not None:
             written_ms = self._files.written_ms(segment_path(self._directory, self._base_offset))

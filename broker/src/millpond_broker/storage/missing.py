@@ -37,14 +37,14 @@ class Missing(NamedTuple):
     resumes_at: int
 
 
-def known_of(log: Log) -> KnownEnd:
+def inventory_entry_of(log: Log) -> KnownEnd:
     """Return the inventory's entry for a log."""
     return KnownEnd(log.log_start, max(log.log_start, log.durable_end), log.cuts)
 
 
-def loss_of(files: Files, directory: Path) -> str | None:
-    """Read all of a closed log, and describe what it lacks; None if nothing. The log is not changed. Raises
-    OSError.
+def describe_loss(files: Files, directory: Path) -> str | None:
+    """Read a whole closed log, and return a description of its damage and gaps, or None. The log is not
+    changed. Raises OSError.
     """
     losses = []
     for found in corruptions(files, directory):
@@ -76,7 +76,7 @@ def open_log(
 ) -> tuple[Log, Missing | None]:
     """Open a log as `Log.open` does. Return it with what it lacks, which has been recorded by then."""
     name = directory.name
-    with _named_errors(directory):
+    with _as_storage_errors(directory):
         was_there = files.exists(directory)
         stored = Checkpoint.read(files, directory) if was_there else None
         bases = segment_bases(files, directory) if was_there else {}
@@ -90,13 +90,13 @@ def open_log(
                 inventory.save()
                 known = None
         if known is not None and not bases:  # every log has a segment
-            stored = _begin_anew(files, inventory, directory, known, stored)
+            stored = _recreate_checkpoint(files, inventory, directory, known, stored)
     log = Log.open(files, directory, partition, options)
     if known is not None:
         return log, _find_missing(inventory, known, stored, bases, log)
     try:
-        with _named_errors(directory):
-            inventory.note(name, known_of(log))
+        with _as_storage_errors(directory):
+            inventory.note(name, inventory_entry_of(log))
             inventory.save()
     except StorageFull:
         if not was_there:  # otherwise it is written later, since a log must open on a full disk to be trimmed
@@ -108,7 +108,7 @@ def open_log(
     return log, None
 
 
-def _begin_anew(
+def _recreate_checkpoint(
     files: Files, inventory: Inventory, directory: Path, known: KnownEnd, stored: Checkpoint | None
 ) -> Checkpoint:
     """Create the checkpoint of a log that has disappeared. This comes first, so that the log cannot be
@@ -165,7 +165,7 @@ def go_on(files: Files, inventory: Inventory, log: Log, missing: Missing | None)
         log.abandon()
         return Log.open(files, directory, log.partition, log.options)
 
-    with _named_errors(directory):
+    with _as_storage_errors(directory):
         log = opened_again()
         try:
             while (found := log.corruption) is not None and found.resumes_at is not None:
@@ -185,7 +185,7 @@ def go_on(files: Files, inventory: Inventory, log: Log, missing: Missing | None)
                     log = opened_again()
                 else:
                     log.restart_at(resumes_at)
-            inventory.note(directory.name, known_of(log))
+            inventory.note(directory.name, inventory_entry_of(log))
             inventory.save()
         except BaseException:  # closes the files in every case; re-raised
             log.abandon()
@@ -220,7 +220,7 @@ def _note_lost(inventory: Inventory, log: Log, lost: LostRange) -> None:
 
 
 @contextmanager
-def _named_errors(directory: Path) -> Iterator[None]:
+def _as_storage_errors(directory: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:

@@ -34,7 +34,9 @@ class Demand:
         """What was appended since the last decision."""
 
     def take_bytes(self) -> int:
-        """Return how much to prepare, and count anew. It is 0 if a sync wrote more than a page on average."""
+        """Return how many bytes to preallocate, and reset the counters. It is 0 if a sync wrote more than a
+        page on average.
+        """
         syncs, appended_bytes = self.syncs, self.appended_bytes
         self.syncs = self.appended_bytes = 0
         if appended_bytes > syncs * PAGE_BYTES:
@@ -61,8 +63,8 @@ def fill(file: File, position: int, end: int) -> int:
     return position
 
 
-def filler_from(file: File, position: int, end: int) -> int:
-    """Return where the filler begins with which [position, end) ends; `end` if there is none."""
+def filler_start(file: File, position: int, end: int) -> int:
+    """Return the position at which the trailing filler in [position, end) begins; `end` if there is none."""
     while end > position:
         start = max(position, end - PREPARED_BYTES_MAX)
         chunk = file.read_at(start, end - start)

@@ -13,7 +13,7 @@ from millpond.wire.errors import CorruptBatch, OffsetOutOfRange, StorageFailed
 from millpond.wire.frame import FRAME_BYTES
 from millpond.wire.header import BatchHeader
 from millpond_broker.storage.health import Health
-from millpond_broker.storage.scan import LogDamaged, StoredBatch, Unwanted, Wants, first_at
+from millpond_broker.storage.scan import LogDamaged, ScanStopped, StoredBatch, Wants, first_at
 from millpond_broker.storage.segments import Segments
 
 _READ_AHEAD_BYTES: Final = 8 << 10
@@ -53,7 +53,9 @@ class LogReader:
         self._readable = readable
 
     def read(self, offset: int, bytes_max: int, below: int, *, framed: bool = False) -> list[StoredBatch]:
-        """Implements `Log.read`, and with `framed` the reading part of `Log.read_framed`."""
+        """Return verified batches from the one that contains `offset`, as `Log.read`; with `framed`, for
+        `Log.read_framed`.
+        """
         self._health.check_readable(offset)
         first_offset, log_start, log_end, served_end = self._readable()
         if not (first_offset if framed else log_start) <= offset <= log_end:
@@ -87,7 +89,7 @@ class LogReader:
         return batches
 
     def read_framed(self, offset: int, bytes_max: int, below: int) -> Framed:
-        """Implements `Log.read_framed`."""
+        """Return verified batches with their frames as one buffer, as `Log.read_framed`."""
         found = self.read(offset, bytes_max, below, framed=True)
         if not found:
             return Framed(b"", offset)
@@ -104,7 +106,7 @@ class LogReader:
                 if not self._health.covers(stored.batch.header.next_offset):
                     return
                 yield stored
-        except Unwanted:
+        except ScanStopped:
             return
         except LogDamaged as found:
             self._health.note_damage(found)
@@ -112,7 +114,7 @@ class LogReader:
             raise StorageFailed(path=str(self._health.directory), reason=str(error)) from error
 
     def find_time(self, timestamp: int, below: int | None) -> tuple[int, int] | None:
-        """Implements `Log.find_time`."""
+        """Return (offset, timestamp) of the first record at or after `timestamp`, as `Log.find_time`."""
         _, log_start, _, end = self._readable()
         below = end if below is None else min(below, end)
         try:

@@ -29,8 +29,8 @@ from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.storage import replacing
 from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.files import Files
-from millpond_broker.storage.prepared import filler_from
-from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch, LogDamaged, behind, sound_frame_saw
+from millpond_broker.storage.prepared import filler_start
+from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch, LogDamaged, behind, is_recorded_as_durable
 from millpond_broker.storage.segment import Segment, follows, segment_bases
 from millpond_broker.storage.sidecars import load_epochs, load_producers, save_epochs
 
@@ -48,7 +48,7 @@ class Corruption(NamedTuple):
 
 @dataclass(frozen=True)
 class Recovery:
-    """The result of a start, for logs, metrics, and the report of rule 15."""
+    """What the recovery of a log has found and removed, for logging, metrics, and the report of rule 15."""
 
     clean_epoch: int | None
     """The broker epoch of the clean close; None after any other stop."""
@@ -90,7 +90,7 @@ def recover(files: Files, directory: Path, index_interval_bytes: int) -> Recover
     checkpoint = Checkpoint.read(files, directory)
     while True:
         try:
-            return _start(files, directory, index_interval_bytes, checkpoint)
+            return _recover_once(files, directory, index_interval_bytes, checkpoint)
         except LogDamaged as found:
             # A batch that was not verified turned out to be invalid: verify from there on. Each round goes
             # further back, so there are only a few.
@@ -105,18 +105,18 @@ def corruptions(files: Files, directory: Path) -> Iterator[Corruption]:
     segment. It changes nothing. Raises OSError, except for a segment: one that cannot be read is damaged.
     """
     stored = Checkpoint.read(files, directory)
-    segments = _segments(files, directory, CHUNK_BYTES, () if stored is None else stored.holes)
+    segments = _list_segments(files, directory, CHUNK_BYTES, () if stored is None else stored.holes)
     segments = _segments_after_replacement(files, directory, segments)
     checkpoint = stored or _default_checkpoint(segments)
     if (found := _missing_start(segments, checkpoint)) is not None:
         yield found
-    if len(segments) > 1 and not segments[-1].size_bytes:  # as in `_without_empty_end`
+    if len(segments) > 1 and not segments[-1].size_bytes:  # as in `_drop_empty_last_segment`
         segments.pop()
     for segment, following in zip_longest(segments, segments[1:]):
         if following is not None and segment.next_offset <= checkpoint.log_start:  # as in `_drop_below`
             continue
         try:
-            walk = _walk(segment, checkpoint.log_start, may_have_gaps=checkpoint.may_have_gaps)
+            walk = _verify_segment(segment, checkpoint.log_start, may_have_gaps=checkpoint.may_have_gaps)
             if following is None:
                 walk = _without_filler(segment, walk)
                 found = _corruption_in_last(segment, walk, checkpoint.durable_end)
@@ -132,22 +132,24 @@ def corruptions(files: Files, directory: Path) -> Iterator[Corruption]:
             yield found._replace(reason=f"{segment.path}: {found.reason}")
 
 
-def _start(files: Files, directory: Path, index_interval_bytes: int, stored: Checkpoint | None) -> Recovered:
-    segments = _segments(files, directory, index_interval_bytes, () if stored is None else stored.holes)
+def _recover_once(
+    files: Files, directory: Path, index_interval_bytes: int, stored: Checkpoint | None
+) -> Recovered:
+    segments = _list_segments(files, directory, index_interval_bytes, () if stored is None else stored.holes)
     checkpoint = stored or _default_checkpoint(segments)
     corruption = _missing_start(segments, checkpoint)
     if not segments:
         start = checkpoint.log_start
         segments = [Segment.planned(files, directory, start, index_interval_bytes).make()]
     try:
-        return _judge(files, directory, segments, checkpoint, corruption)
+        return _recover_segments(files, directory, segments, checkpoint, corruption)
     except BaseException:  # closes the files in every case; re-raised
         for segment in segments:
             segment.close()
         raise
 
 
-def _judge(
+def _recover_segments(
     files: Files,
     directory: Path,
     segments: list[Segment],
@@ -163,7 +165,7 @@ def _judge(
         segments[-1].next_offset = checkpoint.durable_end
         _load_indexes(segments[-1])
     else:
-        segments = _without_empty_end(files, directory, segments)
+        segments = _drop_empty_last_segment(files, directory, segments)
         segments, report = _verify(files, directory, segments, checkpoint)
     has_lost = checkpoint.has_lost or report.cut_bytes > 0
     log_end = segments[-1].next_offset
@@ -205,7 +207,7 @@ def _load_indexes(segment: Segment) -> None:
 # --- finding the segments ------------------------------------------------------------------------------
 
 
-def _segments(
+def _list_segments(
     files: Files, directory: Path, index_interval_bytes: int, holes: tuple[tuple[int, int], ...]
 ) -> list[Segment]:
     """Return the segments on disk with the sizes of their files. Nothing is verified yet."""
@@ -262,7 +264,7 @@ def _drop_below(files: Files, directory: Path, segments: list[Segment], log_star
     return segments[len(dead) :]
 
 
-def _without_empty_end(files: Files, directory: Path, segments: list[Segment]) -> list[Segment]:
+def _drop_empty_last_segment(files: Files, directory: Path, segments: list[Segment]) -> list[Segment]:
     """Remove an empty last segment. If its creation failed, the log may have continued in the one before,
     which is then verified as the last; the checkpoint knows how much of it was sealed.
     """
@@ -296,14 +298,14 @@ def _verify(
     first = max(at for at, segment in enumerate(segments) if at == 0 or segment.base_offset <= trusted)
     verified_bytes, holes = 0, checkpoint.holes
     for at, segment in enumerate(segments[first:-1], start=first):
-        walk = _walk(segment, trusted, may_have_gaps=checkpoint.may_have_gaps)
+        walk = _verify_segment(segment, trusted, may_have_gaps=checkpoint.may_have_gaps)
         verified_bytes += segment.size_bytes
         if (found := _corruption_in_sealed(segment, walk, segments[at + 1].base_offset, holes)) is not None:
             return segments[: at + 1], Recovery(None, verified_bytes, corruption=found)
         with suppress(OSError):  # an index is a cache and can be rebuilt later
             segment.flush_indexes()
     last = segments[-1]
-    walk = _without_filler(last, _walk(last, trusted, may_have_gaps=checkpoint.may_have_gaps))
+    walk = _without_filler(last, _verify_segment(last, trusted, may_have_gaps=checkpoint.may_have_gaps))
     verified_bytes += last.size_bytes
     if (corruption := _corruption_in_last(last, walk, checkpoint.durable_end)) is not None:
         return segments, Recovery(None, verified_bytes, corruption=corruption)
@@ -311,7 +313,7 @@ def _verify(
     if cut_bytes:
         if not checkpoint.has_lost:
             replace(checkpoint, clean=None, has_lost=True).write(files, directory)
-        last.discard_rest()
+        last.discard_torn_tail()
     elif walk.filler_bytes:
         last.truncate(last.size_bytes)
     _make_durable(last, max(walk.durable_seen, checkpoint.durable_end))
@@ -338,14 +340,15 @@ def _corruption_in_last(last: Segment, walk: _ScanResult, durable_end: int) -> C
             return Corruption(offset, f"the log ends before its durable end {durable_end}", durable_end)
         return None
     search_from = behind(last.file, last.size_bytes)
-    if offset < durable_end or sound_frame_saw(last.file, search_from, walk.file_size, offset):
+    if offset < durable_end or is_recorded_as_durable(last.file, search_from, walk.file_size, offset):
         return Corruption(offset, walk.bad)
     return None
 
 
 class _ScanResult(NamedTuple):
-    """`bad` is the reason why the batch after the last valid one is invalid; None at the end of the file.
-    `durable_seen` is the greatest durable end that a valid frame records.
+    """The result of verifying one segment. `bad` is the reason why the batch after the last valid one is
+    invalid; None at the end of the file. `durable_seen` is the greatest durable end that a valid frame
+    records.
     """
 
     file_size: int
@@ -356,26 +359,26 @@ class _ScanResult(NamedTuple):
 
 def _without_filler(last: Segment, walk: _ScanResult) -> _ScanResult:
     """Return the result for a last segment, which may end in prepared space. That is not an invalid batch."""
-    used_to = filler_from(last.file, last.size_bytes, walk.file_size)
+    used_to = filler_start(last.file, last.size_bytes, walk.file_size)
     bad = None if used_to == last.size_bytes else walk.bad
     return walk._replace(bad=bad, filler_bytes=walk.file_size - used_to)
 
 
-def _walk(segment: Segment, trusted: int, *, may_have_gaps: bool) -> _ScanResult:
-    """Note all valid batches of `segment`, starting where its indexes place `trusted`."""
+def _verify_segment(segment: Segment, trusted: int, *, may_have_gaps: bool) -> _ScanResult:
+    """Verify and index the batches of `segment`, from the index entry at or before offset `trusted`."""
     file_size = segment.size_bytes
     segment.resume(trusted)
     resumed_at = segment.size_bytes
-    walk = _note_all(segment, file_size, may_have_gaps=may_have_gaps)
+    walk = _index_valid_batches(segment, file_size, may_have_gaps=may_have_gaps)
     if walk.bad is not None and segment.size_bytes == resumed_at > 0:
         # The first batch is invalid at the position from the index: the index may be wrong, so try without
         # it.
         segment.restart()
-        walk = _note_all(segment, file_size, may_have_gaps=may_have_gaps)
+        walk = _index_valid_batches(segment, file_size, may_have_gaps=may_have_gaps)
     return walk
 
 
-def _note_all(segment: Segment, file_size: int, *, may_have_gaps: bool) -> _ScanResult:
+def _index_valid_batches(segment: Segment, file_size: int, *, may_have_gaps: bool) -> _ScanResult:
     durable_seen, resumed_at = 0, segment.size_bytes
     try:
         for stored in segment.batches(resumed_at, end=file_size):

@@ -76,13 +76,13 @@ def finish(files: Files, moved: Path, base_offset: int, old: Sequence[int]) -> N
 
 
 def keep_indexes(files: Files, new: Path, log_directory: Path) -> None:
-    """Move the indexes that were written with a new segment next to it. A lost index is rebuilt."""
+    """Move the index files of a new segment into the log's directory. A lost index is rebuilt."""
     for suffix in (INDEX_SUFFIX, TIME_INDEX_SUFFIX):
         files.rename(new.with_suffix(suffix), (log_directory / new.name).with_suffix(suffix))
 
 
 def remove_outputs(files: Files, log_directory: Path) -> None:
-    """Remove what unfinished passes have left. Raises OSError."""
+    """Delete the output directories of unfinished compaction passes and repairs. Raises OSError."""
     for name in files.list(log_directory):
         if name.startswith(_OUTPUT):
             output = log_directory / name

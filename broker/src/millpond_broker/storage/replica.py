@@ -60,7 +60,7 @@ def parse_push(data: bytes | memoryview) -> PushedBatches:
         header = parse_header(rest, FRAME_BYTES)
         stored_bytes = UNCOUNTED_BYTES + header.batch_length
         view, rest = rest[FRAME_BYTES:stored_bytes], rest[stored_bytes:]
-        _check(header, view)
+        _check_batch(header, view)
         if header.base_offset < next_offset or header.leader_epoch < epoch:
             where = f"{header.base_offset} of epoch {header.leader_epoch}"
             raise CorruptBatch(reason=f"offset {where} after {next_offset} of epoch {epoch} in a push")
@@ -87,7 +87,7 @@ def parse_restored(data: bytes, leader_epoch: int) -> PushedBatches:
     while position < len(whole):
         header = parse_header(whole, position)
         view = whole[position : position + header.size_bytes]
-        _check(header, view)
+        _check_batch(header, view)
         if header.base_offset < next_offset:
             raise CorruptBatch(reason=f"offset {header.base_offset} after {next_offset} in a backup")
         has_gaps |= bool(headers) and header.base_offset > next_offset
@@ -103,7 +103,7 @@ def parse_restored(data: bytes, leader_epoch: int) -> PushedBatches:
     return PushedBatches(bounds, tuple(headers), tuple(views), size_bytes, has_gaps)
 
 
-def _check(header: BatchHeader, view: memoryview) -> None:
+def _check_batch(header: BatchHeader, view: memoryview) -> None:
     if not HEADER_BYTES <= LENGTH_END + header.batch_length == view.nbytes:
         raise CorruptBatch(reason=f"a push has {len(view)} bytes left for a batch of {header.size_bytes}")
     if crc32c(view[CRC_START:]) != header.crc:

@@ -19,11 +19,11 @@ from typing import Final, NamedTuple
 from crc32c import crc32c
 
 from millpond.wire.frame import PREFIX_BYTES
-from millpond_broker.core.storage.mending import NO_LOAN, Hole, Loan, Marks
+from millpond_broker.core.storage.mending import NO_LOAN, CompactionMarks, Hole, Loan
 from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.files import File, Files
-from millpond_broker.storage.prepared import filler_from
-from millpond_broker.storage.scan import BadBatch, StoredBatch, behind, scan, sound_from
+from millpond_broker.storage.prepared import filler_start
+from millpond_broker.storage.scan import BadBatch, StoredBatch, behind, find_valid_batches, scan
 from millpond_broker.storage.segment import follows, segment_bases, segment_path
 
 LOAN_BYTES_MAX: Final = 1 << 20
@@ -51,7 +51,7 @@ def walk(
                 if is_beyond or not follows(header, offset, gap_ok=may_have_gaps or is_resumed):
                     raise BadBatch(stored.position, "out of order")
                 if is_resumed:
-                    yield _hole(
+                    yield _with_checksums(
                         file, Hole(offset, header.base_offset, stored.position - sound_to, epoch), sound_to
                     )
                 yield stored
@@ -59,18 +59,18 @@ def walk(
             break
         except BadBatch as bad:
             found = next(
-                sound_from(file, max(bad.position + 1, behind(file, bad.position)), size_bytes), None
+                find_valid_batches(file, max(bad.position + 1, behind(file, bad.position)), size_bytes), None
             )
             position = size_bytes if found is None else found.position
     end = offset if next_offset is None else next_offset
-    used_to = filler_from(file, sound_to, size_bytes)
+    used_to = filler_start(file, sound_to, size_bytes)
     if sound_to < used_to < size_bytes:  # the last bytes of a damaged batch may look like filler
         used_to = max(used_to, min(behind(file, sound_to), size_bytes))
     if sound_to < used_to or offset < end:
-        yield _hole(file, Hole(offset, end, max(0, used_to - sound_to), epoch), sound_to)
+        yield _with_checksums(file, Hole(offset, end, max(0, used_to - sound_to), epoch), sound_to)
 
 
-def _hole(file: File, hole: Hole, position: int) -> Hole:
+def _with_checksums(file: File, hole: Hole, position: int) -> Hole:
     if not PREFIX_BYTES < hole.size_bytes <= TWIN_BYTES_MAX:
         return hole
     damaged = file.read_at(position, hole.size_bytes)
@@ -78,9 +78,9 @@ def _hole(file: File, hole: Hole, position: int) -> Hole:
     return hole._replace(checksums=frozenset({stored, crc32c(damaged[PREFIX_BYTES:])}))
 
 
-def marks_of(checkpoint: Checkpoint) -> Marks:
-    """Return how far the log of this checkpoint is compacted."""
-    return Marks(checkpoint.compacted.cleaned_to, checkpoint.compacted.settled_below)
+def marks_of(checkpoint: Checkpoint) -> CompactionMarks:
+    """Return the compaction progress that a checkpoint records."""
+    return CompactionMarks(checkpoint.compacted.cleaned_to, checkpoint.compacted.settled_below)
 
 
 # --- lending -------------------------------------------------------------------------------------------
@@ -102,19 +102,19 @@ def lend(files: Files, directory: Path, offset: int, near: IndexEntry | None = N
     before = Checkpoint.read(files, directory)
     bases = [base for base, size in segment_bases(files, directory).items() if size and base <= offset]
     if bases and before is not None and before.log_start <= offset:
-        framed = _sound_run(files, segment_path(directory, bases[-1]), offset, near)
+        framed = _read_intact_batches(files, segment_path(directory, bases[-1]), offset, near)
         # A pass may have ended meanwhile. It records `settled_below` first, and `cleaned_to` last.
         after = Checkpoint.read(files, directory)
         if framed and after is not None:
-            return Loan(Marks(before.compacted.cleaned_to, after.compacted.settled_below), framed)
-    for aside in _asides(files, directory):
+            return Loan(CompactionMarks(before.compacted.cleaned_to, after.compacted.settled_below), framed)
+    for aside in _list_asides(files, directory):
         is_within = aside.first_offset <= offset and (offset < aside.next_offset or aside.is_last)
-        if is_within and (framed := _sound_run(files, aside.path, offset, None)):
+        if is_within and (framed := _read_intact_batches(files, aside.path, offset, None)):
             return Loan(aside.marks, framed)
     return NO_LOAN
 
 
-def _sound_run(files: Files, path: Path, offset: int, near: IndexEntry | None) -> bytes:
+def _read_intact_batches(files: Files, path: Path, offset: int, near: IndexEntry | None) -> bytes:
     file = files.open(path)
     try:
         position = 0
@@ -139,27 +139,28 @@ def _sound_run(files: Files, path: Path, offset: int, near: IndexEntry | None) -
 # --- segments that are set aside -------------------------------------------------------------------------
 
 
-class _Aside(NamedTuple):
+class _AsideSegment(NamedTuple):
     path: Path
     first_offset: int
     next_offset: int
-    marks: Marks
+    marks: CompactionMarks
     is_last: bool
     """Whether this is the last segment, which may reach further than its log knew."""
 
 
-def _asides(files: Files, directory: Path) -> list[_Aside]:
+def _list_asides(files: Files, directory: Path) -> list[_AsideSegment]:
     matches = filter(None, map(_ASIDE.fullmatch, sorted(files.list(directory))))
     named = {directory / match[0]: [int(number) for number in match.groups()] for match in matches}
     last = max((numbers[1] for numbers in named.values()), default=0)
     return [
-        _Aside(path, first, end, Marks(*marks), end == last) for path, (first, end, *marks) in named.items()
+        _AsideSegment(path, first, end, CompactionMarks(*marks), end == last)
+        for path, (first, end, *marks) in named.items()
     ]
 
 
 def has_asides(files: Files, directory: Path) -> bool:
     """Whether a log has segments that are set aside. Raises OSError."""
-    return bool(_asides(files, directory))
+    return bool(_list_asides(files, directory))
 
 
 def aside_paths(files: Files, directory: Path, checkpoint: Checkpoint, log_end: int) -> dict[int, Path]:
@@ -178,7 +179,7 @@ def drop_asides(files: Files, directory: Path, durable_end: int, *, is_in_sync: 
     """Delete the set-aside segments that the new copy has grown past. Return whether any are left. Raises
     OSError.
     """
-    asides = _asides(files, directory)
+    asides = _list_asides(files, directory)
     passed = [at for at in asides if at.next_offset <= durable_end and (is_in_sync or not at.is_last)]
     for aside in passed:
         files.unlink(aside.path)

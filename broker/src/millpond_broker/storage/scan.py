@@ -75,7 +75,7 @@ class LogDamaged(Exception):
         self.resumes_at = resumes_at
 
 
-class Unwanted(Exception):
+class ScanStopped(Exception):
     """A scan has stopped before a batch that its caller does not want."""
 
 
@@ -89,7 +89,7 @@ def scan(
 
     Raises BadBatch at the first invalid batch, UnsupportedFormat at a valid one of a later version, and
     OSError if the disk fails. The file is read in chunks; a larger batch is read as a whole, after its frame
-    has confirmed its length. Raises Unwanted instead of reading more for a batch that `wants` declines.
+    has confirmed its length. Raises ScanStopped instead of reading more for a batch that `wants` declines.
     """
     chunk, origin = b"", position
     while position < end:
@@ -109,7 +109,7 @@ def scan(
             raise BadBatch(position, f"{stored_bytes} bytes run past the end")
         if at + stored_bytes > len(chunk):
             if wants is not None and not wants(header):
-                raise Unwanted
+                raise ScanStopped
             wanted = min(max(chunk_bytes, stored_bytes), end - position)
             chunk, origin, at = file.read_at(position, wanted), position, 0
         framed = memoryview(chunk)[at : at + stored_bytes]
@@ -138,21 +138,21 @@ def behind(file: File, position: int) -> int:
     return position + FRAME_BYTES + parse_header(chunk, FRAME_BYTES).size_bytes
 
 
-def sound_frame_saw(file: File, position: int, end: int, offset: int) -> bool:
+def is_recorded_as_durable(file: File, position: int, end: int, offset: int) -> bool:
     """Whether a valid batch in [position, end) records a durable end above `offset`.
 
     If so, the invalid batch at `offset` was durable before. If the frame of that batch is damaged as well
     (`behind`), the search tries every byte, so a payload that contains part of a log can mislead it; bytes
     are then kept unnecessarily.
     """
-    for stored in sound_from(file, position, end):
+    for stored in find_valid_batches(file, position, end):
         base_offset = stored.batch.header.base_offset
         if base_offset > offset and stored.frame.durable_end(base_offset) > offset:
             return True
     return False
 
 
-def sound_from(file: File, position: int, end: int) -> Iterator[StoredBatch]:
+def find_valid_batches(file: File, position: int, end: int) -> Iterator[StoredBatch]:
     """Yield the valid batches that begin at any byte in [position, end)."""
     while position < end:
         chunk = file.read_at(position, min(CHUNK_BYTES, end - position))

@@ -21,7 +21,7 @@ from millpond_broker.storage.files import (
     FailStopFile,
     File,
     Files,
-    check_there,
+    check_not_removed,
     removed,
 )
 from millpond_broker.storage.index import OFFSET_KEY, TIME_KEY, SparseIndex
@@ -77,7 +77,7 @@ def follows(header: BatchHeader, end: int, *, gap_ok: bool) -> bool:
     return header.base_offset == end or (gap_ok and header.base_offset > end)
 
 
-def _time_of(header: BatchHeader) -> int:
+def _first_timestamp_of(header: BatchHeader) -> int:
     # Compaction stores another time as the base of batches with tombstones.
     return min(header.base_timestamp, header.max_timestamp)
 
@@ -112,7 +112,7 @@ class Segment:
         self.open_file: File | None = None
         self._has_rested = False
         self._first_timestamp: int | None = None
-        self._set_indexes()
+        self._reset_indexes()
 
     @classmethod
     def planned(cls, files: Files, directory: Path, base_offset: int, index_interval_bytes: int) -> Segment:
@@ -142,7 +142,7 @@ class Segment:
         self._indexed = True
         return self
 
-    def _set_indexes(self) -> None:
+    def _reset_indexes(self) -> None:
         self._offsets = SparseIndex(OFFSET_KEY, self.base_offset)
         self._times = SparseIndex(TIME_KEY, self.base_offset)
         self._max_timestamp: int | None = None
@@ -176,19 +176,19 @@ class Segment:
         not find it.
         """
         self.file.sync()
-        self.check_there()
+        self.check_not_removed()
 
     def is_gone(self) -> bool:
         """Whether the file was removed, moved or replaced."""
         try:
-            self.check_there()
+            self.check_not_removed()
         except FileNotFoundError:
             return True
         return False
 
-    def check_there(self) -> None:
+    def check_not_removed(self) -> None:
         """Raise FileNotFoundError if the file was removed, moved or replaced."""
-        check_there(self.file, self.path)
+        check_not_removed(self.file, self.path)
 
     def first_timestamp(self) -> int | None:
         """Return the timestamp of the first batch, from which the age of a segment counts, or None. Batches
@@ -196,7 +196,7 @@ class Segment:
         """
         if self._first_timestamp is None and self.size_bytes:
             try:
-                self._first_timestamp = _time_of(next(self.batches(chunk_bytes=1)).batch.header)
+                self._first_timestamp = _first_timestamp_of(next(self.batches(chunk_bytes=1)).batch.header)
             except BadBatch as bad:
                 raise LogDamaged(self.base_offset, str(bad)) from None
         return None if self._first_timestamp == NO_TIME_MS else self._first_timestamp
@@ -229,7 +229,7 @@ class Segment:
         """
         self.close()
         latest = self._max_timestamp
-        self._set_indexes()
+        self._reset_indexes()
         self._max_timestamp = latest
 
     def detach(self) -> File | None:
@@ -258,7 +258,7 @@ class Segment:
             if self._max_timestamp is not None:
                 self._times.add(self._max_timestamp, relative)
         if not self.size_bytes or self._first_timestamp == NO_TIME_MS:
-            self._first_timestamp = _time_of(header)
+            self._first_timestamp = _first_timestamp_of(header)
         if self._max_timestamp is None or header.max_timestamp > self._max_timestamp:
             self._max_timestamp = header.max_timestamp
         self.size_bytes += UNCOUNTED_BYTES + header.batch_length
@@ -290,7 +290,7 @@ class Segment:
             self.truncate(self.size_bytes)
 
     def truncate(self, position: int) -> None:
-        """Let the file end at `position`. Durable after a sync. Raises OSError."""
+        """Truncate the file at byte `position`. Durable after a sync. Raises OSError."""
         self.file.truncate(position)
         self.prepared_to = 0
 
@@ -337,7 +337,7 @@ class Segment:
             if stored.batch.header.next_offset > offset:
                 yield stored
 
-    def end_of_cut(self, offset: int) -> int:
+    def end_after_truncation(self, offset: int) -> int:
         """Return the end of the last batch that ends at or before `offset`, or the base offset. Raises
         LogDamaged, OSError.
         """
@@ -409,7 +409,7 @@ class Segment:
                     raise BadBatch(stored.position, f"offset {stored.batch.header.base_offset} again")
                 self.note(stored.batch.header)
         except BadBatch:
-            self._set_indexes()
+            self._reset_indexes()
             raise
         finally:
             self.size_bytes, self.next_offset = size_bytes, next_offset
@@ -417,8 +417,10 @@ class Segment:
             self.flush_indexes()
 
     def restart(self) -> None:
-        """Reset the state in memory. The caller notes all batches again."""
-        self._set_indexes()
+        """Reset the size, the next offset and the indexes in memory to those of an empty segment. The caller
+        notes all batches again.
+        """
+        self._reset_indexes()
         self._first_timestamp = None
         self.size_bytes = 0
         self.next_offset = self.base_offset
@@ -481,7 +483,7 @@ class Segment:
             raise LogDamaged(offset, str(bad)) from None
         return self.size_bytes
 
-    def discard_rest(self) -> None:
+    def discard_torn_tail(self) -> None:
         """Remove everything after the last noted batch. Durable when it returns; in the same order as
         `cut`.
         """

@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from millpond_broker.core.storage.retention import IsNeeded, Retained, retained_from
+from millpond_broker.core.storage.retention import IsNeeded, RetentionSegment, log_start_after_retention
 from millpond_broker.storage import replacing
 from millpond_broker.storage.files import File, Files
 from millpond_broker.storage.options import LogOptions
@@ -103,7 +103,7 @@ class Segments:
         self, offset: int, chunk_bytes: int = CHUNK_BYTES, wants: Wants | None = None
     ) -> Iterator[StoredBatch]:
         """Yield valid batches from the one that contains `offset` to the end. Raises LogDamaged at a damaged
-        or missing one, Unwanted as `scan`, and OSError.
+        or missing one, ScanStopped as `scan`, and OSError.
         """
         first = bisect_right(self._list, offset, key=lambda segment: segment.base_offset) - 1
         for segment in self._list[max(0, first) :]:
@@ -158,14 +158,14 @@ class Segments:
         finally:
             self._note_read(segment)
 
-    def end_of_cut(self, offset: int) -> int:
+    def end_after_truncation(self, offset: int) -> int:
         """Return the log end after all batches that end after `offset` are removed; it is at or before
         `offset`. Raises LogDamaged, OSError.
         """
         at = bisect_right(self._list, offset, key=lambda segment: segment.base_offset) - 1
         segment = self._list[max(0, at)]
         try:
-            return segment.end_of_cut(offset)
+            return segment.end_after_truncation(offset)
         finally:
             self._note_read(segment)
 
@@ -179,13 +179,16 @@ class Segments:
         finally:
             self._note_read(segment)
 
-    def retained_from(
+    def log_start_after_retention(
         self, log_start: int, options: LogOptions, now_ms: int, below: int, is_needed: IsNeeded
     ) -> int:
         """Return the log start according to the retention (rule 35). Raises LogDamaged, OSError."""
         old_ms = None if options.retention_ms is None else now_ms - options.retention_ms
-        return retained_from(
-            (Retained(at.next_offset, at.size_bytes, self.newest_ms(at, old_ms)) for at in self.as_list()),
+        return log_start_after_retention(
+            (
+                RetentionSegment(at.next_offset, at.size_bytes, self.newest_ms(at, old_ms))
+                for at in self.as_list()
+            ),
             log_start,
             size_bytes=self.size_bytes,
             now_ms=now_ms,
@@ -230,7 +233,7 @@ class Segments:
         OSError, the disk may contain more than this object knows, until a truncation succeeds.
         """
         kept = [] if keep_none else [segment for segment in self._list if segment.base_offset < end]
-        self._drop_behind(kept, end, {})
+        self._drop_segments_after(kept, end, {})
         if not kept:
             self.last.make()
         self.last.cut(end)
@@ -240,7 +243,7 @@ class Segments:
         remaining segment, which begins at `offset`, is not created on disk. Segments whose base offsets are
         in `asides` are moved there instead. Raises OSError as `cut`.
         """
-        self._drop_behind([], offset, asides)
+        self._drop_segments_after([], offset, asides)
 
     def begin(self, offset: int) -> None:
         """Create an empty segment at `offset` after `empty`. Durable when it returns. Raises OSError."""
@@ -248,7 +251,7 @@ class Segments:
         self._set_list([self._plan_segment(offset)])
         self.last.make()
 
-    def _drop_behind(self, kept: list[Segment], end: int, asides: Mapping[int, Path]) -> None:
+    def _drop_segments_after(self, kept: list[Segment], end: int, asides: Mapping[int, Path]) -> None:
         # List the files, because a failed truncation or roll may have left segments that are not in the list.
         held = {segment.base_offset: segment for segment in self._list}
         doomed = [
@@ -266,15 +269,15 @@ class Segments:
         if self.last in self._recently_read:
             self._recently_read.remove(self.last)
 
-    def has_dead(self, log_start: int) -> bool:
+    def has_segments_below(self, log_start: int) -> bool:
         """Whether a segment other than the last lies completely below `log_start`."""
         return len(self._list) > 1 and self._list[0].next_offset <= log_start
 
-    def drop_dead(self, log_start: int) -> None:
+    def drop_segments_below(self, log_start: int) -> None:
         """Delete the segments completely below `log_start`, which must be durable. After a crash, the next
         start deletes those that are left. Raises OSError.
         """
-        while self.has_dead(log_start):
+        while self.has_segments_below(log_start):
             dead = self._list[0]
             self._set_list(self._list[1:])
             self._drop(dead)
@@ -300,7 +303,7 @@ class Segments:
         cleaned.size_bytes, cleaned.next_offset = size_bytes, next_offset
         self._unfinished = old, cleaned
         replacing.finish(self._files, moved, base_offset, [segment.base_offset for segment in old[1:]])
-        self._put_cleaned()
+        self._list_cleaned_segment()
         with suppress(OSError):
             replacing.keep_indexes(self._files, new, self._directory)
         return True
@@ -310,9 +313,9 @@ class Segments:
         if self._unfinished is not None:
             replacing.complete(self._files, self._directory)
             self._files.sync_directory(self._directory)
-            self._put_cleaned()
+            self._list_cleaned_segment()
 
-    def _put_cleaned(self) -> None:
+    def _list_cleaned_segment(self) -> None:
         assert self._unfinished is not None, "a replacement was finished"
         old, cleaned = self._unfinished
         first = self._list.index(old[0])
@@ -331,7 +334,9 @@ class Segments:
     # --- descriptors ----------------------------------------------------------------------------------
 
     def has_retired(self, file: File) -> bool:
-        """Whether a lent file is no longer in use, for instance because its records were trimmed."""
+        """Whether a file that is being synced waits to be closed, for instance because its records were
+        trimmed.
+        """
         return file in self._retired
 
     def lend_last(self) -> File:

@@ -103,7 +103,7 @@ def load_producers(files: Files, directory: Path, segments: list[Segment], log_s
             files.unlink(path)
             stale = True
             continue
-        content = _sound_snapshot(files, path)
+        content = _read_snapshot_if_intact(files, path)
         if content is not None:
             producers = Producers.restore(content["producers"], content.get("transactions"))
             offset = candidate
@@ -124,7 +124,7 @@ def forget_all(files: Files, directory: Path) -> None:
     files.sync_directory(directory)
 
 
-def _sound_snapshot(files: Files, path: Path) -> dict[str, Any] | None:
+def _read_snapshot_if_intact(files: Files, path: Path) -> dict[str, Any] | None:
     try:
         return read_document(files, path, _PRODUCERS)
     except DocumentDamaged:

@@ -24,7 +24,7 @@ few clients.
 
 
 class WatchedFiles:
-    """Implements `Files` and remembers whether the disk was full. Thread-safe."""
+    """A file layer that records when the disk is full or descriptors run out. Thread-safe."""
 
     def __init__(self, files: Files, descriptors_max: int = sys.maxsize) -> None:
         """`descriptors_max` is the limit of open files of this process."""
@@ -44,9 +44,9 @@ class WatchedFiles:
         """How many logs can be written at the same time, each of which then needs one descriptor."""
         return self.descriptors_max - max(OTHER_DESCRIPTORS_MIN, self.descriptors_max // 8)
 
-    def is_crowded(self) -> bool:
-        """Whether files have more than their share of the descriptors, so that idle logs should close theirs.
-        Clients may take three quarters.
+    def is_short_of_descriptors(self) -> bool:
+        """Whether an open has failed or files take over a quarter of the descriptors, so that idle logs
+        should close theirs. Clients may take three quarters.
         """
         return self.not_opened is not None or len(self.open_files) > self.descriptors_max // 4
 

@@ -23,7 +23,7 @@ from millpond_broker.storage.files import DISK_FULL, Files
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.inventory import Inventory
 from millpond_broker.storage.log import Log, LogOptions
-from millpond_broker.storage.missing import known_of
+from millpond_broker.storage.missing import inventory_entry_of
 from millpond_broker.storage.reading import Framed
 from millpond_broker.storage.replica import parse_push
 
@@ -131,7 +131,7 @@ class _BackupWriter:
             log = copy.log
             log.trim(min(starts.get(each, each.bounds()[0]), log.log_end))
             log.close(broker_epoch=0)
-            self._inventory.note(log.directory.name, known_of(log))
+            self._inventory.note(log.directory.name, inventory_entry_of(log))
         self._inventory.close()
 
     def _open(self, partition: Partition, source: Source) -> Partition:

@@ -12,7 +12,7 @@ from millpond.wire.record import TopicPartition
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.inventory import Inventory
 from millpond_broker.storage.log import Log, LogOptions
-from millpond_broker.storage.missing import go_on, known_of, open_log
+from millpond_broker.storage.missing import go_on, inventory_entry_of, open_log
 
 _logger = logging.getLogger("millpond.embedded")
 
@@ -54,7 +54,7 @@ def close_logs(partitions: Sequence[Partition], inventory: Inventory, path: Path
             try:
                 partition.log.close(broker_epoch=0)
                 if partition.log.corruption is None:
-                    inventory.note(partition.log.directory.name, known_of(partition.log))
+                    inventory.note(partition.log.directory.name, inventory_entry_of(partition.log))
             except StorageFull as error:
                 # The records are durable. Only the mark of a clean close is missing, so the next start
                 # has to verify them.

@@ -21,7 +21,7 @@ from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.storage.cleaning import CleaningJob, CleaningReport, clean
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.inventory import Inventory
-from millpond_broker.storage.missing import known_of
+from millpond_broker.storage.missing import inventory_entry_of
 from millpond_broker.storage.replacing import remove_outputs
 from millpond_broker.storage.scan import LogDamaged
 
@@ -131,7 +131,7 @@ class Upkeep:
                         log.retain(_now_ms(), partition.readable_end, needs.is_needed)
                     except MillpondError as error:
                         _logger.warning("retention of %s: %s", log.directory, str(error))
-                    self._inventory.note(log.directory.name, known_of(log))
+                    self._inventory.note(log.directory.name, inventory_entry_of(log))
                 end = log.log_start
             needs.removed("{}-{}".format(*log.partition), start, end)
         try:

@@ -87,9 +87,9 @@ def test_a_leader_that_lacks_what_was_committed_is_our_bug() -> None:
 def test_a_new_leader_tells_no_offsets_before_it_reached_its_start() -> None:
     """Rules 1 and 7."""
     machine = leader(10, 4)
-    assert not machine.answers_offsets
+    assert not machine.can_report_offsets
     machine.advance(0, 12, 10, 0)
-    assert machine.answers_offsets
+    assert machine.can_report_offsets
 
 
 def test_below_min_insync_it_stands_still_and_refuses_acks_of_all() -> None:

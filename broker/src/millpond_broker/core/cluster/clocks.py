@@ -29,7 +29,7 @@ a clock that is behind by less than a step may pass as correct after a restart.
 
 
 class ClockReport(NamedTuple):
-    """What a broker says of its clock in a heartbeat."""
+    """The state of a broker's clock, as sent in a heartbeat."""
 
     own_ms: int
     """The machine's wall clock."""
@@ -53,7 +53,9 @@ class ClockReport(NamedTuple):
 
 
 class ClusterTime(NamedTuple):
-    """The controller's answer. A time that is not confirmed is good enough for everything but deletions."""
+    """The cluster's time, as the controller returns it for a heartbeat. A time that is not confirmed is good
+    enough for everything but deletions.
+    """
 
     now_ms: int
     is_confirmed: bool
@@ -100,7 +102,7 @@ def _majority_median(clocks: Collection[int], brokers: int) -> int | None:
 
 
 def agree(one_ms: int, other_ms: int) -> bool:
-    """Whether two clocks are close enough."""
+    """Whether two clocks differ by at most SKEW_MS_MAX."""
     return abs(one_ms - other_ms) <= SKEW_MS_MAX
 
 
@@ -130,11 +132,13 @@ class Correction:
         if not -SKEW_MS_MAX <= jump_ms <= SKEW_MS_MAX:
             self.ms -= jump_ms
             if self._is_alone:
-                self._move(0, steady_ms)
+                self._set_correction(0, steady_ms)
         return own_ms + self.ms
 
     def told(self, time: ClusterTime | None, own_ms: int, steady_ms: int) -> None:
-        """Take in the controller's answer. None means that it compares no clocks: trust the local one."""
+        """Adjust the correction to the cluster's time from the controller. None means that it compares no
+        clocks: trust the local one.
+        """
         self.read(own_ms, steady_ms)
         time = time or ClusterTime(own_ms, is_confirmed=True)
         if self.is_confirmed and not time.is_confirmed:
@@ -143,14 +147,14 @@ class Correction:
         skew_ms_max = SKEW_MS_MAX // 2 if self.ms else SKEW_MS_MAX
         wanted_ms = time.now_ms - own_ms
         if abs(wanted_ms) <= skew_ms_max:
-            self._move(0, steady_ms)
+            self._set_correction(0, steady_ms)
         elif not self.ms or abs(wanted_ms - self.ms) > skew_ms_max:
-            self._move(wanted_ms, steady_ms)
+            self._set_correction(wanted_ms, steady_ms)
         if not self.is_confirmed:
             self._held_until_ms = steady_ms + time.held_ms
         self.is_confirmed = time.is_confirmed
 
-    def _move(self, correction_ms: int, steady_ms: int) -> None:
+    def _set_correction(self, correction_ms: int, steady_ms: int) -> None:
         if self.is_confirmed and correction_ms - self.ms > 2 * SKEW_MS_MAX:
             self._held_until_ms = steady_ms + JUMP_HOLD_MS
         elif correction_ms - self.ms < -2 * SKEW_MS_MAX:
@@ -158,7 +162,7 @@ class Correction:
         self.ms = correction_ms
 
     def report(self, own_ms: int, steady_ms: int) -> ClockReport:
-        """Return what the next heartbeat says."""
+        """Return the clock report for the next heartbeat."""
         self.read(own_ms, steady_ms)
         is_off = self.is_confirmed and steady_ms - self._needless_at_ms >= OFF_AFTER_MS
         return ClockReport(own_ms, self.ms, self.is_confirmed, is_off, self.held_ms(steady_ms))

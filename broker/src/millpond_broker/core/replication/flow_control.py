@@ -81,13 +81,13 @@ class Credit(Generic[K]):
             left_bytes = self.partition_bytes_max - partition.outstanding_bytes
             if left_bytes > 0:
                 partition.is_ready = False
-                self._forget(key, partition)
+                self._forget_if_idle(key, partition)
                 return NextPush(key, min(window_bytes, left_bytes))
             self.turns.append(key)
         return None
 
     def pushed(self, key: K, size_bytes: int) -> None:
-        """Count batches of a partition that were sent."""
+        """Charge the bytes of a push to the credit of the partition and of the stream."""
         if size_bytes:
             self._partitions[key].outstanding_bytes += size_bytes
             self.outstanding_bytes += size_bytes
@@ -99,9 +99,9 @@ class Credit(Generic[K]):
             return False
         partition.outstanding_bytes -= size_bytes
         self.outstanding_bytes -= size_bytes
-        self._forget(key, partition)
+        self._forget_if_idle(key, partition)
         return True
 
-    def _forget(self, key: K, partition: _PartitionCredit) -> None:
+    def _forget_if_idle(self, key: K, partition: _PartitionCredit) -> None:
         if not partition.is_ready and not partition.outstanding_bytes:
             del self._partitions[key]

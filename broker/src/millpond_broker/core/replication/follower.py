@@ -160,7 +160,7 @@ class Follower:
         self._acknowledged_start = 0
         # Where the log will start once this replica has left the ISR and the ELR; None for the current start.
         self._empties_at: int | None = None
-        self._check()
+        self._check_invariants()
 
     # --- the stream -----------------------------------------------------------------------------------
 
@@ -171,7 +171,7 @@ class Follower:
         """
         if self.state is not FollowerState.IDLE:
             return FollowerEffects()
-        return self._state()
+        return self._state_position()
 
     def interrupted(self) -> FollowerEffects:
         """Note that the stream was closed, or that the log cannot be written for now. `begin` resumes."""
@@ -206,13 +206,13 @@ class Follower:
             case FollowerState.LEAVING if not is_member:
                 # The ISR and the ELR no longer rely on the damaged log, nor on earlier statements (rule 15).
                 offset = self._empties_at
-                return self._empty(self.position.log_start if offset is None else offset)
+                return self._empty_log(self.position.log_start if offset is None else offset)
             case FollowerState.STATING | FollowerState.FOLLOWING:
                 self._enter(FollowerState.IDLE)
-                return self._state()
+                return self._state_position()
         return FollowerEffects()
 
-    def _state(self) -> FollowerEffects:
+    def _state_position(self) -> FollowerEffects:
         self._enter(FollowerState.STATING)
         self.session += 1
         self._acknowledged = self._counted_end
@@ -236,10 +236,10 @@ class Follower:
     # --- the leader -----------------------------------------------------------------------------------
 
     def answered(self, answer: Answer, epochs: LeaderEpochs) -> FollowerEffects:
-        """Handle the leader's answer to a statement, or the end of a session. `epochs` are those of this
-        log.
+        """Handle the leader's answer to the stated position, or the end of a session. `epochs` are those of
+        this log.
         """
-        if not self._is_current(answer):
+        if not self._is_of_current_session(answer):
             return FollowerEffects()
         match answer:
             case OutOfRange() if self.state in (FollowerState.STATING, FollowerState.FOLLOWING):
@@ -272,7 +272,7 @@ class Follower:
         position = self.position
         own = epochs.end_offset_for(answer.epoch, position.log_end)
         own_end = position.log_start if own is None else own[1]
-        return self._cut(max(min(answer.end, own_end), position.log_start))
+        return self._truncate_to(max(min(answer.end, own_end), position.log_start))
 
     def _on_out_of_range(self, answer: OutOfRange) -> FollowerEffects:
         """Handle an answer that says the two logs have no range to compare (rule 4)."""
@@ -285,36 +285,36 @@ class Follower:
                 self._enter(FollowerState.LEAVING)
                 self._empties_at = answer.starts_at
                 return FollowerEffects(trouble=FollowerFault.BEGINS_ANEW)
-            return self._empty(answer.starts_at)
+            return self._empty_log(answer.starts_at)
         if answer.log_start > position.log_end:
-            return self._empty(answer.starts_at)
+            return self._empty_log(answer.starts_at)
         if answer.log_end >= position.log_end:
             self._enter(FollowerState.IDLE)
-            return self._state()  # one of the two logs has changed in the meantime
+            return self._state_position()  # one of the two logs has changed in the meantime
         if answer.log_end < position.log_start:
             if self._loses_committed(answer.log_end):
                 return self._stop(FollowerFault.WOULD_LOSE_COMMITTED)
-            return self._empty(answer.starts_at)
-        return self._cut(answer.log_end)
+            return self._empty_log(answer.starts_at)
+        return self._truncate_to(answer.log_end)
 
     def pushed(self, push: Push, batches: Batches | None) -> FollowerEffects:
         """Handle a push whose batches the caller has verified. Credit is returned for each push in any
         case.
         """
-        if self.state is not FollowerState.FOLLOWING or not self._is_current(push):
+        if self.state is not FollowerState.FOLLOWING or not self._is_of_current_session(push):
             return FollowerEffects()
         if batches is None:
             return self._on_leaders_offsets(push.high_watermark, push.log_start)
         position = self.position
         if push.from_offset != position.log_end or batches.base_offset < push.from_offset:
             self._enter(FollowerState.IDLE)
-            return self._state()  # a push is missing; a new session repeats it
+            return self._state_position()  # a push is missing; a new session repeats it
         if not (position.last_epoch or 0) <= batches.first_epoch <= batches.last_epoch <= self.leader_epoch:
             return self._stop(FollowerFault.CONTRADICTION)
         self._note_leaders_offsets(push.high_watermark, push.log_start)
         return FollowerEffects(append=True)
 
-    def _is_current(self, said: Answer | Push) -> bool:
+    def _is_of_current_session(self, said: Answer | Push) -> bool:
         return (said.leader_epoch, said.session) == (self.leader_epoch, self.session)
 
     # --- the log --------------------------------------------------------------------------------------
@@ -335,7 +335,7 @@ class Follower:
         return self._report_progress(position)
 
     def trimmed(self, position: Position) -> FollowerEffects:
-        """Note that the log was trimmed."""
+        """Note that the log start has advanced, after a `trim_to` effect."""
         return self._report_progress(position)
 
     def cut(self, position: Position) -> FollowerEffects:
@@ -360,12 +360,14 @@ class Follower:
     # --- effects --------------------------------------------------------------------------------------
 
     def _move_to(self, position: Position, known: int) -> None:
-        """Take a new position, and as much of a known high watermark as counts in it."""
+        """Set the position, and the high watermark to `known`, kept between the log start and the counted
+        end.
+        """
         self.position = position
         self._counted_end = position.durable_end if self._waits_for_sync else position.log_end
         known = min(known, self._counted_end)
         self.high_watermark = known if known > position.log_start else position.log_start
-        self._check()
+        self._check_invariants()
 
     def _note_leaders_offsets(self, high_watermark: int, log_start: int) -> None:
         self._leaders_high_watermark = high_watermark
@@ -381,20 +383,20 @@ class Follower:
         self._move_to(position, self.high_watermark if known is None else known)
         if self.state is not FollowerState.FOLLOWING:
             return FollowerEffects()
-        effects = FollowerEffects(acknowledge=self._acknowledgement())
+        effects = FollowerEffects(acknowledge=self._next_acknowledgement())
         if self._leaders_log_start > position.log_start < position.durable_end:
             # Only durable records can be trimmed; the rest has to wait for the sync.
             effects.trim_to = min(self._leaders_log_start, position.durable_end)
         return effects
 
-    def _acknowledgement(self) -> Acknowledgement | None:
+    def _next_acknowledgement(self) -> Acknowledgement | None:
         log_start, log_end, durable_end, _ = self.position
         if self._counted_end <= self._acknowledged and log_start <= self._acknowledged_start:
             return None
         self._acknowledged, self._acknowledged_start = self._counted_end, log_start
         return Acknowledgement(self.leader_epoch, self.session, log_end, durable_end, log_start)
 
-    def _cut(self, offset: int) -> FollowerEffects:
+    def _truncate_to(self, offset: int) -> FollowerEffects:
         if self._loses_committed(offset):
             return self._stop(FollowerFault.WOULD_LOSE_COMMITTED)
         if offset >= self.position.log_end:
@@ -406,7 +408,7 @@ class Follower:
         """Whether a truncation would delete committed records (rule 5)."""
         return offset < self.high_watermark and not self._may_cut_committed
 
-    def _empty(self, offset: int) -> FollowerEffects:
+    def _empty_log(self, offset: int) -> FollowerEffects:
         self._enter(FollowerState.CUTTING)
         return FollowerEffects(empty_at=offset)
 
@@ -418,7 +420,7 @@ class Follower:
         assert state in _NEXT[self.state], f"a follower went from {self.state} to {state}: {self.position}"
         self.state = state
 
-    def _check(self) -> None:
+    def _check_invariants(self) -> None:
         start, end, durable, _ = self.position
         assert start <= durable <= end, "what is durable was appended, and not trimmed"
         assert start <= self.high_watermark <= self._counted_end, "the high watermark is of what counts"

@@ -35,8 +35,8 @@ lagging follower more precisely, but each costs an entry in every busy partition
 
 @dataclass(slots=True)
 class Follower:
-    """A replica other than the leader. Without a session, nothing is sent to it, and it counts with its last
-    known state.
+    """The leader's record of one follower: its session and its progress. Without a session, nothing is sent
+    to it, and it counts with its last known state.
     """
 
     broker_id: int
@@ -107,7 +107,7 @@ class Ends:
 
 
 class Followers:
-    """All replicas except the leader, by broker id."""
+    """The leader's records of all followers of a partition, by broker id."""
 
     def __init__(self, leader_epoch: int, *, waits_for_sync: bool, ends: Ends) -> None:
         self._leader_epoch = leader_epoch
@@ -128,7 +128,7 @@ class Followers:
         return min((follower.end for follower in self.all), default=self._ends.high_watermark)
 
     def write_errors(self) -> str:
-        """Name the followers that cannot write, and why."""
+        """Return a text that lists the followers that cannot write, with their errors."""
         stuck = [each for each in self.all if each.write_error and each.end <= each.stuck_at]
         return "; ".join(f"broker {each.broker_id} cannot write: {each.write_error}" for each in stuck)
 
@@ -141,8 +141,8 @@ class Followers:
     # --- sessions -------------------------------------------------------------------------------------
 
     def stated(self, statement: Statement, epochs: LeaderEpochs, registered_epoch: int) -> Answer:
-        """Handle the statement of a follower. `registered_epoch` is its broker epoch according to the
-        metadata.
+        """Answer a follower's statement of its position, and open a session if the logs agree.
+        `registered_epoch` is its broker epoch according to the metadata.
         """
         answer = self._answer(statement, epochs, registered_epoch)
         if not isinstance(answer, FencedLeaderEpoch | UnknownLeaderEpoch):
@@ -154,7 +154,7 @@ class Followers:
             follower.stated_in = statement.stated_in
             follower.write_error, follower.stuck_at = statement.write_error, statement.fetch_offset
             if isinstance(answer, Serving):
-                self._open(follower, statement)
+                self._open_session(follower, statement)
         return answer
 
     def _answer(self, statement: Statement, epochs: LeaderEpochs, registered_epoch: int) -> Answer:
@@ -188,7 +188,7 @@ class Followers:
         ends = self._ends
         return OutOfRange(epoch, session, ends.log_start, ends.log_end, ends.first_offset)
 
-    def _open(self, follower: Follower, statement: Statement) -> None:
+    def _open_session(self, follower: Follower, statement: Statement) -> None:
         ends = self._ends
         end = statement.fetch_offset
         if self._waits_for_sync:
@@ -203,8 +203,8 @@ class Followers:
             follower.whole_from = 0  # everything that the follower will hold comes from this log
 
     def acknowledged(self, sender: Member, acknowledgement: Acknowledgement) -> None:
-        """Handle the acknowledgement of a follower."""
-        follower = self._current(sender, acknowledgement.leader_epoch, acknowledgement.session)
+        """Record the progress that a follower has acknowledged."""
+        follower = self._follower_of_session(sender, acknowledgement.leader_epoch, acknowledgement.session)
         if follower is None:
             return
         sent = follower.next_offset
@@ -220,11 +220,11 @@ class Followers:
 
     def lost(self, sender: Member, session: int) -> None:
         """Note that the stream of a session was closed. The known progress still counts."""
-        follower = self._current(sender, self._leader_epoch, session)
+        follower = self._follower_of_session(sender, self._leader_epoch, session)
         if follower is not None:
             follower.close()
 
-    def _current(self, sender: Member, leader_epoch: int, session: int) -> Follower | None:
+    def _follower_of_session(self, sender: Member, leader_epoch: int, session: int) -> Follower | None:
         """Return the follower if this is its open session. Messages of other sessions are outdated (rule
         37).
         """
@@ -238,14 +238,14 @@ class Followers:
     # --- pushing --------------------------------------------------------------------------------------
 
     def newly_due(self) -> list[int]:
-        """Return the followers that newly have something to receive.
+        """Return the ids of the followers that now need a push and did not before.
 
         A follower is returned again only after `due` has found nothing for it. A new high watermark alone
         does not count until `owe` is called.
         """
         named: list[int] = []
         for follower in self.all:
-            if not follower.is_due and self._is_behind(follower):
+            if not follower.is_due and self._needs_push(follower):
                 follower.is_due = True
                 named += (follower.broker_id,)
         return named
@@ -266,7 +266,7 @@ class Followers:
         follower = self._by_id.get(broker_id)
         if follower is None:
             return None
-        if not self._is_behind(follower):
+        if not self._needs_push(follower):
             follower.is_due = False
             return None
         ends = self._ends
@@ -292,7 +292,7 @@ class Followers:
         follower.told_high_watermark, follower.told_log_start = push.high_watermark, push.log_start
         follower.is_owed = False
 
-    def _is_behind(self, follower: Follower) -> bool:
+    def _needs_push(self, follower: Follower) -> bool:
         ends = self._ends
         return follower.has_session and (
             follower.next_offset < ends.log_end
@@ -302,7 +302,7 @@ class Followers:
 
 
 @dataclass(slots=True)
-class _Mark:
+class _AppendInterval:
     """The records from `offset` up to the next mark were appended between these two times."""
 
     offset: int
@@ -320,7 +320,7 @@ class AppendTimes:
         self._resolution_ms = max(1, lag_ms_max // _MARKS_PER_LAG)
         # Sorted by offset. Marks older than the allowed lag are merged, so there are only a few more than
         # _MARKS_PER_LAG. With a new leader, all times start again.
-        self._marks = [_Mark(0, now_ms, now_ms)]
+        self._marks = [_AppendInterval(0, now_ms, now_ms)]
 
     def __len__(self) -> int:
         return len(self._marks)
@@ -331,7 +331,7 @@ class AppendTimes:
         if now_ms - marks[-1].first_ms < self._resolution_ms:
             marks[-1].last_ms = now_ms
             return
-        marks.append(_Mark(offset, now_ms, now_ms))
+        marks.append(_AppendInterval(offset, now_ms, now_ms))
         while now_ms - marks[1].last_ms > self._lag_ms_max:
             del marks[0]
 

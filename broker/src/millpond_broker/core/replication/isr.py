@@ -24,7 +24,7 @@ replaced, and long enough if it is overloaded."""
 
 
 class IsrEligibility(NamedTuple):
-    """The state of a broker according to the metadata."""
+    """A broker's epoch and whether it may join an ISR, according to the metadata."""
 
     broker_epoch: int
     may_join: bool
@@ -33,7 +33,7 @@ class IsrEligibility(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """One version of the metadata of this partition.
+    """The replicas and the ISR of a partition in one version of the committed metadata.
 
     The leader is in the ISR, which is a subset of the replicas. Replicas without an entry in `brokers` have
     never registered.
@@ -97,7 +97,7 @@ class AlterOutcome(enum.Enum):
 
 
 @dataclass(slots=True)
-class _Pending:
+class _PendingIsrChange:
     wanted: WantedIsr
     joining: frozenset[int]
     ask_at_ms: int
@@ -115,7 +115,7 @@ class InSync:
         self.me: Final = me
         self.leader_epoch: Final = leader_epoch
         self.committed = committed
-        self._pending: _Pending | None = None
+        self._pending: _PendingIsrChange | None = None
         # All members of the controller's ISR, now or as soon as a request is applied: the committed ISR and
         # the requested new members. It shrinks only when the metadata show that it may (rules 6 and 10).
         self.maximal = committed.isr
@@ -125,7 +125,7 @@ class InSync:
 
     @property
     def is_asking(self) -> bool:
-        """Whether a change is in progress. Further ones have to wait."""
+        """Whether a request to change the ISR is in progress. Further ones have to wait."""
         return self._pending is not None
 
     @property
@@ -152,7 +152,7 @@ class InSync:
         self._joining_from_ms = None
         if committed.partition_epoch > before.partition_epoch:
             # The request was based on an older partition epoch, so it was applied, or never will be.
-            self._end()
+            self._clear_pending_change()
         else:
             assert committed.isr == before.isr, "an ISR changes with its partition epoch"
 
@@ -163,7 +163,7 @@ class InSync:
         unseated: Collection[int],
         now_ms: int,
     ) -> WantedIsr | None:
-        """Return the change to request, if one is needed and none is in progress."""
+        """Return the ISR to request from the controller, if a change is needed and none is in progress."""
         if self._pending is not None:
             return None
         if self._joining_from_ms is not None and now_ms < self._joining_from_ms:
@@ -172,7 +172,7 @@ class InSync:
         assert self.me.broker_id not in leaving, "a leader resigns otherwise"
         if not joining and not leaving:
             return None
-        members = [*joining, *(self._member(member) for member in isr - set(leaving))]
+        members = [*joining, *(self._member_with_epoch(member) for member in isr - set(leaving))]
         wanted = WantedIsr(
             leader_epoch=self.leader_epoch,
             partition_epoch=self.committed.partition_epoch,
@@ -180,7 +180,7 @@ class InSync:
             unseated=tuple(sorted(unseated)),
         )
         ids = frozenset(member.broker_id for member in joining)
-        self._pending = _Pending(wanted, ids - isr, now_ms + ASK_AGAIN_MS)
+        self._pending = _PendingIsrChange(wanted, ids - isr, now_ms + ASK_AGAIN_MS)
         self.maximal = isr | self._pending.joining
         return wanted
 
@@ -197,11 +197,13 @@ class InSync:
         elif outcome is AlterOutcome.INELIGIBLE and pending.joining:
             self._joining_from_ms = now_ms + ASK_AGAIN_MS
             if pending.asked == 1:
-                self._end()
+                self._clear_pending_change()
             else:
                 # One of the other requests could still add the member. Request a change that changes nothing:
                 # its new partition epoch invalidates them. Until that is visible, the member counts.
-                return self._ask(replace(wanted, isr=self._committed_members(), unseated=()), now_ms)
+                return self._request_again(
+                    replace(wanted, isr=self._committed_members(), unseated=()), now_ms
+                )
         return None
 
     def tick(self, now_ms: int) -> WantedIsr | None:
@@ -211,23 +213,23 @@ class InSync:
         pending = self._pending
         if pending is None or pending.is_settled or now_ms < pending.ask_at_ms:
             return None
-        return self._ask(pending.wanted, now_ms)
+        return self._request_again(pending.wanted, now_ms)
 
-    def _ask(self, wanted: WantedIsr, now_ms: int) -> WantedIsr:
+    def _request_again(self, wanted: WantedIsr, now_ms: int) -> WantedIsr:
         assert self._pending is not None, "something is asked for"
         self._pending.wanted = wanted
         self._pending.asked += 1
         self._pending.ask_at_ms = now_ms + ASK_AGAIN_MS
         return wanted
 
-    def _end(self) -> None:
+    def _clear_pending_change(self) -> None:
         self._pending = None
         self.maximal = self.committed.isr
 
     def _committed_members(self) -> tuple[InSyncMember, ...]:
-        return tuple(map(self._member, sorted(self.committed.isr)))
+        return tuple(map(self._member_with_epoch, sorted(self.committed.isr)))
 
-    def _member(self, member: int) -> InSyncMember:
+    def _member_with_epoch(self, member: int) -> InSyncMember:
         """Return a member with the broker epoch from the metadata.
 
         A member of the ISR has not been fenced since that registration (rule 12).

@@ -66,7 +66,9 @@ class LeaderTerm:
 
 @dataclass(slots=True)
 class LeaderEffects(Generic[W]):
-    """The effects of an event. Waiting batches are in the order of their offsets."""
+    """What the caller must do after an event of the `Leader` machine. Waiting batches are in the order of
+    their offsets.
+    """
 
     high_watermark_moved: bool
     written: list[W]
@@ -129,7 +131,7 @@ class Leader(Generic[W]):
         return self._ends.high_watermark
 
     @property
-    def answers_offsets(self) -> bool:
+    def can_report_offsets(self) -> bool:
         """Whether the high watermark has reached the start of this epoch, so that it may be reported (rule
         7).
         """
@@ -141,7 +143,7 @@ class Leader(Generic[W]):
         return min(self.high_watermark, self._followers.replicated_end())
 
     def replica_ends(self) -> dict[int, int]:
-        """Return how far each replica is, by broker id."""
+        """Return the end offset of each replica, by broker id."""
         ends = {follower.broker_id: follower.end for follower in self._followers.all}
         return {self.term.broker_id: self._ends.own_end, **ends}
 
@@ -224,7 +226,7 @@ class Leader(Generic[W]):
         counting = [f.log_start for f in self._followers.all if f.is_joining or f.broker_id in maximal]
         return min([start, *counting])
 
-    def _at_log_start(self) -> list[W]:
+    def _pop_log_start_waiters(self) -> list[W]:
         least = self._least_log_start()
         reached = [token for token, log_start in self._for_log_start.items() if log_start <= least]
         for token in reached:
@@ -283,14 +285,14 @@ class Leader(Generic[W]):
         return self._step(now_ms)
 
     def altered(self, wanted: WantedIsr, outcome: AlterOutcome, now_ms: int) -> LeaderEffects[W]:
-        """Handle the result of a requested change of the ISR (rule 11)."""
+        """Handle the controller's answer to a request to change the ISR (rule 11)."""
         return self._step(now_ms, self.in_sync.answered(wanted, outcome, now_ms))
 
     def tick(self, now_ms: int) -> LeaderEffects[W]:
         """Remove lagging members, and repeat unanswered requests. Called several times a second."""
         return self._step(now_ms, self.in_sync.tick(now_ms), is_tick=True)
 
-    def _lags(self, follower: Follower, now_ms: int) -> bool:
+    def _is_lagging(self, follower: Follower, now_ms: int) -> bool:
         """Whether a follower lags too far behind (rule 9)."""
         if follower.end >= self._ends.log_end:
             return False  # a follower of an idle partition cannot lag
@@ -374,12 +376,12 @@ class Leader(Generic[W]):
         has_moved = ends.high_watermark > before
         committed = self._for_high_watermark.reached(ends.high_watermark) if has_moved else []
         if self._for_log_start:
-            committed += self._at_log_start()
+            committed += self._pop_log_start_waiters()
         return LeaderEffects(
             has_moved,
             self._for_own_end.reached(ends.own_end) if self._for_own_end.heap else [],
             committed,
-            [] if has_enough else self._given_up(),
+            [] if has_enough else self._pop_waiters_if_isr_too_small(),
             wanted,
             self._followers.newly_due(),
         )
@@ -396,7 +398,7 @@ class Leader(Generic[W]):
             and broker_id not in self.in_sync.committed.isr
             and self.in_sync.is_eligible(broker_id, follower.broker_epoch)
             and (follower.is_joining or self._has_caught_up(follower))
-            and not self._lags(follower, now_ms)
+            and not self._is_lagging(follower, now_ms)
         )
 
     def _has_caught_up(self, follower: Follower) -> bool:
@@ -419,7 +421,11 @@ class Leader(Generic[W]):
             elif broker_id in self.in_sync.committed.isr:
                 if follower.went_back:
                     unseated.add(broker_id)
-                if follower.went_back or follower.is_leaving or (is_tick and self._lags(follower, now_ms)):
+                if (
+                    follower.went_back
+                    or follower.is_leaving
+                    or (is_tick and self._is_lagging(follower, now_ms))
+                ):
                     leaving.add(broker_id)
         return self.in_sync.want(joining, leaving, unseated, now_ms)
 
@@ -433,7 +439,7 @@ class Leader(Generic[W]):
                 end = follower.end
         return end
 
-    def _given_up(self) -> list[W]:
+    def _pop_waiters_if_isr_too_small(self) -> list[W]:
         if len(self.in_sync.maximal) >= self.in_sync.committed.min_insync:
             return []
         return self._for_high_watermark.clear()

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 
 class Position(NamedTuple):
-    """The position of a replica's log: log_start <= durable_end <= log_end."""
+    """The offsets and the last epoch of a replica's log: log_start <= durable_end <= log_end."""
 
     log_start: int
     log_end: int
@@ -53,7 +53,9 @@ class Statement:
 
 @dataclass(frozen=True, slots=True)
 class Serving:
-    """The follower's log agrees with the leader's up to its end. Pushes follow from there."""
+    """The leader accepts a statement: the follower's log agrees with the leader's up to its end. Pushes
+    follow from there.
+    """
 
     leader_epoch: int
     session: int
@@ -77,7 +79,9 @@ class Diverging:
 
 @dataclass(frozen=True, slots=True)
 class OutOfRange:
-    """The leader has nothing to compare at this offset (rule 4). Ends a session that was open."""
+    """The follower's fetch offset is outside the range that the leader can compare with its own log (rule 4).
+    Ends a session that was open.
+    """
 
     leader_epoch: int
     session: int

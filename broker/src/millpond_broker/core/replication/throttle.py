@@ -24,5 +24,5 @@ class Throttle:
         return max(0.0, self._free_at_ms - now_ms)
 
     def took(self, size_bytes: int, now_ms: float) -> None:
-        """Count transferred bytes."""
+        """Charge transferred bytes to the rate, which delays the next transfer."""
         self._free_at_ms = max(self._free_at_ms, now_ms) + size_bytes * 1000 / self.bytes_per_second

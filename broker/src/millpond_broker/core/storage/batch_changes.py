@@ -49,8 +49,8 @@ def lacks_key(topic: str) -> InvalidRecord:
 
 
 def changed(batch: Batch, settings: BatchSettings, *, topic: str, now_ms: int, batch_bytes_max: int) -> Batch:
-    """Return the batch as it is to be stored. Raises InvalidRecord if one of its records lacks a key that it
-    needs, and CorruptBatch for a body that cannot be unpacked.
+    """Return the batch with the topic's codec and timestamp type applied. Raises InvalidRecord if one of its
+    records lacks a key that it needs, and CorruptBatch for a body that cannot be unpacked.
     """
     if settings.needs_keys and batch.header.attributes & _KEYS != Attributes.KEYS:
         raise lacks_key(topic)

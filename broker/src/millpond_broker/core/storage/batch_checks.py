@@ -67,7 +67,7 @@ def admit(data: bytes | memoryview, limits: AdmissionLimits, now_ms: int) -> Bat
     if header.max_timestamp > (latest := now_ms + limits.timestamp_ahead_ms_max):
         reason = f"timestamp {header.max_timestamp} lies too far ahead; {latest} is allowed"
         raise InvalidRecord(reason=reason, timestamp_max=latest)
-    _check_producer(header)
+    _check_producer_fields(header)
     return batch
 
 
@@ -85,7 +85,7 @@ def check_record_size(batch: Batch, record_bytes_max: int) -> None:
         raise RecordTooLarge(size_bytes=share_bytes, limit_bytes=record_bytes_max)
 
 
-def _check_producer(header: BatchHeader) -> None:
+def _check_producer_fields(header: BatchHeader) -> None:
     stated = (header.producer_id, header.producer_epoch, header.base_sequence)
     sound = header.producer_id >= 0 and header.producer_epoch >= 0 and header.base_sequence >= 0
     if header.attributes & Attributes.TRANSACTIONAL:

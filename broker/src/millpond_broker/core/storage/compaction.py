@@ -49,7 +49,9 @@ def is_due(clean_bytes: int, dirty_bytes: int, dirty_percent: int) -> bool:
     return dirty_bytes >= DIRTY_BYTES_MIN and dirty_bytes * 100 >= dirty_percent * (clean_bytes + dirty_bytes)
 
 
-def is_sweep_due(swept_ms: int | None, now_ms: int, lag_ms_min: int, lag_ms_max: int | None) -> bool:
+def is_full_compaction_due(
+    swept_ms: int | None, now_ms: int, lag_ms_min: int, lag_ms_max: int | None
+) -> bool:
     """Whether the whole log must be compacted now to honour `lag_ms_max`, however little is new.
 
     `swept_ms` is when that last happened, or None if not since the log was opened. Half of the allowed time
@@ -119,7 +121,7 @@ class Compaction:
         """
         header, rules = batch.header, self._rules
         if self._left_out is not None and self._left_out.header.leader_epoch != header.leader_epoch:
-            yield from self._kept_empty(self._left_out)
+            yield from self._keep_as_empty_batch(self._left_out)
         if header.next_offset > rules.clean_end:
             yield from self._pass_unchanged(batch)
             return
@@ -136,7 +138,7 @@ class Compaction:
             if is_same and header.record_count and (not joins or header.size_bytes > SMALL_BYTES_MAX):
                 yield from self._pass_unchanged(batch)
                 return
-            records = _records(batch, left.kept)
+            records = _decode_kept_records(batch, left.kept)
         except (CorruptBatch, UnsupportedFormat):  # the producer sent it so; readers get the error
             yield from self._pass_unchanged(batch)
             return
@@ -148,20 +150,20 @@ class Compaction:
         if is_same and is_remembered:
             yield from self._pass_unchanged(batch)
         elif is_remembered or records.values:
-            yield from self._fill(header)
+            yield from self._fill_gap_before(header)
             yield self._note_written(_rewritten(header, records, left.delete_at))
         else:
             self._left_out = batch
 
     def finish(self, next_offset: int) -> Iterator[Batch]:
-        """Yield the rest. The last batch of a segment ends where the next segment begins, even if it has no
-        records.
+        """Yield the batches that are still buffered. The last batch of a segment ends where the next segment
+        begins, even if it has no records.
         """
         yield from self._flush()
         if self._end < next_offset:
             assert self._left_out is not None, "a segment ends where its last batch ends"
             assert self._left_out.header.next_offset == next_offset, "nothing was written behind it"
-            yield from self._kept_empty(self._left_out)
+            yield from self._keep_as_empty_batch(self._left_out)
 
     # --- which records are left -----------------------------------------------------------------------
 
@@ -184,7 +186,7 @@ class Compaction:
         keys, valueless, offsets = keys_of(batch)
         if keys is None:
             return _Remainder(None, None)
-        kept = self._latest_of(keys, offsets)
+        kept = self._latest_record_indexes(keys, offsets)
         delete_at = None
         tombstones = {index for index in valueless if keys[index] is not None}.intersection(kept)
         if tombstones:
@@ -202,7 +204,7 @@ class Compaction:
             self.next_deletion_ms = min(due_ms, self.next_deletion_ms or due_ms)
         return _Remainder(None if len(kept) == len(keys) else kept, delete_at)
 
-    def _latest_of(self, keys: Sequence[bytes | None], offsets: Sequence[int]) -> list[int]:
+    def _latest_record_indexes(self, keys: Sequence[bytes | None], offsets: Sequence[int]) -> list[int]:
         """Return the indexes of the latest records of their keys. Records without a key, from before the
         topic was compacted, stay.
         """
@@ -219,25 +221,25 @@ class Compaction:
         self._end, self._left_out = batch.header.next_offset, None
         return batch
 
-    def _kept_empty(self, batch: Batch) -> Iterator[Batch]:
+    def _keep_as_empty_batch(self, batch: Batch) -> Iterator[Batch]:
         """Yield a batch that was left out, without records."""
-        yield from self._fill(batch.header)
+        yield from self._fill_gap_before(batch.header)
         is_empty = not batch.header.record_count
         yield self._note_written(batch if is_empty else _rewritten(batch.header, _NOTHING, None))
 
     def _pass_unchanged(self, batch: Batch) -> Iterator[Batch]:
         yield from self._flush()
-        yield from self._fill(batch.header)
+        yield from self._fill_gap_before(batch.header)
         yield self._note_written(batch)
 
-    def _fill(self, following: BatchHeader) -> Iterator[Batch]:
+    def _fill_gap_before(self, following: BatchHeader) -> Iterator[Batch]:
         """Yield an empty batch to fill a gap before `following`, if the gap is below `settled_below`."""
         if self._end < following.base_offset <= self._rules.settled_below:
             header = _header_covering(following, self._end, following.base_offset)
             yield self._note_written(_rewritten(header, _NOTHING, None))
 
     def _join(self, batch: Batch, records: DecodedBatch, delete_at: int | None) -> Iterator[Batch]:
-        if self._joining and not self._fits(batch.header, len(records.values), delete_at):
+        if self._joining and not self._can_join(batch.header, len(records.values), delete_at):
             yield from self._flush()
         if not self._joining:
             self._joined_start = self._end
@@ -249,7 +251,7 @@ class Compaction:
             self._joined_delete_at = delete_at or self._joined_delete_at
         self._end = batch.header.next_offset
 
-    def _fits(self, header: BatchHeader, records: int, delete_at: int | None) -> bool:
+    def _can_join(self, header: BatchHeader, records: int, delete_at: int | None) -> bool:
         """Whether a batch can be joined with those before it."""
         first, deletion = self._joining[0].header, {delete_at, self._joined_delete_at} - {None}
         return (
@@ -261,7 +263,7 @@ class Compaction:
         )
 
     def _flush(self) -> Iterator[Batch]:
-        """Yield what was joined, as one batch."""
+        """Yield the buffered small batches, joined into one."""
         if not self._joining:
             return
         joining, parts, count = self._joining, self._joined, self._joined_records
@@ -283,12 +285,14 @@ _NOTHING: Final = DecodedBatch([], None, None, [], [])
 def part_of(batch: Batch, start: int, end: int) -> Batch:
     """Return the part of a joined batch from `start` to `end`. Raises as `decode_batch`."""
     offsets = decode_batch(batch).offsets
-    records = _records(batch, [index for index, offset in enumerate(offsets) if start <= offset < end])
+    records = _decode_kept_records(
+        batch, [index for index, offset in enumerate(offsets) if start <= offset < end]
+    )
     delete_at = delete_at_ms(batch.header) if records.values else None
     return _rewritten(_header_covering(batch.header, start, end), records, delete_at)
 
 
-def without_records(start: int, end: int, leader_epoch: int) -> Batch:
+def batch_without_records(start: int, end: int, leader_epoch: int) -> Batch:
     """Return an empty batch from `start` to `end`."""
     blank = BatchHeader._make([0] * len(BatchHeader._fields))._replace(leader_epoch=leader_epoch)
     return _rewritten(_header_covering(blank, start, end), _NOTHING, None)
@@ -310,7 +314,7 @@ def _header_covering(header: BatchHeader, start: int, end: int) -> BatchHeader:
     )
 
 
-def _records(batch: Batch, kept: Sequence[int] | None) -> DecodedBatch:
+def _decode_kept_records(batch: Batch, kept: Sequence[int] | None) -> DecodedBatch:
     decoded = decode_batch(batch)
     if kept is None:
         return decoded

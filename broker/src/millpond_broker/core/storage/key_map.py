@@ -46,7 +46,7 @@ class KeyMap:
         if len(keys) > self._room or (offsets and offsets[-1] - first > _DISTANCE_MAX):
             return False
         hashes, distances, slots = self._hashes, self._distances, len(self._hashes)
-        for wanted, slot, offset in zip(*_places(keys, slots), offsets, strict=True):
+        for wanted, slot, offset in zip(*_hashes_and_slots(keys, slots), offsets, strict=True):
             at = slot
             while (found := hashes[at]) != wanted:
                 if not found:
@@ -58,13 +58,13 @@ class KeyMap:
         return True
 
     def latest(self, keys: Sequence[bytes], offsets: Sequence[int]) -> list[int]:
-        """Return the indexes of the records that no later one of the same key has replaced, as far as is
-        known.
-        """
+        """Return the indexes of the records for whose key the map has no later offset."""
         first = self._first_offset
         hashes, distances, slots = self._hashes, self._distances, len(self._hashes)
         kept = []
-        for index, (wanted, slot, offset) in enumerate(zip(*_places(keys, slots), offsets, strict=True)):
+        for index, (wanted, slot, offset) in enumerate(
+            zip(*_hashes_and_slots(keys, slots), offsets, strict=True)
+        ):
             at = slot
             while (found := hashes[at]) != wanted and found:
                 at = at + 1 if at + 1 < slots else 0
@@ -73,7 +73,7 @@ class KeyMap:
         return kept
 
 
-def _places(keys: Sequence[bytes], slots: int) -> tuple[list[int], list[int]]:
+def _hashes_and_slots(keys: Sequence[bytes], slots: int) -> tuple[list[int], list[int]]:
     """Return the hash to store for each key, and the slot at which the search for it begins."""
     hashes = list(map(hash, keys))
     if 0 in hashes:  # for example the hash of an empty key; 0 marks a free slot

@@ -18,14 +18,14 @@ from typing import Final, NamedTuple
 
 from millpond.wire.batch import Batch
 from millpond.wire.frame import FRAME_BYTES
-from millpond_broker.core.storage.compaction import part_of, without_records
+from millpond_broker.core.storage.compaction import batch_without_records, part_of
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 
 _MARKS: Final = struct.Struct(">QQ")
 
 
-class Marks(NamedTuple):
-    """How far compaction has got in one replica; zeros if it was never compacted."""
+class CompactionMarks(NamedTuple):
+    """The compaction progress of one replica; zeros if it was never compacted."""
 
     cleaned_to: int = 0
     """Below this offset, older values and aborted records are gone."""
@@ -34,9 +34,9 @@ class Marks(NamedTuple):
 
 
 class Loan(NamedTuple):
-    """What a replica lends: consecutive batches of its log, with their frames."""
+    """Consecutive batches, with their frames, that a replica sends to repair another replica's log."""
 
-    marks: Marks
+    marks: CompactionMarks
     framed: bytes
 
     def encode(self) -> bytes:
@@ -45,13 +45,13 @@ class Loan(NamedTuple):
 
     @classmethod
     def decode(cls, reply: bytes) -> Loan:
-        """The reverse of `encode`. A reply that is too short lends nothing."""
+        """Parse the reply to a `Borrow`. A reply that is too short lends nothing."""
         if len(reply) < _MARKS.size:
             return NO_LOAN
-        return cls(Marks(*_MARKS.unpack_from(reply)), reply[_MARKS.size :])
+        return cls(CompactionMarks(*_MARKS.unpack_from(reply)), reply[_MARKS.size :])
 
 
-NO_LOAN: Final = Loan(Marks(), b"")
+NO_LOAN: Final = Loan(CompactionMarks(), b"")
 
 
 class Hole(NamedTuple):
@@ -82,16 +82,18 @@ class Borrower:
 
     log_start: int
     epochs: LeaderEpochs
-    marks: Marks
+    marks: CompactionMarks
     may_have_gaps: bool
 
     def trimmed(self, hole: Hole) -> Filling | None:
-        """Return the filling of a hole below the log start, whose records nobody needs or lends."""
+        """Return an empty batch to fill a hole below the log start, or None if the hole reaches beyond it."""
         if hole.next_offset > self.log_start:
             return None
-        return Filling([without_records(*hole[:2], hole.epoch_before)], hole.next_offset)
+        return Filling([batch_without_records(*hole[:2], hole.epoch_before)], hole.next_offset)
 
-    def filling(self, hole: Hole, offset: int, lent: Sequence[Batch], marks: Marks) -> Filling | None:
+    def filling(
+        self, hole: Hole, offset: int, lent: Sequence[Batch], marks: CompactionMarks
+    ) -> Filling | None:
         """Return what `lent` adds to a hole that is filled up to `offset`; None if it does not fit. `lent`
         begins with the lender's first batch that ends after `offset` and after the log start.
 
@@ -113,7 +115,7 @@ class Borrower:
             ):
                 break
             if end < (begins := min(header.base_offset, needed_from)):  # this range was trimmed
-                batches.append(without_records(end, begins, hole.epoch_before))
+                batches.append(batch_without_records(end, begins, hole.epoch_before))
             if header.base_offset < hole.next_offset:
                 first, stop = max(end, header.base_offset), min(header.next_offset, hole.next_offset)
                 batches.append(part_of(batch, first, stop) if overlaps else batch)
@@ -122,7 +124,7 @@ class Borrower:
                 break
         return Filling(batches, end) if end > offset else None
 
-    def _is_compacted_alike(self, hole: Hole, lender: Marks) -> bool:
+    def _is_compacted_alike(self, hole: Hole, lender: CompactionMarks) -> bool:
         """Whether no deleted key and no aborted record can reappear through the lender's batches."""
         own, forgotten_to = self.marks, max(self.marks)
         brings_back = hole.first_offset < forgotten_to and lender.cleaned_to < forgotten_to

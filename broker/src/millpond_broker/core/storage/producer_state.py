@@ -34,7 +34,8 @@ _OF_MARKER: Final = -1
 
 
 class SeenBatch(NamedTuple):
-    """A batch that was appended. Sequence numbers continue with 0 after 2**31 - 1.
+    """The sequence numbers and offset of an appended batch, by which a retry is recognized. Sequence numbers
+    continue with 0 after 2**31 - 1.
 
     `timestamp` is the latest timestamp of the log at that time. The batch's own may be much older, which
     would make its producer expire at once.
@@ -143,7 +144,7 @@ class Producers:
         self._states[marker.producer_id] = state
         self._evict_longest_silent()
 
-    def _is_writing(self, producer_id: int, state: ProducerState) -> bool:
+    def _has_open_transaction(self, producer_id: int, state: ProducerState) -> bool:
         """Whether a producer has a transaction open.
 
         Its state is then kept however long it is silent: no marker has ended its epoch yet, so a late retry
@@ -155,11 +156,11 @@ class Producers:
         for _ in range(len(self._states) - PRODUCERS_MAX):
             producer_id = next(iter(self._states))
             state = self._states.pop(producer_id)
-            if self._is_writing(producer_id, state):
+            if self._has_open_transaction(producer_id, state):
                 self._states[producer_id] = state  # move it to the end of the eviction order
 
     def needs_marker(self, transaction: Transaction) -> bool:
-        """Whether the log does not say yet how a transaction has ended, or could still get batches of it."""
+        """Whether the transaction is still open in this log, or its producer epoch is not fenced yet."""
         state = self._states.get(transaction.producer_id)
         has_ended = state is not None and state.epoch > transaction.epoch
         return transaction in self.transactions.open or not has_ended
@@ -179,7 +180,8 @@ class Producers:
         silent = sorted(
             (state.batches[-1].timestamp, producer_id)
             for producer_id, state in self._states.items()
-            if now_ms - state.batches[-1].timestamp > EXPIRY_MS and not self._is_writing(producer_id, state)
+            if now_ms - state.batches[-1].timestamp > EXPIRY_MS
+            and not self._has_open_transaction(producer_id, state)
         )
         for _, producer_id in silent[:spare]:
             del self._states[producer_id]

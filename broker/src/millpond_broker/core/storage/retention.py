@@ -18,7 +18,7 @@ def nothing_needed(_next_offset: int, _is_cut: bool) -> bool:
     return False
 
 
-class Retained(NamedTuple):
+class RetentionSegment(NamedTuple):
     """The properties of a segment that matter for retention. `next_offset` is exclusive. `newest_ms` is the
     latest timestamp of a record or the time of the last write, whichever is later; None if the segment is
     empty.
@@ -29,8 +29,8 @@ class Retained(NamedTuple):
     newest_ms: int | None
 
 
-def retained_from(
-    sealed: Iterable[Retained],
+def log_start_after_retention(
+    sealed: Iterable[RetentionSegment],
     log_start: int,
     *,
     size_bytes: int,
