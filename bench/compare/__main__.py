@@ -21,7 +21,7 @@ from rich.console import Console
 
 from bench.compare.report import table
 from bench.compare.settings import QUICK, SETTINGS, WORKS, Setting
-from bench.compare.systems import MODULES, YARDSTICKS
+from bench.compare.systems import MODULES
 from bench.compare.turns import Measured, measure
 
 ROUNDS: Final = 3
@@ -58,8 +58,8 @@ def main() -> None:
     for whole in QUICK if arguments.quick else SETTINGS:
         setting = replace(whole, works=tuple(work for work in whole.works if work in arguments.works))
         if setting.works and arguments.setting in str(setting):
-            has_yardsticks = setting == Setting(nodes=setting.nodes, works=setting.works)
-            names = [name for name in arguments.systems if has_yardsticks or name not in YARDSTICKS]
+            is_plain = setting == Setting(nodes=setting.nodes, works=setting.works)
+            names = [name for name in arguments.systems if is_plain or name != "bare gRPC"]
             found = list(measure(setting, names, arguments.rounds, skipped))
             everything += found
             console.print(table(str(setting), found))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -28,6 +28,8 @@ class Server(NamedTuple):
     address: dict[str, Any]
     """What its client has to know, as JSON."""
     version: str
+    python_path: Sequence[str] = ()
+    """Where its client's library is, if that is not the installed one."""
 
 
 class Client:

@@ -116,7 +116,7 @@ class Contender:
     def _run(self, orders: Sequence[Order], settle_seconds: float = 0.0) -> Found:
         """Have a process for each order, let all begin at once, and add up what they find."""
         with ExitStack() as stack:
-            clients = [_start(order, stack) for order in orders]
+            clients = [_start(order, self.server.python_path, stack) for order in orders]
             for client in clients:
                 client.stdout.readline()
             time.sleep(settle_seconds)
@@ -135,9 +135,12 @@ class Contender:
         return total | {"server_cpu": used, "memory": processes.memory_mib(pids)}
 
 
-def _start(order: Order, stack: ExitStack) -> Any:
+def _start(order: Order, python_path: Sequence[str], stack: ExitStack) -> Any:
     command = (sys.executable, "-m", "bench.compare.client", json.dumps(order._asdict()))
-    process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(python_path)} if python_path else None
+    process = subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment
+    )
     stack.enter_context(process)
     stack.callback(process.kill)
     limit = threading.Timer(PROCESS_SECONDS_MAX, process.kill)

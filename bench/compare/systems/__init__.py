@@ -9,7 +9,7 @@ from bench.compare.system import Skipped, System
 
 OURS: Final = "millpond"
 PEERS: Final = {"Kafka": "kafka", "NATS": "nats", "Redis": "redis", "RabbitMQ": "rabbitmq"}
-YARDSTICKS: Final = {"first version": "first_version", "bare gRPC": "bare_grpc"}
+YARDSTICKS: Final = {"earlier": "earlier", "bare gRPC": "bare_grpc"}
 MODULES: Final = {OURS: "ours", **PEERS, **YARDSTICKS}
 
 
