@@ -2,6 +2,8 @@
 
 import asyncio
 import gc
+import os
+import signal
 import socket
 import urllib.request
 
@@ -99,6 +101,23 @@ async def test_a_stream_does_not_wait_for_a_port_that_never_answers(served, monk
         await until(tried.is_set)
         assert await send_some(producer) == list(range(ENOUGH, 2 * ENOUGH))
         assert moved(served) == 0
+
+
+async def test_the_peer_notices_the_end_although_a_forked_child_has_the_socket_too():
+    ours, theirs = socket.socketpair()
+    with theirs, socket.socket(fileno=os.dup(ours.fileno())):
+        FrameSocket(ours, 100).close()
+        assert theirs.recv(1, socket.MSG_DONTWAIT) == b""
+
+
+async def test_streams_stay_on_grpc_in_a_program_that_sigpipe_would_end(served):
+    before = signal.signal(signal.SIGPIPE, lambda *_: None)
+    try:
+        async with millpond.connect(served.address) as client, client.producer() as producer:
+            await send_some(producer)
+            assert not served.server._direct._offers
+    finally:
+        signal.signal(signal.SIGPIPE, before)
 
 
 @pytest.mark.parametrize("how", ["argument", "variable", "another port"])

@@ -12,7 +12,7 @@ import socket
 import ssl
 from collections import deque
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Final
 
 from millpond.wire.frame_buffer import LENGTH_BYTES, FrameBuffer
@@ -167,6 +167,8 @@ class FrameSocket:
         if is_ours:
             self._loop.remove_reader(self._descriptor)
             self._loop.remove_writer(self._descriptor)
+            with suppress(OSError):  # closing tells the peer nothing while a forked child has the socket too
+                self.connection.shutdown(socket.SHUT_WR)
         self.connection.close()
         if is_ours:
             self.on_closed()

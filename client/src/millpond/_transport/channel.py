@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -170,7 +171,8 @@ class Link:
         """Open a stream of serialized messages, which the broker may offer a direct connection."""
         self._check()
         multicallable = self._callable(service, method, "stream_stream", is_raw=True)
-        if not self._is_direct:
+        # A write to a broken socket raises SIGPIPE, which Python ignores unless the program has changed that.
+        if not self._is_direct or signal.getsignal(signal.SIGPIPE) is not signal.SIG_IGN:
             return self._start_call(multicallable)
         wished = wish(self.address.rpartition(":")[2], is_encrypted=self._tls is not None)
         return self._start_call(multicallable, more=((WISH_KEY, wished),))
