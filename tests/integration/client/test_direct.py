@@ -103,6 +103,19 @@ async def test_a_stream_does_not_wait_for_a_port_that_never_answers(served, monk
         assert moved(served) == 0
 
 
+async def test_a_stream_that_has_moved_is_freed_without_the_garbage_collector(served):
+    gc.collect()
+    gc.disable()
+    try:
+        async with millpond.connect(served.address) as client, client.producer() as producer:
+            await send_some(producer)
+            await until(lambda: moved(served) == 1)
+            await send_some(producer)
+        assert not [each for each in gc.get_objects() if type(each) is stream_pump.StreamPump]
+    finally:
+        gc.enable()
+
+
 async def test_the_peer_notices_the_end_although_a_forked_child_has_the_socket_too():
     ours, theirs = socket.socketpair()
     with theirs, socket.socket(fileno=os.dup(ours.fileno())):

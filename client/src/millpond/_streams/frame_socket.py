@@ -37,7 +37,7 @@ class FrameSocket:
 
     def __init__(self, connection: socket.socket, frame_bytes_max: int) -> None:
         self.connection: Final = connection
-        self.buffer: Final = FrameBuffer(frame_bytes_max)
+        self.buffer = FrameBuffer(frame_bytes_max)
         self.on_frame: Callable[[memoryview], None] = _ignore
         """Receives each frame, which is valid until the call returns."""
         self.on_writable: Callable[[], None] = _ignore
@@ -170,8 +170,11 @@ class FrameSocket:
             with suppress(OSError):  # closing tells the peer nothing while a forked child has the socket too
                 self.connection.shutdown(socket.SHUT_WR)
         self.connection.close()
+        # The callbacks refer to the owner. That cycle would keep its gRPC call, and the buffer, alive.
+        on_closed, self.buffer = self.on_closed, FrameBuffer(0)
+        self.on_frame = self.on_writable = self.on_closed = _ignore
         if is_ours:
-            self.on_closed()
+            on_closed()
 
     async def receive(self) -> bytes:
         """Wait for one frame, as in a greeting, and pause again. Raises ConnectionResetError."""
