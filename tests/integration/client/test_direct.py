@@ -116,6 +116,24 @@ async def test_a_stream_that_has_moved_is_freed_without_the_garbage_collector(se
         gc.enable()
 
 
+async def test_a_full_socket_that_does_not_raise_leaves_the_event_loop_free():
+    turns = []
+
+    class Full(socket.socket):
+        def send(self, _data):
+            assert not turns, "written again within one turn of the loop"
+            turns.append(asyncio.get_running_loop().call_soon(turns.clear))
+            return 0
+
+    ours, theirs = socket.socketpair()
+    with theirs:
+        frames = FrameSocket(Full(fileno=ours.detach()), 100)
+        frames.send(b"x")
+        await asyncio.sleep(0.01)
+        assert not frames.is_closed
+        frames.close()
+
+
 async def test_the_peer_notices_the_end_although_a_forked_child_has_the_socket_too():
     ours, theirs = socket.socketpair()
     with theirs, socket.socket(fileno=os.dup(ours.fileno())):

@@ -93,10 +93,12 @@ class FrameSocket:
         try:
             while unsent:
                 sent = self.connection.send(unsent[0]) if unsent[0] else 0
-                if sent < len(unsent[0]):
+                if sent == len(unsent[0]):
+                    unsent.popleft()
+                elif sent:
                     unsent[0] = unsent[0][sent:]
                 else:
-                    unsent.popleft()
+                    return  # a full TLS socket of gevent returns 0 instead of raising
             self._loop.remove_writer(self._descriptor)
             self.is_writable = True
         except _NOT_NOW:
