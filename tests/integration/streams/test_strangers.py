@@ -174,8 +174,8 @@ async def test_a_stream_that_goes_wrong_after_its_proof_is_ended_and_nothing_aft
                 parcels(raw, (sound[0], b"of no use"))
             case "flags":
                 raw.send(frame)
-                raw.splitter._add(b"x", LAST | BODY | 4)
-                raw.send(next(raw.splitter._rest()))
+                raw.splitter._add_piece(b"x", LAST | BODY | 4)
+                raw.send(next(raw.splitter._flush_frame()))
             case "mirrored":
                 # What a broker has sent itself is sound in the other direction only.
                 far.send(answer(1))

@@ -20,8 +20,8 @@ from millpond_broker.peers.requests import (
     ControlClient,
     Target,
     Unanswered,
-    answers_nothing,
     ask_once,
+    refuse_requests,
 )
 from tests.support.fakes.streams import MemoryStream, MemoryStreams, Network
 
@@ -57,7 +57,7 @@ async def talking(answers: Answer) -> AsyncIterator[tuple[ControlChannel, Memory
     network = Network()
     mine, theirs = MemoryStream(network, PEERS[2]), MemoryStream(network, PEERS[1])
     mine.other, theirs.other = theirs, mine
-    asker, answerer = ControlChannel(mine, answers_nothing), ControlChannel(theirs, answers)
+    asker, answerer = ControlChannel(mine, refuse_requests), ControlChannel(theirs, answers)
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(asker.run())
         tasks.create_task(answerer.run())

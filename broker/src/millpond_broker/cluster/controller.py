@@ -106,7 +106,7 @@ class Controller:
         if beat.digest and beat.heartbeat.applied_index == image.version:
             own = self._digests.of(image)
             differs = bool(own) and own != beat.digest
-        everywhere = current.everywhere(beat.heartbeat.broker_id)
+        everywhere = current.version_applied_by_others(beat.heartbeat.broker_id)
         return HeartbeatReply(
             heard, image.controller_epoch, image.version, log.leader, everywhere, differs, current.time()
         )
@@ -143,7 +143,7 @@ class _ControllerTerm:
 
     async def run(self) -> None:
         """Claim the role and act as the controller until cancelled."""
-        unsubscribe = self._metadata.subscribe(self._follow)
+        unsubscribe = self._metadata.subscribe(self._wake_on_new_image)
         try:
             await self._claim()
             self._sessions = self._new_sessions()
@@ -153,9 +153,9 @@ class _ControllerTerm:
             event(_log, level, "controller", broker=self._host.broker_id, epoch=self._epoch)
             async with self._tasks:
                 for probe in self._sessions.claimed(self._now_ms()):
-                    self._probe(probe)
-                self._tasks.create_task(self._tick(), name="sessions")
-                self._tasks.create_task(self._plan(), name="planner")
+                    self._start_probe(probe)
+                self._tasks.create_task(self._expire_sessions(), name="sessions")
+                self._tasks.create_task(self._run_planner(), name="planner")
         except* Deposed:
             pass  # `Controller.run` follows the term as well, and ends this task
         finally:
@@ -164,20 +164,20 @@ class _ControllerTerm:
 
     async def _claim(self) -> None:
         command = ClaimController(broker_id=self._host.broker_id, term=self._epoch)
-        while not await self._try_to_propose(command) and not self._is_in_force():  # noqa: ASYNC110 - no event tells
+        while not await self._try_to_propose(command) and not self._is_claim_applied():  # noqa: ASYNC110 - no event tells
             await asyncio.sleep(RETRY_SECONDS)
 
-    def _is_in_force(self) -> bool:
+    def _is_claim_applied(self) -> bool:
         """Whether the image contains this claim, which may have been applied although its outcome is
         unknown.
         """
         image = self._metadata.image
         return (image.controller_id, image.controller_epoch) == (self._host.broker_id, self._epoch)
 
-    def _follow(self, _image: MetadataImage) -> None:
+    def _wake_on_new_image(self, _image: MetadataImage) -> None:
         self._wake.set()
 
-    def _catch_up(self) -> None:
+    def _update_sessions(self) -> None:
         """Pass the latest image to the sessions."""
         if self._metadata.image is not self._followed:
             self._followed = self._metadata.image
@@ -186,8 +186,8 @@ class _ControllerTerm:
     # --- sessions ---------------------------------------------------------------------------------------
 
     def heard(self, heartbeat: Heartbeat) -> HeartbeatResult:
-        """Record a heartbeat, and return what it did to the session."""
-        self._catch_up()
+        """Record a heartbeat, and return its effect on the broker's session."""
+        self._update_sessions()
         before = self._sessions.open.get(heartbeat.broker_id)
         heard = self._sessions.heard(heartbeat, self._now_ms())
         is_news = before is None or not before.is_heard or before.feature_level != heartbeat.feature_level
@@ -196,22 +196,22 @@ class _ControllerTerm:
         return heard
 
     def time(self) -> ClusterTime | None:
-        """Return the cluster's time by the latest heartbeats."""
+        """Return the cluster's time, computed from the brokers' latest heartbeats."""
         return time_of(self._sessions.open, self._followed, self._now_ms())
 
-    def everywhere(self, asker: int) -> int:
+    def version_applied_by_others(self, asker: int) -> int:
         """Return the metadata version that all live brokers except `asker` have applied."""
         applied = [session.applied_index for key, session in self._sessions.open.items() if key != asker]
         return min(applied, default=self._metadata.image.version)
 
     def connection_closed(self, broker_id: int) -> None:
         """Probe the broker to find out whether it has failed."""
-        self._catch_up()
+        self._update_sessions()
         probe = self._sessions.connection_closed(broker_id, self._now_ms())
         if probe is not None:
-            self._probe(probe)
+            self._start_probe(probe)
 
-    def _probe(self, probe: Probe) -> None:
+    def _start_probe(self, probe: Probe) -> None:
         self._tasks.create_task(self._run_probe(probe), name=f"probe of broker {probe.broker_id}")
 
     async def _run_probe(self, probe: Probe) -> None:
@@ -237,23 +237,23 @@ class _ControllerTerm:
             return None
         return reply.incarnation if isinstance(reply, Pong) else None
 
-    async def _tick(self) -> None:
+    async def _expire_sessions(self) -> None:
         while True:
             await asyncio.sleep(self._host.sessions.tick_ms / 1000)
             for _ in range(DRAIN_TURNS):
                 await asyncio.sleep(0)
-            self._catch_up()
+            self._update_sessions()
             for broker_id in self._sessions.tick(self._now_ms()):
                 event(_log, logging.INFO, "broker_silent", broker=broker_id)
                 self._wake.set()
 
     # --- planning ---------------------------------------------------------------------------------------
 
-    async def _plan(self) -> None:
+    async def _run_planner(self) -> None:
         while True:
             started = self._host.clock.monotonic()
             self._wake.clear()
-            self._catch_up()
+            self._update_sessions()
             commands = plan(self._followed, self._sessions.open, self._now_ms(), self._host.plan)
             commands = commands or [*grown_topics(self._followed)]
             took = self._host.clock.monotonic() - started

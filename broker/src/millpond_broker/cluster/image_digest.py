@@ -13,7 +13,7 @@ time."""
 
 
 class Digests:
-    """Computes digests and caches the latest. While they would take too much time, it returns none."""
+    """Computes digests of metadata images, in a limited share of the loop's time, and caches the latest."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -21,7 +21,7 @@ class Digests:
         self._next_at = float("-inf")
 
     def of(self, image: MetadataImage) -> bytes:
-        """Return the digest of the image, or an empty one if none may be computed now."""
+        """Return the digest of the image, or b"" during the pause that follows each computation."""
         if image is self._known[0]:
             return self._known[1]
         started = self._clock.monotonic()

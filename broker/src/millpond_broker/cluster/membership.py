@@ -62,7 +62,7 @@ class Membership:
     streams: PeerStreams | None = None
 
     def registered(self) -> BrokerImage | None:
-        """Return this start's entry in the image, or None."""
+        """Return this broker's entry in the metadata, or None if this incarnation has not registered."""
         return self._registration_in(self.metadata.image)
 
     def _registration_in(self, image: MetadataImage) -> BrokerImage | None:
@@ -86,7 +86,7 @@ class Membership:
             raise OperationTimeout(what="joining the cluster", timeout=seconds) from None
         try:
             async with asyncio.timeout(LED_SECONDS_MAX):
-                image = await self.metadata.wait(self._has_own_leaders)
+                image = await self.metadata.wait(self._unshared_partitions_have_leaders)
                 await self.partitions.reached(image.version)
         except TimeoutError:
             event(_log, logging.WARNING, "not_all_led", broker=self.broker_id)
@@ -114,16 +114,14 @@ class Membership:
                 return
 
     async def _fetch_latest_metadata(self) -> MetadataImage:
-        """Return up-to-date metadata. Those of a voter that has just started may be as old as its last
+        """Return up-to-date metadata. The image of a voter that has just started may be as old as its last
         snapshot. Raises BrokerNotReady, OperationTimeout.
         """
         await self.metadata.propose(Barrier(), REGISTER_SECONDS_MAX)
         return self.metadata.image
 
     async def _wait_for_fencing(self) -> None:
-        """Wait until the previous start of this broker is fenced, which must happen before this one can
-        register.
-        """
+        """Wait until this broker's previous incarnation is fenced; only then can the new one register."""
 
         def is_gone(image: MetadataImage) -> bool:
             last = image.brokers.get(self.broker_id)
@@ -143,7 +141,7 @@ class Membership:
             return False
         return not self.is_alone or image.feature_level >= REPLICATION_LEVEL
 
-    def _has_own_leaders(self, image: MetadataImage) -> bool:
+    def _unshared_partitions_have_leaders(self, image: MetadataImage) -> bool:
         """Whether all partitions that only this broker can lead have a leader."""
         return not any(
             partition.leader is None and partition.replicas == (self.broker_id,) and not partition.is_offline
@@ -193,17 +191,17 @@ class Membership:
         Replicas on brokers that are down or stopping are not waited for.
         """
         await self.metadata.propose(Barrier(), STOP_PROPOSAL_SECONDS_MAX)  # learn of brokers that just joined
-        if not self._is_needed(self.metadata.image):
+        if not self._should_wait_for_replicas(self.metadata.image):
             return
         event(_log, logging.INFO, "waits_for_replicas", broker=self.broker_id)
         try:
             async with asyncio.timeout(seconds):
-                await self.metadata.wait(lambda image: not self._is_needed(image))
+                await self.metadata.wait(lambda image: not self._should_wait_for_replicas(image))
         except TimeoutError:
             event(_log, logging.WARNING, "replicas_still_behind", broker=self.broker_id)
 
-    def _is_needed(self, image: MetadataImage) -> bool:
-        others = self._others_running(image)
+    def _should_wait_for_replicas(self, image: MetadataImage) -> bool:
+        others = self._other_running_brokers(image)
         return any(
             self.broker_id in partition.isr
             and len(partition.isr) <= topic.min_insync_of(len(partition.replicas))
@@ -217,11 +215,11 @@ class Membership:
         to their answers, or because too few voters are running to change the metadata.
         """
         looks = 0
-        while looks < LEFT_ROUNDS and self._others_running(self.metadata.image):
+        while looks < LEFT_ROUNDS and self._other_running_brokers(self.metadata.image):
             looks = 0 if await self._can_hand_over() else looks + 1
             await asyncio.sleep(LEFT_PAUSE_SECONDS)
 
-    def _others_running(self, image: MetadataImage) -> frozenset[int]:
+    def _other_running_brokers(self, image: MetadataImage) -> frozenset[int]:
         return running(image) - {self.broker_id}
 
     async def _can_hand_over(self) -> bool:
@@ -229,11 +227,11 @@ class Membership:
             return True
         image = self.metadata.image
         voters = image.voters.keys()
-        asked = sorted((self._others_running(image) | voters) - {self.broker_id})
+        asked = sorted((self._other_running_brokers(image) | voters) - {self.broker_id})
         answers = await asyncio.gather(*(self._answers_ping(self.streams, other) for other in asked))
         there = {other for other, is_there in zip(asked, answers, strict=True) if is_there}
         can_decide = 2 * len(voters & (there | {self.broker_id})) > len(voters)
-        return can_decide and not there.isdisjoint(self._others_running(self.metadata.image))
+        return can_decide and not there.isdisjoint(self._other_running_brokers(self.metadata.image))
 
     async def _answers_ping(self, streams: PeerStreams, broker_id: int) -> bool:
         address = self.metadata.address_of(broker_id)
@@ -249,7 +247,7 @@ class Membership:
         broker = self._registration_in(image)
         if broker is None or broker.state is BrokerState.FENCED:
             return True
-        others = self._others_running(image)
+        others = self._other_running_brokers(image)
         return not any(
             partition.leader == self.broker_id and not others.isdisjoint(partition.isr)
             for topic in image.topics.values()

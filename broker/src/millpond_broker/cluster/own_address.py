@@ -21,7 +21,7 @@ AGAIN_SECONDS: Final = 30.0
 async def watch_own_address(host: str, port: int, troubles: Troubles) -> None:
     """Report the advertised address while it cannot be reached, until cancelled."""
     while True:
-        reason = await _why_unreached(host, port)
+        reason = await _connection_error(host, port)
         if reason is None:
             troubles.clear(TroubleKind.ADDRESS_UNREACHABLE)
         else:
@@ -29,7 +29,7 @@ async def watch_own_address(host: str, port: int, troubles: Troubles) -> None:
         await asyncio.sleep(AGAIN_SECONDS)
 
 
-async def _why_unreached(host: str, port: int) -> str | None:
+async def _connection_error(host: str, port: int) -> str | None:
     try:
         async with asyncio.timeout(CONNECT_SECONDS_MAX):
             _, writer = await asyncio.open_connection(host, port)

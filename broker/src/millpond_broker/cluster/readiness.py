@@ -29,12 +29,12 @@ class Readiness:
         self._heard_at = self._in_session_at = clock.boottime()
 
     def joined(self) -> None:
-        """According to the metadata, this broker has joined; the first answer with a session will follow."""
+        """Record that this broker has joined. It counts as in session before a heartbeat confirms it."""
         self._in_session_at = self._clock.boottime()
 
     def heard(self, known_at: float, *, in_session: bool) -> None:
-        """The controller has answered. At `known_at` (of `Clock.boottime`) a majority of the voters still
-        followed it. `in_session` tells whether this broker has a session.
+        """Record the controller's answer to a heartbeat. At `known_at` (of `Clock.boottime`) a majority of
+        the voters still followed the controller. `in_session`: whether this broker has a session.
         """
         self._heard_at = max(self._heard_at, known_at)
         if in_session:

@@ -83,18 +83,18 @@ class Takeover:
                 raise DryRunEnded
             return
         try:
-            image, found, logs = await on_disk(self.disk, self.directory, self._inspect)
+            image, found, logs = await on_disk(self.disk, self.directory, self._inspect_data_directory)
             await self._check_others_are_lost(image)
             alone.say(f"verifying all records in {path}")
             found = sorted([*found, *await losses_of(self.files, self.directory, self.disk, image, logs)])
             await self._check_others_are_lost(image)  # one may have started meanwhile
-            self._ask_consent(alone, found)
-            await on_disk(self.disk, self.directory, lambda: self._rewrite(random_id))
+            self._report_gaps_and_check_consent(alone, found)
+            await on_disk(self.disk, self.directory, lambda: self._rewrite_metadata(random_id))
         except (JournalDamaged, JournalFailed) as error:
             raise StorageFailed(path=str(path), reason=str(error)) from None
         event(_log, logging.WARNING, "taken_over", broker=self.me.broker_id, partitions_in_doubt=len(found))
 
-    def _inspect(self) -> tuple[MetadataImage, list[Gap], Logs]:
+    def _inspect_data_directory(self) -> tuple[MetadataImage, list[Gap], Logs]:
         """Return the metadata, what is missing according to them, and the logs on the disk."""
         if not is_formatted(self.files, self.directory.path):
             reason = "it has no metadata: only a broker that was a voter can go on alone"
@@ -135,7 +135,7 @@ class Takeover:
                 " the two have no majority, stop both and take over with the one that has more"
             )
 
-    def _ask_consent(self, alone: Alone, found: list[Gap]) -> None:
+    def _report_gaps_and_check_consent(self, alone: Alone, found: list[Gap]) -> None:
         alone.say(
             f"broker {self.me.broker_id} goes on alone. Whatever the others accepted after it had stopped or"
             " was cut off is missing: records, topics, and changes of rights."
@@ -153,7 +153,7 @@ class Takeover:
                 reason="nothing was changed; to go on without these records, add --lose-records"
             )
 
-    def _rewrite(self, random_id: bytes) -> None:
+    def _rewrite_metadata(self, random_id: bytes) -> None:
         """Rewrite the metadata for the new cluster. After a crash, the same command repeats this."""
         with closing((store := Store.open(self.files, self.directory.path)).journal):
             image = take_over(store, replayed(store), self.me, random_id)
@@ -171,8 +171,8 @@ def logs_in(files: Files, directory: DataDirectory) -> Logs:
 async def losses_of(
     files: Files, directory: DataDirectory, disk: Blocking, image: MetadataImage, logs: Logs
 ) -> list[Gap]:
-    """Verify the logs that the metadata know, one after another, so that an interrupt need not wait for all
-    of them. Raises StorageFailed.
+    """Return the gaps found by verifying the logs of known topics. Logs are verified one after another, so
+    that an interrupt need not wait for all of them. Raises StorageFailed.
     """
     found = []
     for (topic_id, number), name in logs.items():
@@ -184,7 +184,7 @@ async def losses_of(
 
 
 def take_over(store: Store, old: MetadataImage, me: Voter, random_id: bytes) -> MetadataImage:
-    """Replace the journal durably by a snapshot of `old` with `me` as the only broker, and return that."""
+    """Durably replace the journal by a snapshot of `old` with `me` as the only broker. Return that."""
     term = max(store.journal.term, old.controller_epoch) + 1
     image = taken_over(old, me, random_id, store.journal.last_index + 1)
     store.journal.set_term(term, None)
@@ -193,7 +193,7 @@ def take_over(store: Store, old: MetadataImage, me: Voter, random_id: bytes) -> 
 
 
 def end_takeover(files: Files, directory: DataDirectory) -> None:
-    """Re-arm `--alone` for the next disaster, at a start without that option. Raises OSError."""
+    """At a start without `--alone`, clear the takeover mark so that it works again. Raises OSError."""
     record = read_cluster_record(files, directory.path)
     if record is not None and record.started_alone:
         write_cluster_record(files, directory.path, replace(record, started_alone=False))

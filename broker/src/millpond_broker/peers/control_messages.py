@@ -100,7 +100,7 @@ class ReadyToVote:
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """The broker can be added. `reached` has the voters that it can reach."""
+    """Answers `ReadyToVote`: the broker can be added as a voter. `reached`: the voters that it can reach."""
 
     directory_id: str
     reached: tuple[int, ...]
@@ -113,7 +113,7 @@ class HandOver:
 
 @dataclass(frozen=True, slots=True)
 class Coordinate:
-    """Asks the coordinator of a group of workers (`core/queues/messages.py`)."""
+    """A request to the coordinator of a work queue's group, encoded by `core/queues/messages.py`."""
 
     group: str
     request: bytes
@@ -121,7 +121,7 @@ class Coordinate:
 
 @dataclass(frozen=True, slots=True)
 class PostBatch:
-    """Asks the leader of a partition to append a batch. Before feature level 4, it is the first one."""
+    """Asks the leader of a partition to append a batch. Before feature level 4, the partition is always 0."""
 
     topic_id: bytes
     batch: bytes

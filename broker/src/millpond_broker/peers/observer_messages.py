@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Subscribe:
-    """Asks a voter for everything after a version of the image; 0 if the broker has none."""
+    """Asks a voter for all metadata changes after version `after`; 0 if the broker has no metadata."""
 
     after: int
 
@@ -35,7 +35,7 @@ class Delta:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """The voter's version: everything up to it has been sent. Also sent when there is nothing new."""
+    """Reports that all metadata up to `version` have been sent. Also sent when there is nothing new."""
 
     version: int
     leader: int | None

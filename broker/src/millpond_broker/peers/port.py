@@ -39,7 +39,7 @@ class Purpose(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """The identity of a broker in one of its starts. Proven peers have the cluster's secret."""
+    """The identity of one incarnation of a broker. Peers authenticate with the cluster's secret."""
 
     broker_id: int
     directory_id: str
@@ -88,7 +88,7 @@ class PromptStream(Protocol):
     """A `PeerStream` that hands over messages as they arrive, without waking a task for them."""
 
     async def deliver(self, take: Callable[[list[Any]], None]) -> NoReturn:
-        """Implement the function `deliver` below for this stream."""
+        """Pass messages to `take` as they arrive. Raises StreamClosed at the end, or what `take` raises."""
 
 
 async def deliver(stream: PeerStream, take: Callable[[list[Any]], None]) -> NoReturn:
@@ -102,7 +102,7 @@ async def deliver(stream: PeerStream, take: Callable[[list[Any]], None]) -> NoRe
 
 
 class PeerStreams(Protocol):
-    """The port of a broker for other brokers."""
+    """The interface for opening streams to other brokers, and for serving the streams that they open."""
 
     def serve(self, purpose: Purpose, handler: Callable[[PeerStream], Awaitable[None]]) -> None:
         """Call `handler` with each stream that another broker opens for this purpose, and close it
@@ -121,8 +121,8 @@ class PeerStreams(Protocol):
         """
 
     def allowance(self, broker_id: int) -> float:
-        """Return the seconds to add to timeouts for this broker's distance: ROUND_TRIPS_TO_ASK round trips.
-        The timeouts themselves are chosen for brokers that are next to each other.
+        """Return the seconds to add to timeouts for the network latency to this broker: ROUND_TRIPS_TO_ASK
+        round trips. The timeouts themselves assume a local network.
         """
 
     async def close(self) -> None:

@@ -27,7 +27,7 @@ class Hello:
 
 @dataclass(frozen=True, slots=True)
 class Stated:
-    """The statement of one partition's follower, which opens a session if the leader accepts it."""
+    """A follower's log position in one partition. It opens a session if the leader accepts it."""
 
     topic_id: bytes
     partition: int
@@ -36,7 +36,7 @@ class Stated:
 
 @dataclass(frozen=True, slots=True)
 class Acknowledged:
-    """The progress of one partition's follower."""
+    """A follower's acknowledgement of how far it has replicated one partition."""
 
     topic_id: bytes
     partition: int

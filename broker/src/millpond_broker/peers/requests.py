@@ -48,7 +48,7 @@ class Unanswered(Exception):
         self.was_asked = was_asked
 
 
-def answers_nothing(_peer: Peer, question: Question) -> Reply:
+def refuse_requests(_peer: Peer, question: Question) -> Reply:
     """Refuse all requests; for channels that only send them."""
     return Failed(f"{type(question).__name__} is not supported on this stream")
 
@@ -72,7 +72,7 @@ class ControlChannel:
     async def run(self) -> None:
         """Answer requests and deliver replies until the stream ends. Unanswered requests then fail."""
         try:
-            await deliver(self._stream, self._take_all)
+            await deliver(self._stream, self._dispatch_messages)
         except StreamClosed:
             pass
         finally:
@@ -109,14 +109,14 @@ class ControlChannel:
             if not reply.done():
                 reply.set_exception(Unanswered("the stream broke", was_asked=True))
 
-    def _take_all(self, messages: list[Asked | Replied]) -> None:
+    def _dispatch_messages(self, messages: list[Asked | Replied]) -> None:
         for message in messages:
             if isinstance(message, Asked):
-                self._take(message)
+                self._handle_request(message)
             elif (waiting := self._waiting.get(message.number)) is not None and not waiting.done():
                 waiting.set_result(message.reply)
 
-    def _take(self, asked: Asked) -> None:
+    def _handle_request(self, asked: Asked) -> None:
         if len(self._answering) >= QUESTIONS_MAX:
             self._stream.send(Replied(asked.number, Failed(f"more than {QUESTIONS_MAX} requests")))
             return
@@ -210,7 +210,7 @@ class ControlClient:
                 stream = await self._streams.open(*target, self._purpose, OPEN_SECONDS_MAX)
             except PeerUnreachable as error:
                 raise Unanswered(f"broker {target.broker_id}: {error}", was_asked=False) from None
-            conversation = ControlChannel(stream, answers_nothing)
+            conversation = ControlChannel(stream, refuse_requests)
             # This object owns the task: `close` awaits it.
             task = asyncio.Task(conversation.run(), name=f"control channel to broker {target.broker_id}")
             self._running.add(task)

@@ -14,7 +14,7 @@ from typing import Protocol
 
 @dataclass(frozen=True, slots=True)
 class PeerIdentity:
-    """The identity of a voter. Proven peers have the cluster's secret."""
+    """The identity of a voter. Peers authenticate with the cluster's secret."""
 
     broker_id: int
     directory_id: str
@@ -24,7 +24,7 @@ class PeerIdentity:
 
 
 class PeerEvents(Protocol):
-    """The events of links. The methods may be called from any thread, and must not block."""
+    """The callbacks through which links notify a voter. They run in any thread, and must not block."""
 
     def identity(self) -> PeerIdentity:
         """Return the current identity of this voter."""

@@ -56,7 +56,7 @@ _NUMBER_END: Final = 1 << 63
 # --- results of commands -----------------------------------------------------------------------------------
 
 
-def _fact(name: str, value: Fact) -> pb.ControlFact:
+def _encode_fact(name: str, value: Fact) -> pb.ControlFact:
     if value is None:
         return pb.ControlFact(name=name)
     if isinstance(value, int) and -_NUMBER_END <= value < _NUMBER_END:
@@ -64,7 +64,7 @@ def _fact(name: str, value: Fact) -> pb.ControlFact:
     return pb.ControlFact(name=name, text=escaped(str(value)))
 
 
-def _to_fact(message: pb.ControlFact) -> tuple[str, Fact]:
+def _decode_fact(message: pb.ControlFact) -> tuple[str, Fact]:
     match message.WhichOneof("value"):
         case "text":
             return message.name, message.text
@@ -73,22 +73,22 @@ def _to_fact(message: pb.ControlFact) -> tuple[str, Fact]:
     return message.name, None
 
 
-def _refused(refused: Refused) -> pb.ControlRefused:
-    facts = [_fact(name, value) for name, value in refused.facts]
+def _encode_refused(refused: Refused) -> pb.ControlRefused:
+    facts = [_encode_fact(name, value) for name, value in refused.facts]
     return pb.ControlRefused(code=str(refused.code), facts=facts)
 
 
-def _to_refused(message: pb.ControlRefused) -> Refused:
-    """Decode a refusal. If a newer broker has sent an unknown code or other facts, the result says so."""
+def _decode_refused(message: pb.ControlRefused) -> Refused:
+    """Decode a refusal. An unknown code or unknown fields, from a newer broker, become an InternalError."""
     try:
-        refused = Refused(ErrorCode(message.code), tuple(map(_to_fact, message.facts)))
+        refused = Refused(ErrorCode(message.code), tuple(map(_decode_fact, message.facts)))
         refused.error  # noqa: B018 - checks here whether the error can be raised later
     except (TypeError, ValueError):
         return Refused.of(InternalError(reason=f"{message.code[:64]!r}, which is unknown here"))
     return refused
 
 
-def _value(value: Value) -> pb.ControlValue:
+def _encode_value(value: Value) -> pb.ControlValue:
     match value:
         case int():
             return pb.ControlValue(number=value)
@@ -96,11 +96,13 @@ def _value(value: Value) -> pb.ControlValue:
             return pb.ControlValue(data=value)
         case None:
             return pb.ControlValue()
-    items = [pb.ControlRefusedItem(position=item.position, refused=_refused(item.refused)) for item in value]
+    items = [
+        pb.ControlRefusedItem(position=item.position, refused=_encode_refused(item.refused)) for item in value
+    ]
     return pb.ControlValue(refused=pb.ControlRefusedItems(items=items))
 
 
-def _to_value(message: pb.ControlValue) -> Value:
+def _decode_value(message: pb.ControlValue) -> Value:
     match message.WhichOneof("kind"):
         case "number":
             return message.number
@@ -108,26 +110,26 @@ def _to_value(message: pb.ControlValue) -> Value:
             return message.data
         case "refused":
             items = message.refused.items
-            return tuple(RefusedItem(item.position, _to_refused(item.refused)) for item in items)
+            return tuple(RefusedItem(item.position, _decode_refused(item.refused)) for item in items)
     return None
 
 
-def _to_result(message: pb.ControlCommitted) -> CommandResult:
+def _decode_result(message: pb.ControlCommitted) -> CommandResult:
     match message.WhichOneof("result"):
         case "applied":
-            return Applied(_to_value(message.applied))
+            return Applied(_decode_value(message.applied))
         case "refused":
-            return _to_refused(message.refused)
+            return _decode_refused(message.refused)
     raise LinkRefused(Reason.MALFORMED, "a committed command without a result")
 
 
-def _proposed(m: Proposed) -> pb.ControlProposed:
+def _encode_proposed(m: Proposed) -> pb.ControlProposed:
     match m.outcome:
         case Ok(index, Applied(value)):
-            ok = pb.ControlCommitted(index=index, applied=_value(value))
+            ok = pb.ControlCommitted(index=index, applied=_encode_value(value))
             return pb.ControlProposed(leader=m.leader, ok=ok)
         case Ok(index, Refused() as refused):
-            ok = pb.ControlCommitted(index=index, refused=_refused(refused))
+            ok = pb.ControlCommitted(index=index, refused=_encode_refused(refused))
             return pb.ControlProposed(leader=m.leader, ok=ok)
         case NotApplied(reason):
             return pb.ControlProposed(
@@ -139,11 +141,11 @@ def _proposed(m: Proposed) -> pb.ControlProposed:
     raise AssertionError("all kinds of outcomes are covered")
 
 
-def _to_proposed(m: pb.ControlProposed) -> Proposed:
+def _decode_proposed(m: pb.ControlProposed) -> Proposed:
     outcome: ProposeOutcome
     match m.WhichOneof("outcome"):
         case "ok":
-            outcome = Ok(m.ok.index, _to_result(m.ok))
+            outcome = Ok(m.ok.index, _decode_result(m.ok))
         case "not_applied":
             outcome = NotApplied(m.not_applied.reason)
         case "unknown":
@@ -156,7 +158,7 @@ def _to_proposed(m: pb.ControlProposed) -> Proposed:
 # --- other messages ----------------------------------------------------------------------------------------
 
 
-def _to_envelope(data: bytes) -> Envelope:
+def _decode_envelope(data: bytes) -> Envelope:
     envelope = command_codec.decode(data)
     if isinstance(envelope.command, Undecodable):
         # It would be proposed in another form. A newer broker waits until the feature level is raised.
@@ -167,7 +169,7 @@ def _to_envelope(data: bytes) -> Envelope:
 _CLOCK: Final = Mapper().conversion(ClockReport, pb.ControlClock.DESCRIPTOR)
 
 
-def _beat(m: HeartbeatRequest) -> pb.ControlBeat:
+def _encode_heartbeat(m: HeartbeatRequest) -> pb.ControlBeat:
     h = m.heartbeat
     return pb.ControlBeat(
         broker_id=h.broker_id,
@@ -180,7 +182,7 @@ def _beat(m: HeartbeatRequest) -> pb.ControlBeat:
     )
 
 
-def _to_beat(m: pb.ControlBeat) -> HeartbeatRequest:
+def _decode_heartbeat(m: pb.ControlBeat) -> HeartbeatRequest:
     heartbeat = Heartbeat(
         broker_id=m.broker_id,
         broker_epoch=m.broker_epoch,
@@ -202,17 +204,17 @@ HEARD: Final[dict[HeartbeatResult | None, pb.ControlHeard]] = {
 _HEARD_BACK: Final = {number: heard for heard, number in HEARD.items()}
 
 
-def _to_heard(number: pb.ControlHeard) -> HeartbeatResult | None:
+def _decode_heartbeat_result(number: pb.ControlHeard) -> HeartbeatResult | None:
     if number not in _HEARD_BACK:
         raise LinkRefused(Reason.MALFORMED, f"an answer {number} to a heartbeat")
     return _HEARD_BACK[number]
 
 
-def _lag(lag: Lag | None) -> pb.ControlLag:
+def _encode_lag(lag: Lag | None) -> pb.ControlLag:
     return pb.ControlLag() if lag is None else pb.ControlLag(**lag._asdict())
 
 
-def _to_lag(m: pb.ControlLag) -> Lag | None:
+def _decode_lag(m: pb.ControlLag) -> Lag | None:
     return Lag(m.records, m.timestamp if m.HasField("timestamp") else None) if m.HasField("records") else None
 
 
@@ -241,12 +243,12 @@ FIELDS: Final[dict[type, str]] = {
 """The protobuf field for each kind of message."""
 _BY_HAND: Final = {
     str: TEXT_ESCAPED,
-    Envelope: Conversion(command_codec.encode, _to_envelope),
-    Refused: Conversion(_refused, _to_refused),
-    Proposed: Conversion(_proposed, _to_proposed),
-    HeartbeatRequest: Conversion(_beat, _to_beat),
-    HeartbeatResult | None: Conversion(HEARD.__getitem__, _to_heard),
-    Lag | None: Conversion(_lag, _to_lag),
+    Envelope: Conversion(command_codec.encode, _decode_envelope),
+    Refused: Conversion(_encode_refused, _decode_refused),
+    Proposed: Conversion(_encode_proposed, _decode_proposed),
+    HeartbeatRequest: Conversion(_encode_heartbeat, _decode_heartbeat),
+    HeartbeatResult | None: Conversion(HEARD.__getitem__, _decode_heartbeat_result),
+    Lag | None: Conversion(_encode_lag, _decode_lag),
 }
 _KINDS: Final = Oneof(pb.ControlMessage, FIELDS, Mapper(_BY_HAND))
 

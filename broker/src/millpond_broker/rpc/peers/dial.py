@@ -20,7 +20,7 @@ from millpond_broker.rpc.peers.frames import STREAM_FRAME_BYTES_MAX, parse_frame
 from millpond_broker.rpc.peers.handshake import NONCE_BYTES, AuthenticatedPeer, LinkRefused, Opener, Reason
 from millpond_broker.rpc.peers.round_trips import RoundTrips
 from millpond_broker.rpc.peers.server import SERVICE
-from millpond_broker.rpc.peers.stream import GrpcPeerStream, StreamKind, ended_by
+from millpond_broker.rpc.peers.stream import GrpcPeerStream, StreamKind, end_reason_of
 from millpond_broker.v1 import peer_pb2 as pb
 
 _log: Final = logging.getLogger(__name__)
@@ -50,7 +50,7 @@ Make = Callable[[Peer, AuthenticatedPeer, Callable[[], object]], GrpcPeerStream]
 
 
 class Dial:
-    """One attempt to connect, and the stream that results."""
+    """One attempt to open a stream to another broker. Its thread does the handshake, then reads."""
 
     def __init__(
         self,
@@ -130,7 +130,7 @@ class Dial:
         except LinkRefused as refused:
             self._done(refused)
         except grpc.RpcError as error:
-            self._done(self._given_up or ended_by(error))
+            self._done(self._given_up or end_reason_of(error))
         except Exception as error:  # the top level of a thread: a bug must end only this attempt
             event(_log, logging.ERROR, "peer_stream_failed", peer=self._wanted, trace=error)
             self._done(LinkRefused(Reason.FAILED, f"{type(error).__name__} in an attempt"))
@@ -155,9 +155,9 @@ class Dial:
             wants_direct=self._wants_direct,
         )
         self._opening.put(opener.hello().SerializeToString())
-        self._opening.put(opener.prove(_next(call)).SerializeToString())
+        self._opening.put(opener.prove(_next_handshake_frame(call)).SerializeToString())
         sent_at = time.monotonic()
-        proven = opener.finish(_next(call))
+        proven = opener.finish(_next_handshake_frame(call))
         self._round_trips.note(self._wanted, time.monotonic() - sent_at)
         return self._make(peer_of(proven), proven, call.cancel)
 
@@ -170,7 +170,7 @@ class Dial:
             yield from self._stream.frames()
 
 
-def _next(call: Any) -> pb.PeerFrame:
+def _next_handshake_frame(call: Any) -> pb.PeerFrame:
     data = next(call, None)
     if data is None:
         raise LinkRefused(Reason.REFUSED, "the peer has ended the stream during the handshake")
@@ -178,6 +178,6 @@ def _next(call: Any) -> pb.PeerFrame:
 
 
 def peer_of(proven: AuthenticatedPeer) -> Peer:
-    """Return the authenticated peer."""
+    """Convert the result of a handshake to a `Peer`."""
     who = proven.peer
     return Peer(who.broker_id, who.directory_id, proven.incarnation, who.cluster_id)

@@ -28,7 +28,7 @@ FRAME_BYTES_MAX: Final = MESSAGE_BYTES_MAX + SMALL_BYTES_MAX + 1024
 
 
 class Direction:
-    """Makes or checks the frames of one direction."""
+    """Packs or verifies the numbered, authenticated frames of one direction of a connection."""
 
     def __init__(self, key: bytes) -> None:
         # `hmac.digest` would prepare the key each time, and release the GIL, which can take many times as

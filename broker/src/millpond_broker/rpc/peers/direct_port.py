@@ -89,7 +89,7 @@ class DirectPort:
 
     def offer(self, offer: Offer) -> None:
         """Allow the opener of this stream to connect to the port. Can be called on any thread."""
-        self._offers[_ticket(offer.proven)] = offer
+        self._offers[_opener_token(offer.proven)] = offer
 
     def withdraw(self, stream: GrpcPeerStream) -> None:
         """Withdraw the offer of a stream that has ended or stays on gRPC. Can be called on any thread."""
@@ -99,7 +99,7 @@ class DirectPort:
 
     async def _prepare(self, connection: socket.socket) -> FrameSocket:
         tls = self._encryption.peer_context(is_server=True)
-        return _before_greeting(await framed(connection, TICKET_BYTES, tls))
+        return _prepare_for_greeting(await framed(connection, TICKET_BYTES, tls))
 
     def _admit(self, ticket: bytes, connection: FrameSocket) -> bool:
         """Move the stream with this ticket to the connection. Raises OSError."""
@@ -107,8 +107,8 @@ class DirectPort:
         if offer is None or offer.stream.end_reason is not None:
             return False
         proven = offer.proven
-        _greet(connection, _receipt(proven))
-        keys = Keys(sent=_key(proven.answers_key), received=_key(proven.key))
+        _greet(connection, _server_token(proven))
+        keys = Keys(sent=_derive_frame_key(proven.answers_key), received=_derive_frame_key(proven.key))
         stream = DirectStream(offer.stream.peer, offer.kind, keys, connection, self._served.pop)
         same = [other for other in self._served if other.peer.broker_id == stream.peer.broker_id]
         if len(same) >= SERVED_PER_PEER_MAX:
@@ -133,11 +133,11 @@ class DirectPort:
             async with asyncio.timeout(seconds):
                 tls = self._encryption.peer_context(is_server=False)
                 connection = await framed(await connect(host, proven.direct_port), FRAME_BYTES_MAX, tls, host)
-                _greet(_before_greeting(connection), _ticket(proven))
+                _greet(_prepare_for_greeting(connection), _opener_token(proven))
                 receipt = await connection.receive()
-            if not hmac.compare_digest(receipt, _receipt(proven)):
+            if not hmac.compare_digest(receipt, _server_token(proven)):
                 raise ConnectionRefusedError("somebody else answers there")
-            keys = Keys(sent=_key(proven.key), received=_key(proven.answers_key))
+            keys = Keys(sent=_derive_frame_key(proven.key), received=_derive_frame_key(proven.answers_key))
             stream = DirectStream(peer, kind, keys, connection, self._opened.pop)
             self._opened[stream] = None
         except (OSError, TimeoutError) as error:
@@ -150,9 +150,9 @@ class DirectPort:
         return stream
 
 
-def _before_greeting(connection: FrameSocket) -> FrameSocket:
+def _prepare_for_greeting(connection: FrameSocket) -> FrameSocket:
     """Prepare a new connection. The greeting is sent without a length, which is supplied here."""
-    _watch(connection.connection)
+    _set_keepalive_timeouts(connection.connection)
     connection.buffer.room()[:LENGTH_BYTES] = TICKET_BYTES.to_bytes(LENGTH_BYTES, "big")
     connection.buffer.received(LENGTH_BYTES)
     return connection
@@ -163,7 +163,7 @@ def _greet(connection: FrameSocket, greeting: bytes) -> None:
     connection.connection.sendall(greeting)
 
 
-def _watch(connection: socket.socket) -> None:
+def _set_keepalive_timeouts(connection: socket.socket) -> None:
     """Make the kernel detect within SILENT_MS_MAX that the other host is gone."""
     with suppress(OSError):  # closed already
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
@@ -171,14 +171,14 @@ def _watch(connection: socket.socket) -> None:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENT_MS_MAX)
 
 
-def _ticket(proven: AuthenticatedPeer) -> bytes:
+def _opener_token(proven: AuthenticatedPeer) -> bytes:
     return hmac.digest(proven.key, b"direct ticket", "sha256")
 
 
-def _receipt(proven: AuthenticatedPeer) -> bytes:
+def _server_token(proven: AuthenticatedPeer) -> bytes:
     return hmac.digest(proven.answers_key, b"direct receipt", "sha256")
 
 
-def _key(key: bytes) -> bytes:
-    """Derive a separate key, because frame numbers start over."""
+def _derive_frame_key(key: bytes) -> bytes:
+    """Derive a separate MAC key for a direct connection, because its frame numbers start over."""
     return hmac.digest(key, b"direct frames", "sha256")

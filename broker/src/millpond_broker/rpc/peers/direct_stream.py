@@ -34,7 +34,7 @@ TURN_SECONDS: Final = 0.0002
 
 
 class DirectStream:
-    """Implements `PeerStream` for an authenticated peer. `over` is called when the connection is closed."""
+    """A `PeerStream` over a direct TCP connection. `over` is called when the connection is closed."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class DirectStream:
         self._take: Callable[[list[Any]], None] | None = None
         self._failure: Exception | None = None
         connection.buffer.frame_bytes_max = FRAME_BYTES_MAX
-        connection.on_frame, connection.on_closed = self._receive, self._lost
+        connection.on_frame, connection.on_closed = self._receive, self._on_connection_closed
         connection.on_writable = self._flush
         connection.resume()
 
@@ -75,7 +75,7 @@ class DirectStream:
 
     @property
     def peer(self) -> Peer:
-        """Implements `PeerStream`."""
+        """The broker at the other end."""
         return self._peer
 
     @property
@@ -84,7 +84,7 @@ class DirectStream:
         return "" if self._end is None else f"{self._end.reason}: {self._end.detail}"
 
     def send(self, message: Any) -> None:
-        """Implements `PeerStream`. Raises ValueError for a message that cannot be encoded, which is a bug."""
+        """Send a message, unless the stream has ended. Raises ValueError if it cannot be encoded."""
         if self._end is not None:
             return
         parcel = self._kind.encode(message)
@@ -103,7 +103,7 @@ class DirectStream:
         self._outbox_bytes += size
 
     async def receive(self) -> list[Any]:
-        """Implements `PeerStream`."""
+        """Wait for messages, and return all that have arrived. Raises StreamClosed after the last one."""
         assert self._waiter is None, "one caller at a time"
         if self._inbox:
             await asyncio.sleep(0)  # lets other tasks run even if messages arrive without a pause
@@ -111,15 +111,15 @@ class DirectStream:
             if self._end is not None:
                 raise StreamClosed(self.reason)
             await self._wait()
-        return self._taken()
+        return self._drain_inbox()
 
     async def deliver(self, take: Callable[[list[Any]], None]) -> NoReturn:
-        """Implements `PromptStream`."""
+        """Pass messages to `take` as they arrive. Raises StreamClosed at the end, or what `take` raises."""
         assert self._waiter is None, "one caller at a time"
         self._take, self._failure = take, None
         try:
             if self._inbox:
-                take(self._taken())
+                take(self._drain_inbox())
             while self._end is None and self._failure is None:
                 await self._wait()
         finally:
@@ -136,7 +136,7 @@ class DirectStream:
         finally:
             self._waiter = None
 
-    def _taken(self) -> list[Any]:
+    def _drain_inbox(self) -> list[Any]:
         """Return all messages that have been received."""
         messages, self._inbox = self._inbox, []
         if self._inbox_bytes >= RECEIVED_BYTES_MAX:
@@ -145,7 +145,7 @@ class DirectStream:
         return messages
 
     def close(self) -> None:
-        """Implements `PeerStream`."""
+        """Send what the socket accepts now, discard unread messages, and end the stream."""
         self._inbox.clear()
         self._flush()
         self.end(LinkRefused(Reason.CLOSED, "closed by this broker"))
@@ -202,5 +202,5 @@ class DirectStream:
             self._failure, self._take = error, None
             self._wake()
 
-    def _lost(self) -> None:
+    def _on_connection_closed(self) -> None:
         self.end(LinkRefused(Reason.CLOSED, "closed by the peer, or broken"))

@@ -77,13 +77,11 @@ class FrameSplitter:
         """The remaining payload of the unfinished frame."""
 
     def cut(self, messages: Iterable[bytes]) -> Iterator[bytes]:
-        """Yield encoded frames with these messages. Each frame is as full as possible, and all are
-        returned.
-        """
+        """Yield encoded frames with these messages. Frames are as full as possible; none is held back."""
         for message in messages:
             assert len(message) <= MESSAGE_BYTES_MAX, "larger messages are refused before"
             yield from self._cut(message, 0, LAST)
-        yield from self._rest()
+        yield from self._flush_frame()
 
     def cut_parcels(self, parcels: Iterable[Parcel]) -> Iterator[bytes]:
         """Yield encoded frames with these parcels, as `cut`."""
@@ -91,24 +89,24 @@ class FrameSplitter:
             assert len(message) + len(body) <= MESSAGE_BYTES_MAX, "larger messages are refused before"
             assert message or not body, "a message with a body is not empty"
             if self._room < len(message) + len(body) <= self._payload_bytes_max:
-                yield from self._rest()  # avoids splitting the parcel, which would copy it
+                yield from self._flush_frame()  # avoids splitting the parcel, which would copy it
             yield from self._cut(message, 0, 0 if body else LAST)
             if body:
                 yield from self._cut(body, BODY, LAST)
-        yield from self._rest()
+        yield from self._flush_frame()
 
     def _cut(self, data: bytes, flags: int, last: int) -> Iterator[bytes]:
         start = 0
         while True:
             if not self._room or self._pieces == FRAME_PIECES_MAX:
-                yield from self._rest()
+                yield from self._flush_frame()
             end = min(start + self._room, len(data))
-            self._add(data[start:end], flags | last if end == len(data) else flags)
+            self._add_piece(data[start:end], flags | last if end == len(data) else flags)
             start = end
             if end == len(data):
                 return
 
-    def _rest(self) -> Iterator[bytes]:
+    def _flush_frame(self) -> Iterator[bytes]:
         """Yield the unfinished frame, if any."""
         if self._pieces:
             frame = b"".join((_PIECES_TAG, _varint(self._bytes), *self._parts))
@@ -116,7 +114,7 @@ class FrameSplitter:
             self._room = self._payload_bytes_max
             yield frame
 
-    def _add(self, payload: bytes, flags: int) -> None:
+    def _add_piece(self, payload: bytes, flags: int) -> None:
         """Encode a piece like protobuf, but with one copy of the payload. Protobuf's own encoder copies it
         three or four times, which takes 2.7 ms for 1 MiB.
         """
@@ -159,17 +157,17 @@ class FrameJoiner:
         if len(frame.pieces.pieces) > FRAME_PIECES_MAX:
             raise LinkRefused(Reason.MALFORMED, f"{len(frame.pieces.pieces)} pieces in a frame")
         for piece in frame.pieces.pieces:
-            payload = self._checked(piece, known_flags)
+            payload = self._verify_piece(piece, known_flags)
             self._bytes += len(payload)
             if self._bytes > MESSAGE_BYTES_MAX:
                 raise LinkRefused(Reason.TOO_LARGE, f"a message of more than {MESSAGE_BYTES_MAX} bytes")
             (self._body if piece.flags & BODY else self._parts).append(payload)
             if piece.flags & LAST:
-                parcel = _joined(self._parts), _joined(self._body)
+                parcel = _concatenate(self._parts), _concatenate(self._body)
                 self._parts, self._body, self._bytes = [], [], 0
                 yield parcel
 
-    def _checked(self, piece: pb.PeerPiece, known_flags: int) -> bytes:
+    def _verify_piece(self, piece: pb.PeerPiece, known_flags: int) -> bytes:
         payload = piece.payload
         if not hmac.compare_digest(piece.mac, _mac(self._key, piece.sequence, piece.flags, payload)):
             raise LinkRefused(Reason.ALTERED, "a piece with a wrong MAC")
@@ -188,7 +186,7 @@ class FrameJoiner:
         return payload
 
 
-def _joined(parts: list[bytes]) -> bytes:
+def _concatenate(parts: list[bytes]) -> bytes:
     return parts[0] if len(parts) == 1 else b"".join(parts)
 
 

@@ -82,7 +82,7 @@ _ENCRYPTION: Final = (
 
 
 def unreached(details: str) -> LinkRefused:
-    """Return why there is no connection, from gRPC's description."""
+    """Convert gRPC's description of a failed connection to a `LinkRefused`, explaining common TLS errors."""
     text = details.lower()
     if _NEVER_CONNECTED in text:
         for words, meaning in _ENCRYPTION:
@@ -106,7 +106,7 @@ class AuthenticatedPeer:
 
 
 class Opener:
-    """The side that opens the stream. The methods must be called once each, in this order."""
+    """The client side of the handshake. The methods must be called once each, in this order."""
 
     def __init__(
         self,
@@ -124,7 +124,7 @@ class Opener:
         self._hello = pb.PeerHello(
             version=VERSION,
             role=role,
-            opener=_name(identity, role, incarnation),
+            opener=_encode_identity(identity, role, incarnation),
             wanted_broker_id=wanted,
             nonce=nonce,
         )
@@ -138,7 +138,7 @@ class Opener:
     def prove(self, answer: pb.PeerFrame) -> pb.PeerFrame:
         """Answer the challenge with a proof. Raises LinkRefused."""
         _check_kind(answer, "challenge")
-        server = _identity(answer.challenge.server, self._hello.role)
+        server = _decode_identity(answer.challenge.server, self._hello.role)
         _check_nonce(answer.challenge.nonce)
         if server.broker_id != self._hello.wanted_broker_id:
             wanted = self._hello.wanted_broker_id
@@ -163,7 +163,9 @@ class Opener:
         port, port_mac = answer.accepted.direct_port, answer.accepted.direct_mac
         if (port or port_mac) and not hmac.compare_digest(port_mac, self._mac(_direct_label(port))):
             raise LinkRefused(Reason.SECRET, "its port for direct connections was altered")
-        return replace(_proven(self._challenge.server, self._hello.role, self._mac), direct_port=port)
+        return replace(
+            _authenticated_peer(self._challenge.server, self._hello.role, self._mac), direct_port=port
+        )
 
     def _mac(self, label: bytes) -> bytes:
         assert self._challenge is not None, "`prove` comes first"
@@ -171,7 +173,7 @@ class Opener:
 
 
 class Server:
-    """The side that accepts the stream. The methods must be called once each, in this order."""
+    """The server side of the handshake. The methods must be called once each, in this order."""
 
     def __init__(
         self,
@@ -185,7 +187,7 @@ class Server:
         assert len(nonce) == NONCE_BYTES
         self._secret = secret
         self._role = role
-        self._challenge = pb.PeerChallenge(server=_name(identity, role, incarnation), nonce=nonce)
+        self._challenge = pb.PeerChallenge(server=_encode_identity(identity, role, incarnation), nonce=nonce)
         self._hello: pb.PeerHello | None = None
         self.wants_direct = False
         """Whether the opener has made an authenticated request for a direct connection."""
@@ -198,7 +200,7 @@ class Server:
             raise LinkRefused(Reason.VERSION, f"version {hello.version} is not {VERSION}")
         if hello.role != self._role:
             raise LinkRefused(Reason.ROLE, f"role {hello.role} is not {self._role}")
-        opener = _identity(hello.opener, self._role)
+        opener = _decode_identity(hello.opener, self._role)
         _check_nonce(hello.nonce)
         if hello.wanted_broker_id != own:
             raise LinkRefused(Reason.WRONG_PEER, f"this is broker {own}, not {hello.wanted_broker_id}")
@@ -217,7 +219,7 @@ class Server:
             if not hmac.compare_digest(answer.proof.direct_mac, self._mac(_WANTS_DIRECT)):
                 raise LinkRefused(Reason.SECRET, "its wish for a direct connection was altered")
             self.wants_direct = True
-        return _proven(self._hello.opener, self._role, self._mac)
+        return _authenticated_peer(self._hello.opener, self._role, self._mac)
 
     def accept(self, direct_port: int = 0) -> pb.PeerFrame:
         """Return the proof of this side. Only for a peer that has passed `check`."""
@@ -242,8 +244,10 @@ def _direct_label(port: int) -> bytes:
     return b"direct connections at %d" % port
 
 
-def _proven(name: pb.PeerName, role: pb.PeerRole, mac: Callable[[bytes], bytes]) -> AuthenticatedPeer:
-    return AuthenticatedPeer(_identity(name, role), mac(b"stream"), name.incarnation, mac(b"answers"))
+def _authenticated_peer(
+    name: pb.PeerName, role: pb.PeerRole, mac: Callable[[bytes], bytes]
+) -> AuthenticatedPeer:
+    return AuthenticatedPeer(_decode_identity(name, role), mac(b"stream"), name.incarnation, mac(b"answers"))
 
 
 def _mac(secret: bytes, label: bytes, hello: pb.PeerHello, challenge: pb.PeerChallenge) -> bytes:
@@ -255,22 +259,22 @@ def _mac(secret: bytes, label: bytes, hello: pb.PeerHello, challenge: pb.PeerCha
         label,
         str(hello.version).encode(),
         str(hello.role).encode(),
-        *_fields(hello.opener, hello.role),
+        *_transcript_fields(hello.opener, hello.role),
         str(hello.wanted_broker_id).encode(),
         hello.nonce,
-        *_fields(challenge.server, hello.role),
+        *_transcript_fields(challenge.server, hello.role),
         challenge.nonce,
     )
     transcript = b"".join(len(field).to_bytes(8, "big") + field for field in fields)
     return hmac.digest(secret, transcript, "sha256")
 
 
-def _fields(name: pb.PeerName, role: pb.PeerRole) -> tuple[bytes, ...]:
+def _transcript_fields(name: pb.PeerName, role: pb.PeerRole) -> tuple[bytes, ...]:
     fields = str(name.broker_id).encode(), name.directory_id.encode(), name.cluster_id
     return fields if role == pb.PEER_ROLE_METADATA else (*fields, name.incarnation)
 
 
-def _name(identity: PeerIdentity, role: pb.PeerRole, incarnation: bytes) -> pb.PeerName:
+def _encode_identity(identity: PeerIdentity, role: pb.PeerRole, incarnation: bytes) -> pb.PeerName:
     assert len(incarnation) == _incarnation_bytes(role), "only brokers on streams have an incarnation"
     return pb.PeerName(
         broker_id=identity.broker_id,
@@ -280,7 +284,7 @@ def _name(identity: PeerIdentity, role: pb.PeerRole, incarnation: bytes) -> pb.P
     )
 
 
-def _identity(name: pb.PeerName, role: pb.PeerRole) -> PeerIdentity:
+def _decode_identity(name: pb.PeerName, role: pb.PeerRole) -> PeerIdentity:
     if not 1 <= name.broker_id <= BROKER_ID_MAX:
         raise LinkRefused(Reason.MALFORMED, f"an invalid broker id, {name.broker_id}")
     if len(name.directory_id) > DIRECTORY_ID_CHARACTERS_MAX or len(name.cluster_id) > CLUSTER_ID_BYTES_MAX:

@@ -24,7 +24,7 @@ from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
 from millpond_broker.v1 import subscription_pb2 as pb
 
 
-def _commands(m: Delta) -> pb.SubscriptionCommands:
+def _encode_delta(m: Delta) -> pb.SubscriptionCommands:
     commands = [pb.SubscriptionCommand(index=index, envelope=envelope) for index, envelope in m.entries]
     return pb.SubscriptionCommands(after=m.after, commands=commands)
 
@@ -42,7 +42,9 @@ _BY_HAND: Final = {
     SnapshotMessage: Conversion(
         lambda m: pb.SubscriptionWhole(version=m.version), lambda m: SnapshotMessage(m.version, b"")
     ),
-    Delta: Conversion(_commands, lambda m: Delta(m.after, tuple((c.index, c.envelope) for c in m.commands))),
+    Delta: Conversion(
+        _encode_delta, lambda m: Delta(m.after, tuple((c.index, c.envelope) for c in m.commands))
+    ),
 }
 _KINDS: Final = Oneof(pb.SubscriptionMessage, FIELDS, Mapper(_BY_HAND))
 

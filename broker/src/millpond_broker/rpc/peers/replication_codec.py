@@ -48,7 +48,7 @@ class Row:
     decode: Callable[[Any], FromFollower | FromLeader]
 
 
-def _session(
+def _encode_session(
     m: Stated | Acknowledged | Answered | Pushed, leader_epoch: int, session: int
 ) -> pb.ReplicaSession:
     return pb.ReplicaSession(
@@ -56,10 +56,10 @@ def _session(
     )
 
 
-def _stated(m: Stated) -> pb.ReplicaStatement:
+def _encode_stated(m: Stated) -> pb.ReplicaStatement:
     s = m.statement
     return pb.ReplicaStatement(
-        session=_session(m, s.leader_epoch, s.session),
+        session=_encode_session(m, s.leader_epoch, s.session),
         follower=s.follower,
         broker_epoch=s.broker_epoch,
         fetch_offset=s.fetch_offset,
@@ -71,7 +71,7 @@ def _stated(m: Stated) -> pb.ReplicaStatement:
     )
 
 
-def _to_stated(m: pb.ReplicaStatement) -> Stated:
+def _decode_stated(m: pb.ReplicaStatement) -> Stated:
     statement = Statement(
         follower=m.follower,
         broker_epoch=m.broker_epoch,
@@ -84,13 +84,13 @@ def _to_stated(m: pb.ReplicaStatement) -> Stated:
         write_error=m.write_error,
         log_start=m.log_start,
     )
-    return Stated(_topic_id(m.session.topic_id), m.session.partition, statement)
+    return Stated(_checked_topic_id(m.session.topic_id), m.session.partition, statement)
 
 
-def _acknowledged(m: Acknowledged) -> pb.ReplicaAcknowledgement:
+def _encode_acknowledged(m: Acknowledged) -> pb.ReplicaAcknowledgement:
     a = m.acknowledgement
     return pb.ReplicaAcknowledgement(
-        session=_session(m, a.leader_epoch, a.session),
+        session=_encode_session(m, a.leader_epoch, a.session),
         log_end=a.log_end,
         durable_end=a.durable_end,
         log_start=a.log_start,
@@ -98,22 +98,22 @@ def _acknowledged(m: Acknowledged) -> pb.ReplicaAcknowledgement:
     )
 
 
-def _to_acknowledged(m: pb.ReplicaAcknowledgement) -> Acknowledged:
+def _decode_acknowledged(m: pb.ReplicaAcknowledgement) -> Acknowledged:
     s = m.session
     acknowledgement = Acknowledgement(
         s.leader_epoch, s.session, m.log_end, m.durable_end, m.log_start, m.leaves
     )
-    return Acknowledged(_topic_id(s.topic_id), s.partition, acknowledgement)
+    return Acknowledged(_checked_topic_id(s.topic_id), s.partition, acknowledgement)
 
 
-def _answered(s: pb.ReplicaSession, answer: Answer) -> Answered:
-    return Answered(_topic_id(s.topic_id), s.partition, answer)
+def _wrap_answer(s: pb.ReplicaSession, answer: Answer) -> Answered:
+    return Answered(_checked_topic_id(s.topic_id), s.partition, answer)
 
 
-def _pushed(m: Pushed) -> pb.ReplicaPush:
+def _encode_pushed(m: Pushed) -> pb.ReplicaPush:
     p = m.push
     return pb.ReplicaPush(
-        session=_session(m, p.leader_epoch, p.session),
+        session=_encode_session(m, p.leader_epoch, p.session),
         from_offset=p.from_offset,
         high_watermark=p.high_watermark,
         log_start=p.log_start,
@@ -121,10 +121,10 @@ def _pushed(m: Pushed) -> pb.ReplicaPush:
     )
 
 
-def _to_pushed(m: pb.ReplicaPush, data: bytes = b"") -> Pushed:
+def _decode_pushed(m: pb.ReplicaPush, data: bytes = b"") -> Pushed:
     s = m.session
     push = Push(s.leader_epoch, s.session, m.from_offset, m.high_watermark, m.log_start, m.settled_below)
-    return Pushed(_topic_id(s.topic_id), s.partition, push, data)
+    return Pushed(_checked_topic_id(s.topic_id), s.partition, push, data)
 
 
 ROWS: Final[dict[type, Row]] = {
@@ -133,24 +133,24 @@ ROWS: Final[dict[type, Row]] = {
         lambda m: pb.ReplicaHello(broker_id=m.broker_id, broker_epoch=m.broker_epoch, number=m.number),
         lambda m: Hello(m.broker_id, m.broker_epoch, m.number),
     ),
-    Stated: Row("stated", _stated, _to_stated),
-    Acknowledged: Row("acknowledged", _acknowledged, _to_acknowledged),
+    Stated: Row("stated", _encode_stated, _decode_stated),
+    Acknowledged: Row("acknowledged", _encode_acknowledged, _decode_acknowledged),
     CreditReturned: Row(
         "taken",
         lambda m: pb.ReplicaTaken(topic_id=m.topic_id, partition=m.partition, size_bytes=m.size_bytes),
-        lambda m: CreditReturned(_topic_id(m.topic_id), m.partition, m.size_bytes),
+        lambda m: CreditReturned(_checked_topic_id(m.topic_id), m.partition, m.size_bytes),
     ),
-    Pushed: Row("pushed", _pushed, _to_pushed),
+    Pushed: Row("pushed", _encode_pushed, _decode_pushed),
     # An `Answered` is encoded by the type of its answer.
     Serving: Row(
         "serving",
         lambda m: pb.ReplicaServing(
-            session=_session(m, m.answer.leader_epoch, m.answer.session),
+            session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
             from_offset=m.answer.from_offset,
             high_watermark=m.answer.high_watermark,
             log_start=m.answer.log_start,
         ),
-        lambda m: _answered(
+        lambda m: _wrap_answer(
             m.session,
             Serving(m.session.leader_epoch, m.session.session, m.from_offset, m.high_watermark, m.log_start),
         ),
@@ -158,21 +158,23 @@ ROWS: Final[dict[type, Row]] = {
     Diverging: Row(
         "diverging",
         lambda m: pb.ReplicaDiverging(
-            session=_session(m, m.answer.leader_epoch, m.answer.session),
+            session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
             epoch=m.answer.epoch,
             end=m.answer.end,
         ),
-        lambda m: _answered(m.session, Diverging(m.session.leader_epoch, m.session.session, m.epoch, m.end)),
+        lambda m: _wrap_answer(
+            m.session, Diverging(m.session.leader_epoch, m.session.session, m.epoch, m.end)
+        ),
     ),
     OutOfRange: Row(
         "out_of_range",
         lambda m: pb.ReplicaOutOfRange(
-            session=_session(m, m.answer.leader_epoch, m.answer.session),
+            session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
             log_start=m.answer.log_start,
             log_end=m.answer.log_end,
             starts_at=m.answer.starts_at,
         ),
-        lambda m: _answered(
+        lambda m: _wrap_answer(
             m.session,
             OutOfRange(m.session.leader_epoch, m.session.session, m.log_start, m.log_end, m.starts_at),
         ),
@@ -180,20 +182,20 @@ ROWS: Final[dict[type, Row]] = {
     FencedLeaderEpoch: Row(
         "fenced",
         lambda m: pb.ReplicaFenced(
-            session=_session(m, m.answer.leader_epoch, m.answer.session),
+            session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
             current_epoch=m.answer.current_epoch,
         ),
-        lambda m: _answered(
+        lambda m: _wrap_answer(
             m.session, FencedLeaderEpoch(m.session.leader_epoch, m.session.session, m.current_epoch)
         ),
     ),
     UnknownLeaderEpoch: Row(
         "unknown_epoch",
         lambda m: pb.ReplicaUnknownEpoch(
-            session=_session(m, m.answer.leader_epoch, m.answer.session),
+            session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
             current_epoch=m.answer.current_epoch,
         ),
-        lambda m: _answered(
+        lambda m: _wrap_answer(
             m.session, UnknownLeaderEpoch(m.session.leader_epoch, m.session.session, m.current_epoch)
         ),
     ),
@@ -221,13 +223,13 @@ def decode(head: bytes, body: bytes) -> FromFollower | FromLeader:
     if field is None:
         raise LinkRefused(Reason.MALFORMED, "a replication message of an unknown kind")
     if field == "pushed":
-        return _to_pushed(message.pushed, body)
+        return _decode_pushed(message.pushed, body)
     if body:
         raise LinkRefused(Reason.MALFORMED, f"{len(body)} bytes after a message without a body")
     return _BY_FIELD[field].decode(getattr(message, field))
 
 
-def _topic_id(data: bytes) -> bytes:
+def _checked_topic_id(data: bytes) -> bytes:
     if len(data) != ID_BYTES:
         raise LinkRefused(Reason.MALFORMED, f"a topic id of {len(data)} bytes")
     return data

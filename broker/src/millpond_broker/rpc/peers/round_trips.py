@@ -1,4 +1,4 @@
-"""How far away other brokers are, as measured in handshakes. Time limits between brokers grow with it."""
+"""Round-trip times to other brokers, measured in handshakes. Timeouts between brokers grow with them."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ class RoundTrips:
         self._samples: dict[int, tuple[float, ...]] = {}
 
     def note(self, broker_id: int, seconds: float) -> None:
-        """Record a measurement."""
+        """Record a measured round-trip time to a broker."""
         self._samples[broker_id] = (*self._samples.get(broker_id, ()), seconds)[-SAMPLES:]
 
     def of(self, broker_id: int) -> float:
-        """Return the seconds of a round trip; 0 if none was measured."""
+        """Return the shortest recent round trip to a broker in seconds, up to SECONDS_MAX; 0 if unknown."""
         return min(SECONDS_MAX, *self._samples.get(broker_id, (0.0,)))

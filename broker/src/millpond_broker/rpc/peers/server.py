@@ -106,7 +106,7 @@ class PeerPortOptions:
 
 
 class PeerServer:
-    """Listens between `start` and `stop`."""
+    """The gRPC server on the port for other brokers. It listens between `start` and `stop`."""
 
     def __init__(self, options: PeerPortOptions) -> None:
         self.options: Final = options
@@ -119,7 +119,7 @@ class PeerServer:
             self._threads, options=_OPTIONS, maximum_concurrent_rpcs=STREAMS_MAX, compression=None
         )
         handlers: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
-            method.name: grpc.stream_stream_rpc_method_handler(self._served(method.name))
+            method.name: grpc.stream_stream_rpc_method_handler(self._dispatcher_for(method.name))
             for method in SERVICE.methods
         }
         generic = grpc.method_handlers_generic_handler(SERVICE.full_name, handlers)
@@ -149,7 +149,7 @@ class PeerServer:
         self.options.encryption.close()
         self._threads.shutdown(wait=False)
 
-    def _served(self, method: str) -> Behaviour:
+    def _dispatcher_for(self, method: str) -> Behaviour:
         def serve(requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
             behaviour = self._behaviours.get(method)
             if behaviour is None:
@@ -167,10 +167,10 @@ def serve_handshake(
     """
     handshake = handshakes.enter(context.cancel)
     try:
-        challenge = server.challenge(_next(requests)).SerializeToString()
+        challenge = server.challenge(_next_handshake_frame(requests)).SerializeToString()
         sent_at = time.monotonic()
         yield challenge
-        proven = server.check(_next(requests))
+        proven = server.check(_next_handshake_frame(requests))
     except grpc.RpcError:
         if handshake.given_up is not None:
             raise LinkRefused(handshake.given_up, "the handshake was ended") from None
@@ -186,7 +186,7 @@ def abort(context: grpc.ServicerContext, refused: LinkRefused) -> None:
     context.abort(_STATUS.get(refused.reason, grpc.StatusCode.INVALID_ARGUMENT), refused.detail)
 
 
-def _next(requests: Iterator[bytes]) -> pb.PeerFrame:
+def _next_handshake_frame(requests: Iterator[bytes]) -> pb.PeerFrame:
     data = next(requests, None)
     if data is None:
         raise LinkRefused(Reason.MALFORMED, "the stream has ended during the handshake")

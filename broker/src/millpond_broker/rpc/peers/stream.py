@@ -68,15 +68,15 @@ STREAM_KINDS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Keys:
-    """The keys of both directions, as this end uses them."""
+    """The MAC keys for the frames that this end of a stream sends and receives."""
 
     sent: bytes
     received: bytes
 
 
 class GrpcPeerStream:
-    """Implements `PeerStream` for an authenticated peer. `cancel` ends the gRPC call, from any thread. `over`
-    is called when the stream has ended, on any thread; it is None on the side that has opened the stream.
+    """A `PeerStream` over a gRPC call. `cancel` ends the call, from any thread. `over` is called when the
+    stream has ended, on any thread; it is None on the side that has opened the stream.
     """
 
     def __init__(
@@ -126,15 +126,15 @@ class GrpcPeerStream:
 
     @property
     def peer(self) -> Peer:
-        """Implements `PeerStream`."""
+        """The broker at the other end."""
         return self._peer
 
     def send(self, message: Any) -> None:
-        """Implements `PeerStream`. Raises ValueError for a message that cannot be encoded, which is a bug."""
+        """Queue a message, unless the stream has ended. Raises ValueError if it cannot be encoded."""
         if self._end is not None:
             return
         parcel = self._kind.encode(message)
-        size = _size(parcel)
+        size = _parcel_size(parcel)
         queued = self._put_bytes - self._sent_bytes
         if queued + size > QUEUED_BYTES_MAX:
             self.end(LinkRefused(Reason.NO_ROOM, f"{queued} bytes are waiting to be sent"))
@@ -143,12 +143,12 @@ class GrpcPeerStream:
         self._outbox.put(parcel)
 
     async def receive(self) -> list[Any]:
-        """Implements `PeerStream`."""
+        """Wait for messages, and return all that have arrived. Raises StreamClosed after the last one."""
         assert self._waiter is None, "one caller at a time"
         if self._inbox:
             await asyncio.sleep(0)  # lets other tasks run even if messages arrive without a pause
         while not self._is_closed:
-            if messages := self._taken():
+            if messages := self._drain_inbox():
                 return messages
             if self._end is not None and not self._inbox:
                 self._is_closed = True
@@ -157,7 +157,7 @@ class GrpcPeerStream:
         raise StreamClosed(self.reason)
 
     def close(self) -> None:
-        """Implements `PeerStream`."""
+        """End the stream at once; messages in transit may be lost."""
         self._is_closed = True
         self.end(LinkRefused(Reason.CLOSED, "closed by this broker"))
 
@@ -177,7 +177,7 @@ class GrpcPeerStream:
             self._is_awaited = False
             self._waiter = None
 
-    def _taken(self) -> list[Any]:
+    def _drain_inbox(self) -> list[Any]:
         """Return all messages that have been received."""
         messages = []
         for _ in range(len(self._inbox)):
@@ -238,7 +238,7 @@ class GrpcPeerStream:
         parcel = self._outbox.get()
         while parcel is not None and self._end is None:
             parcels.append(parcel)
-            size += _size(parcel)
+            size += _parcel_size(parcel)
             if size >= FRAME_PAYLOAD_BYTES_MAX or self._outbox.empty():
                 self._sent_bytes += size
                 return parcels
@@ -252,19 +252,19 @@ class GrpcPeerStream:
         try:
             for data in frames:
                 for head, body in self._joiner.join_parcels(parse_frame(data)):
-                    self._put(self._kind.decode(head, body), _size((head, body)))
+                    self._add_to_inbox(self._kind.decode(head, body), _parcel_size((head, body)))
                 if self._end is not None:
                     return
             self.end(LinkRefused(Reason.CLOSED, "closed by the peer"))
         except LinkRefused as refused:
             self.end(refused)
         except grpc.RpcError as error:
-            self.end(ended_by(error))
+            self.end(end_reason_of(error))
         except Exception as error:  # the top level of a thread: a bug must end only this stream
             event(_log, logging.ERROR, "peer_stream_failed", peer=self._peer.broker_id, trace=error)
             self.end(LinkRefused(Reason.FAILED, f"{type(error).__name__} in a stream"))
 
-    def _put(self, message: Any, size: int) -> None:
+    def _add_to_inbox(self, message: Any, size: int) -> None:
         if self._end is not None:
             return
         self._come_bytes += size
@@ -280,8 +280,8 @@ class GrpcPeerStream:
             self._is_held = False
 
 
-def ended_by(error: grpc.RpcError) -> LinkRefused:
-    """Return how gRPC has ended a call."""
+def end_reason_of(error: grpc.RpcError) -> LinkRefused:
+    """Convert the gRPC error that ended a call to a `LinkRefused`."""
     if not isinstance(error, grpc.Call):  # raised on the server side
         return LinkRefused(Reason.UNREACHABLE, "the peer has disconnected")
     code, details = error.code(), error.details() or ""
@@ -290,5 +290,5 @@ def ended_by(error: grpc.RpcError) -> LinkRefused:
     return LinkRefused(Reason.UNREACHABLE, f"{code.name}: {details[:DETAILS_CHARACTERS_MAX]}")
 
 
-def _size(parcel: Parcel) -> int:
+def _parcel_size(parcel: Parcel) -> int:
     return len(parcel[0]) + len(parcel[1]) + MESSAGE_OVERHEAD_BYTES

@@ -58,7 +58,7 @@ Handler = Callable[[PeerStream], Awaitable[None]]
 
 
 class GrpcPeerStreams:
-    """Implements `PeerStreams`."""
+    """Opens and serves streams between brokers, over gRPC or direct TCP. Implements `PeerStreams`."""
 
     def __init__(self, secret: bytes, port: PeerServer) -> None:
         self._secret = secret
@@ -84,17 +84,17 @@ class GrpcPeerStreams:
     # --- on the event loop -------------------------------------------------------------------------------
 
     def serve(self, purpose: Purpose, handler: Handler) -> None:
-        """Implements `PeerStreams`."""
+        """Set the handler for the streams that other brokers open for this purpose."""
         self._handlers[purpose] = handler
 
     async def start(self, me: Callable[[], Peer], admit: Callable[[Peer], str | None]) -> str:
-        """Implements `PeerStreams`."""
+        """Start to listen, and return the host:port at which other brokers reach this one."""
         assert not self._is_started, "`start` is called once"
         self._loop = asyncio.get_running_loop()
         self._me, self._admit = me, admit
         for purpose, line in STREAM_KINDS.items():
-            self._port.serve(line.method, self._behaviour(purpose))
-        port = await _aside(self._port.start)
+            self._port.serve(line.method, self._grpc_handler(purpose))
+        port = await _run_in_thread(self._port.start)
         self._is_started = True
         options = self._port.options
         host = options.listen.rpartition(":")[0]
@@ -103,7 +103,7 @@ class GrpcPeerStreams:
         return options.advertise or f"{host}:{port}"
 
     async def open(self, broker_id: int, address: str, purpose: Purpose, seconds: float) -> PeerStream:
-        """Implements `PeerStreams`."""
+        """Open an authenticated stream to a broker. Raises PeerUnreachable and PeerRefused."""
         loop, me = asyncio.get_running_loop(), self._me
         assert me is not None, "`start` comes first"
         kind = STREAM_KINDS[purpose.served_as]
@@ -143,7 +143,7 @@ class GrpcPeerStreams:
             round_trips=self._port.handshakes.round_trips,
             make=make,
             done=done,
-            ended=self._forget,
+            ended=self._forget_dial,
         )
         with self._lock:
             if self._closed:
@@ -165,13 +165,17 @@ class GrpcPeerStreams:
             if result.reason is Reason.NOT_ADMITTED:
                 raise PeerRefused(result.detail)
             raise PeerUnreachable(f"{result.reason}: {result.detail}")
-        return await self._moved(result, kind, address, offered[0], give_up_at) if offered else result
+        return (
+            await self._upgrade_to_direct(result, kind, address, offered[0], give_up_at)
+            if offered
+            else result
+        )
 
     def allowance(self, broker_id: int) -> float:
-        """Implements `PeerStreams`."""
+        """Return the seconds to add to timeouts for the network latency to this broker."""
         return ROUND_TRIPS_TO_ASK * self._port.handshakes.round_trips.of(broker_id)
 
-    async def _moved(
+    async def _upgrade_to_direct(
         self,
         stream: GrpcPeerStream,
         kind: StreamKind,
@@ -191,7 +195,7 @@ class GrpcPeerStreams:
         return moved
 
     async def close(self) -> None:
-        """Implements `PeerStreams`."""
+        """End all streams and stop listening, within CLOSE_SECONDS_MAX."""
         deadline = time.monotonic() + CLOSE_SECONDS_MAX
         for line in STREAM_KINDS.values():
             self._port.serve(line.method, None)
@@ -216,7 +220,7 @@ class GrpcPeerStreams:
             for dial in dials:
                 dial.join(max(0.0, deadline - time.monotonic()))
 
-        await _aside(end)
+        await _run_in_thread(end)
 
     def _accept(self, stream: PeerStream, handler: Handler) -> None:
         if self._closed:
@@ -237,7 +241,7 @@ class GrpcPeerStreams:
 
     # --- on the server's threads -------------------------------------------------------------------------
 
-    def _behaviour(
+    def _grpc_handler(
         self, purpose: Purpose
     ) -> Callable[[Iterator[bytes], grpc.ServicerContext], Iterator[bytes]]:
         def serve(requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
@@ -267,18 +271,18 @@ class GrpcPeerStreams:
             handler = self._handlers.get(purpose)
             if handler is None:
                 raise LinkRefused(Reason.CLOSED, "this service is not available yet")
-            stream = self._let_in(purpose, proven, context)
+            stream = self._register_incoming_stream(purpose, proven, context)
             direct_port = self._direct.port if server.wants_direct else 0
             if direct_port:
                 kind = STREAM_KINDS[purpose]
                 self._direct.offer(Offer(stream, kind, proven, partial(self._accept, handler=handler)))
             yield server.accept(direct_port).SerializeToString()
-            self._begin(stream, handler, requests, may_move=direct_port > 0)
+            self._start_reader(stream, handler, requests, may_move=direct_port > 0)
             yield from stream.frames()
             if stream.end_reason is not None:
                 raise stream.end_reason
         except LinkRefused as refused:
-            self._tell(peer, stream, refused, context)
+            self._log_stream_end(peer, stream, refused, context)
             abort(context, refused)
         except grpc.RpcError:
             pass  # the stream has ended, which the opener notices
@@ -294,7 +298,7 @@ class GrpcPeerStreams:
         assert self._admit is not None, "`start` comes first"
         return self._admit(peer)
 
-    def _let_in(
+    def _register_incoming_stream(
         self, purpose: Purpose, proven: AuthenticatedPeer, context: grpc.ServicerContext
     ) -> GrpcPeerStream:
         assert self._loop is not None
@@ -305,7 +309,7 @@ class GrpcPeerStreams:
             keys,
             loop=self._loop,
             cancel=context.cancel,
-            over=self._left,
+            over=self._forget_stream,
         )
         oldest = None
         with self._lock:
@@ -325,7 +329,7 @@ class GrpcPeerStreams:
             new.end(gone)
         return new
 
-    def _begin(
+    def _start_reader(
         self, stream: GrpcPeerStream, handler: Handler, requests: Iterator[bytes], *, may_move: bool
     ) -> None:
         """Read the stream, and call its handler. If the stream `may_move` to a direct connection, the handler
@@ -363,16 +367,16 @@ class GrpcPeerStreams:
             self._readers.add(reader)
             reader.start()  # within the lock, before `close` can join it
 
-    def _left(self, stream: GrpcPeerStream) -> None:
+    def _forget_stream(self, stream: GrpcPeerStream) -> None:
         with self._lock:
             if stream in self._served:
                 self._served.remove(stream)
 
-    def _forget(self, dial: Dial) -> None:
+    def _forget_dial(self, dial: Dial) -> None:
         with self._lock:
             self._dials.discard(dial)
 
-    def _tell(
+    def _log_stream_end(
         self, peer: int, stream: GrpcPeerStream | None, refused: LinkRefused, context: grpc.ServicerContext
     ) -> None:
         if refused.reason is Reason.MOVED:
@@ -388,7 +392,7 @@ class GrpcPeerStreams:
         )
 
 
-async def _aside(call: Callable[[], T]) -> T:
+async def _run_in_thread(call: Callable[[], T]) -> T:
     """Run a blocking call on a temporary thread."""
     with ThreadPoolExecutor(1, thread_name_prefix="millpond-peer-port") as thread:
         return await asyncio.get_running_loop().run_in_executor(thread, call)

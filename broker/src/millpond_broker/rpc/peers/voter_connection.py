@@ -74,7 +74,7 @@ _OPTIONS: Final = (
 
 
 class Connection:
-    """One attempt. The object cannot be used again."""
+    """One attempt to connect to another voter, and the link that results. It cannot be reused."""
 
     def __init__(
         self, peer: int, target: str, events: PeerEvents, secret: bytes, encryption: Encryption
@@ -121,10 +121,10 @@ class Connection:
             with self._changed:
                 self._call = call
                 self._work.notify_all()
-            if self._wait_proven():
+            if self._wait_until_authenticated():
                 try:
                     connected()
-                    self._wait_over()
+                    self._wait_until_ended()
                 finally:
                     self.end(LinkRefused(Reason.FAILED, "the voter could not be notified"))
                     call.cancel()  # nothing may be sent after `disconnected`
@@ -140,7 +140,7 @@ class Connection:
         assert self._end is not None, "the link has ended"
         return self._end
 
-    def _wait_proven(self) -> bool:
+    def _wait_until_authenticated(self) -> bool:
         with self._changed:
             while not self._proven and self._end is None:
                 # Once the peer has answered, do not hurry: two voters that connect to each other could abort
@@ -153,15 +153,17 @@ class Connection:
                         if is_hurried
                         else (Reason.TOO_SLOW, f"no link within {seconds} s")
                     )
-                    self._over(LinkRefused(reason, why))
+                    self._end_locked(LinkRefused(reason, why))
                 self._changed.wait(wait)
             return self._end is None
 
-    def _wait_over(self) -> None:
+    def _wait_until_ended(self) -> None:
         with self._changed:
             while self._end is None:
                 if self._handed_at is not None and time.monotonic() - self._handed_at > STALL_SECONDS_MAX:
-                    self._over(LinkRefused(Reason.STALLED, f"it has not read for {STALL_SECONDS_MAX} s"))
+                    self._end_locked(
+                        LinkRefused(Reason.STALLED, f"it has not read for {STALL_SECONDS_MAX} s")
+                    )
                 self._changed.wait(STALL_SECONDS_MAX / 4)
 
     # --- on any thread -----------------------------------------------------------------------------------
@@ -169,7 +171,7 @@ class Connection:
     def end(self, reason: LinkRefused) -> None:
         """End the link, unless it has ended."""
         with self._changed:
-            self._over(reason)
+            self._end_locked(reason)
 
     def hurry(self) -> None:
         """Replace a slow attempt by a new one, because the peer is known to be running."""
@@ -177,7 +179,7 @@ class Connection:
             self._is_hurried = True
             self._changed.notify_all()
 
-    def _over(self, reason: LinkRefused) -> None:
+    def _end_locked(self, reason: LinkRefused) -> None:
         if self._end is None:
             self._end = reason
             self._queue.clear()
@@ -195,7 +197,9 @@ class Connection:
                 self._queued_bytes + size > QUEUED_BYTES_MAX
                 or len(self._queue) + len(messages) > QUEUED_MESSAGES_MAX
             ):
-                self._over(LinkRefused(Reason.NO_ROOM, f"{self._queued_bytes} bytes are waiting to be sent"))
+                self._end_locked(
+                    LinkRefused(Reason.NO_ROOM, f"{self._queued_bytes} bytes are waiting to be sent")
+                )
                 return
             self._queue.extend(messages)
             self._queued_bytes += size
@@ -242,17 +246,17 @@ class Connection:
             nonce=nonce,
         )
         yield opener.hello().SerializeToString()
-        challenge = self._answer()
+        challenge = self._next_handshake_frame()
         self._is_answered = True
         yield opener.prove(challenge).SerializeToString()
-        proven = opener.finish(self._answer())
+        proven = opener.finish(self._next_handshake_frame())
         if (refusal := self._events.admit(proven.peer)) is not None:
             raise LinkRefused(Reason.NOT_ADMITTED, refusal)
         splitter = FrameSplitter(proven.key)
         with self._changed:
             self._proven = True
             self._changed.notify_all()
-        while messages := self._take():
+        while messages := self._take_queued_messages():
             for frame in splitter.cut(messages):
                 self._handed_at = time.monotonic()
                 yield frame
@@ -260,13 +264,13 @@ class Connection:
                     return
             self._handed_at = None
 
-    def _answer(self) -> pb.PeerFrame:
+    def _next_handshake_frame(self) -> pb.PeerFrame:
         data = next(self._call, None)
         if data is None:
             raise LinkRefused(Reason.REFUSED, "the peer has ended the stream during the handshake")
         return parse_frame(data)
 
-    def _take(self) -> list[bytes]:
+    def _take_queued_messages(self) -> list[bytes]:
         """Return the queued messages for one frame, at least one; an empty list once the link has ended."""
         taken, size = [], 0
         with self._work:

@@ -20,8 +20,8 @@ from millpond_broker.v1 import peer_pb2 as pb
 _log: Final = logging.getLogger(__name__)
 
 
-class _Incoming:
-    """One link that is served."""
+class _IncomingLink:
+    """A link that another voter has opened to this one."""
 
     def __init__(self, proven: AuthenticatedPeer, cancel: Callable[[], object], turn: threading.Lock) -> None:
         self.peer: Final = proven.peer.broker_id
@@ -46,7 +46,7 @@ class IncomingLinks:
         self._handshakes = port.handshakes
         self._served = served
         self._lock = threading.Lock()
-        self._links: list[_Incoming] = []
+        self._links: list[_IncomingLink] = []
         """All links, including replaced ones until their streams have ended; at most LINKS_MAX."""
         self._closed = False
 
@@ -62,7 +62,7 @@ class IncomingLinks:
 
     def serve(self, requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
         """Serve one stream; called by the server."""
-        link: _Incoming | None = None
+        link: _IncomingLink | None = None
         peer = 0
         try:
             nonce = os.urandom(NONCE_BYTES)
@@ -72,7 +72,7 @@ class IncomingLinks:
             peer = proven.peer.broker_id
             if (refusal := self._events.admit(proven.peer)) is not None:
                 raise LinkRefused(Reason.NOT_ADMITTED, refusal)
-            link = self._let_in(proven, context.cancel)
+            link = self._register_link(proven, context.cancel)
             yield server.accept().SerializeToString()
             self._log.tell(logging.INFO, "peer_came_in", peer, at=context.peer())
             self._served(peer)
@@ -96,7 +96,7 @@ class IncomingLinks:
             if link is not None:
                 self._forget(link)
 
-    def _let_in(self, proven: AuthenticatedPeer, cancel: Callable[[], object]) -> _Incoming:
+    def _register_link(self, proven: AuthenticatedPeer, cancel: Callable[[], object]) -> _IncomingLink:
         with self._lock:
             if self._closed:
                 raise LinkRefused(Reason.CLOSED, "this voter is stopping")
@@ -105,17 +105,17 @@ class IncomingLinks:
             old = [link for link in self._links if link.peer == proven.peer.broker_id]
             for link in old:
                 link.over = True
-            new = _Incoming(proven, cancel, old[0].turn if old else threading.Lock())
+            new = _IncomingLink(proven, cancel, old[0].turn if old else threading.Lock())
             self._links.append(new)
         for link in old:
             link.cancel()
         return new
 
-    def _forget(self, link: _Incoming) -> None:
+    def _forget(self, link: _IncomingLink) -> None:
         with self._lock:
             self._links.remove(link)
 
-    def _receive(self, link: _Incoming, requests: Iterator[bytes]) -> None:
+    def _receive(self, link: _IncomingLink, requests: Iterator[bytes]) -> None:
         for data in requests:
             for message in link.joiner.join(parse_frame(data)):
                 with link.turn:

@@ -27,7 +27,7 @@ CLOSE_SECONDS_MAX: Final = 3.0
 
 
 class GrpcPeerLinks:
-    """Implements `PeerLinks`."""
+    """The gRPC links between this voter and the others, in both directions. Implements `PeerLinks`."""
 
     def __init__(
         self, events: PeerEvents, secret: bytes, options: PeerPortOptions, port: PeerServer | None = None
@@ -52,7 +52,7 @@ class GrpcPeerLinks:
         return self._port.start()
 
     def connect(self, broker_id: int, address: str) -> None:
-        """Implements `PeerLinks`."""
+        """Keep a link open to the peer at this address, replacing an earlier address."""
         with self._lock:
             if self._closed:
                 return
@@ -64,7 +64,7 @@ class GrpcPeerLinks:
         link.move(address)
 
     def disconnect(self, broker_id: int) -> None:
-        """Implements `PeerLinks`. A call to the voter that is in progress may still end afterwards."""
+        """Close the link to the peer. A callback to the voter that is in progress may still end later."""
         with self._lock:
             if (link := self._links.pop(broker_id, None)) is not None:
                 self._given_up[broker_id] = link
@@ -72,7 +72,7 @@ class GrpcPeerLinks:
             link.give_up()
 
     def send(self, broker_id: int, messages: Sequence[bytes]) -> None:
-        """Implements `PeerLinks`. Raises InvalidRequest if a message is too large, and then sends none."""
+        """Queue messages for a connected peer. Raises InvalidRequest, and sends none, if one is too large."""
         for message in messages:
             if len(message) > MESSAGE_BYTES_MAX:
                 reason = f"a message of {len(message)} bytes to a peer exceeds {MESSAGE_BYTES_MAX}"

@@ -36,7 +36,7 @@ _USUAL: Final = (Reason.UNREACHABLE, Reason.MOVED, Reason.CLOSED)
 
 @dataclass(frozen=True, slots=True)
 class Shared:
-    """What all links of a voter share."""
+    """The callbacks, secret, log and connection settings that all outgoing links of a voter share."""
 
     events: PeerEvents
     secret: bytes
@@ -47,8 +47,8 @@ class Shared:
 
 
 class OutgoingLink:
-    """The link from `connect` to `disconnect`. `after` is the previous link to the same peer, which was
-    closed.
+    """Keeps a connection to one other voter open, and reconnects when it breaks. `after`: the previous,
+    closed link to the same peer, whose thread has to end first.
     """
 
     def __init__(self, peer: int, address: str, shared: Shared, after: OutgoingLink | None) -> None:
@@ -124,7 +124,7 @@ class OutgoingLink:
         while (connection := self._next_connection()) is not None:
             self._told_at = None
             try:
-                end = connection.run(self._tell_connected, self._tell_disconnected)
+                end = connection.run(self._notify_connected, self._notify_disconnected)
             except Exception as error:  # the top level of a thread: after a bug, the link is opened again
                 event(_log, logging.ERROR, "peer_link_failed", peer=self._peer, trace=error)
                 end = LinkRefused(Reason.FAILED, f"{type(error).__name__} in a link")
@@ -132,7 +132,7 @@ class OutgoingLink:
                 self._connection = None
             worked = self._told_at is not None and time.monotonic() - self._told_at >= WORKED_SECONDS
             pause = PAUSE_SECONDS_MIN if worked else min(2 * pause, PAUSE_SECONDS_MAX)
-            self._after_attempt(end, pause, connected=self._told_at is not None)
+            self._schedule_retry_and_log(end, pause, connected=self._told_at is not None)
 
     def _next_connection(self) -> Connection | None:
         with self._changed:
@@ -147,7 +147,7 @@ class OutgoingLink:
                 self._changed.wait(wait)
             return None
 
-    def _after_attempt(self, end: LinkRefused, pause: float, *, connected: bool) -> None:
+    def _schedule_retry_and_log(self, end: LinkRefused, pause: float, *, connected: bool) -> None:
         now = time.monotonic()
         with self._changed:
             if self._given_up:
@@ -160,7 +160,7 @@ class OutgoingLink:
         level = logging.INFO if end.reason in _USUAL else logging.WARNING
         self._shared.log.tell(level, name, self._peer, end.reason, address=address, detail=end.detail)
 
-    def _tell_connected(self) -> None:
+    def _notify_connected(self) -> None:
         with self._changed:
             if self._given_up:
                 return
@@ -168,7 +168,7 @@ class OutgoingLink:
         self._shared.log.tell(logging.INFO, "peer_reached", self._peer, address=self._address)
         self._shared.events.on_connected(self._peer)
 
-    def _tell_disconnected(self) -> None:
+    def _notify_disconnected(self) -> None:
         with self._changed:
             if self._given_up or self._told_at is None:
                 return
