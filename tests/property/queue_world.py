@@ -180,7 +180,7 @@ class World:
         if not found or self.random.random() < 0.2:
             return
         if letters.posting is None:
-            letters.post_as(len(self.sequences))
+            letters.set_producer_id(len(self.sequences))
             self.sequences[len(self.sequences)] = 0
             return
         producer_id, first, _ = letters.posting
@@ -199,7 +199,7 @@ class World:
     def administrate(self):
         """Settle some records, or open them again. One change is awaited before the next one."""
         changes = self.leader.table.changes
-        if any(isinstance(answer, Changed) for step in changes.unstored() for answer in step.answers):
+        if any(isinstance(answer, Changed) for step in changes.unstored_steps() for answer in step.answers):
             return
         start = self.random.randrange(RECORDS)
         end = min(self.leader.table.high_watermark, start + self.random.randrange(1, 20))

@@ -48,7 +48,12 @@ def test_in_order_no_message_is_begun_before_those_in_front_of_it_are_done():
 
 _receipts_init = Receipts.__init__
 _book_settle, _step_change = PendingChanges.settle, Step.change
-_init, _take, _settle, _adopt = LeaseTable.__init__, LeaseTable.take, LeaseTable.settle, LeaseTable._adopt
+_init, _take, _settle, _adopt = (
+    LeaseTable.__init__,
+    LeaseTable.take,
+    LeaseTable.settle,
+    LeaseTable._reclaim_doubtful_records,
+)
 
 
 def any_leader_may_store(self, request):
@@ -124,7 +129,7 @@ BUGS = [
     Bug(QueueMachine, "_decide_store", any_leader_may_store, "came again|by two|all are settled|void before"),
     Bug(LeaseTable, "__init__", new_leaders_do_not_wait_for_workers, "by two"),
     Bug(LeaseTable, "take", leases_are_not_announced, "by two|came again"),
-    Bug(LeaseTable, "_adopt", void_tickets_count, "by two"),
+    Bug(LeaseTable, "_reclaim_doubtful_records", void_tickets_count, "by two"),
     Bug(LeaseTable, "settle", answers_do_not_wait_until_they_are_stored, "came again"),
     Bug(LeaseTable, "__init__", letters_go_under_a_new_id_after_each_election, "posted twice"),
     Bug(PendingChanges, "settle", purged_records_are_not_stored, "came again"),
@@ -132,7 +137,7 @@ BUGS = [
     Bug(Receipts, "__init__", receipts_are_forgotten_by_the_next_leader, "void before|never settled"),
     Bug(
         LeaseTable,
-        "_is_giving_back",
+        "_has_unstored_redeliveries",
         property(partitions_pass_on_before_failures_are_stored),
         "worked on before",
         in_order=True,

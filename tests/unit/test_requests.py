@@ -24,7 +24,7 @@ async def test_requests_that_wait_end_with_any_error(error) -> None:
     """Their handlers may have run, also where that is no fact of the error."""
     requests = Requests(None)
     request = requests._waiting[b"1"] = Request("t", NO_HEADERS, Deadline(time.monotonic() + 60, 60))
-    requests._fail(error)
+    requests._fail_pending_requests(error)
     with pytest.raises(type(error)) as caught:
         await requests.reply(request)
     assert caught.value.outcome is Outcome.UNKNOWN

@@ -155,7 +155,7 @@ class Consumer(Openable, Generic[K, V]):
         self._connection = connection
         self._trouble_timeout = trouble_timeout
         self._is_trouble_told = False
-        rack = _rack_of(read_from, rack)
+        rack = _preferred_rack(read_from, rack)
         self._fetcher = Fetcher(
             buffer_bytes=buffer_bytes, raise_on_gap=on_gap == "raise", jitter=random.random, rack=rack
         )
@@ -166,7 +166,7 @@ class Consumer(Openable, Generic[K, V]):
         )
         self._has_group = False
         self._hand: RecordReader[K, V] = RecordReader(
-            self._fetcher, reading, self._on_records_skipped, self._diverged
+            self._fetcher, reading, self._on_records_skipped, self._on_divergence
         )
         self._fetching: FetchStreams | None = None
         self._closed = False
@@ -248,7 +248,7 @@ class Consumer(Openable, Generic[K, V]):
         From now on, the consumer waits indefinitely for an unreachable cluster.
         """
         self._stop, self._trouble_timeout = None, math.inf
-        self._fetcher.go_on()
+        self._fetcher.remove_stop_offsets()
         assert self._fetching is not None, "it was open"
         self._fetching.moved()
 
@@ -495,17 +495,19 @@ class Consumer(Openable, Generic[K, V]):
     async def _load(self, deadline: Deadline | None, *, wait: bool) -> bool:
         """Load the next batch, to return it record by record. Returns False if there is none."""
         self._until = 0
-        return await self._ready_with(self._hand.load, deadline, wait=wait) is True
+        return await self._wait_for_result(self._hand.load, deadline, wait=wait) is True
 
     async def _next_batch(self) -> RecordBatch[K, V] | None:
         """Return the next batch as a whole, or None at the end."""
         self._until = 0
-        batch = await self._ready_with(self._hand.take, None, wait=True)
+        batch = await self._wait_for_result(self._hand.take, None, wait=True)
         if batch:
             self._since_yield += len(batch)
         return batch
 
-    async def _ready_with(self, attempt: Callable[[float], T], deadline: Deadline | None, *, wait: bool) -> T:
+    async def _wait_for_result(
+        self, attempt: Callable[[float], T], deadline: Deadline | None, *, wait: bool
+    ) -> T:
         """Call `attempt` until it finds something, the end is reached, or the deadline has passed.
 
         Nothing is awaited after something was found, so that a cancellation cannot lose it.
@@ -541,7 +543,7 @@ class Consumer(Openable, Generic[K, V]):
         if self.finished:
             return False
         now = loop.time()
-        self._look_for_trouble(now)
+        self._report_lasting_errors(now)
         wait = TROUBLE_CHECK_SECONDS
         if deadline is not None:
             if deadline.expired(now):
@@ -549,12 +551,12 @@ class Consumer(Openable, Generic[K, V]):
                 return False
             wait = min(wait, deadline.left_s(now))
         self._since_yield = 0
-        self._wake_by(loop, now + wait)
+        self._schedule_wakeup(loop, now + wait)
         await self._ready.wait()
         self._check()
         return True
 
-    def _wake_by(self, loop: asyncio.AbstractEventLoop, at: float) -> None:
+    def _schedule_wakeup(self, loop: asyncio.AbstractEventLoop, at: float) -> None:
         """End the wait at this time or earlier. A timer outlasts its wait: waking in vain costs less than a
         new timer for each record.
         """
@@ -568,16 +570,16 @@ class Consumer(Openable, Generic[K, V]):
         self._timer = None
         self._ready.set()
 
-    def _look_for_trouble(self, now: float) -> None:
+    def _report_lasting_errors(self, now: float) -> None:
         """Raise an error that has lasted too long. Log once that reading waits, and that it continues."""
-        if self._fetcher.troubled(now, 0.0) is None:
+        if self._fetcher.lasting_error(now, 0.0) is None:
             if self._is_trouble_told:
                 self._is_trouble_told = False
                 _log.warning("reading continues")
             return
         if (
             not self._is_trouble_told
-            and (trouble := self._fetcher.troubled(now, TROUBLE_TOLD_SECONDS)) is not None
+            and (trouble := self._fetcher.lasting_error(now, TROUBLE_TOLD_SECONDS)) is not None
         ):
             self._is_trouble_told = True
             _log.warning("%s; reading waits until this is resolved", trouble)
@@ -596,7 +598,7 @@ class Consumer(Openable, Generic[K, V]):
         what = "%d records were deleted or lost before they were read; continuing at offset %d"
         _log.warning("%s: " + what, where, gap.skipped, gap.resumed_at)
 
-    def _diverged(self, found: FetchedDivergence) -> None:
+    def _on_divergence(self, found: FetchedDivergence) -> None:
         where = f"{found.cursor.key.topic}-{found.cursor.key.partition}"
         what = "offsets %d to %d were read and then lost, as in an unclean election; continuing at offset %d"
         _log.warning("%s: " + what, where, found.resumed_at, found.offset - 1, found.resumed_at)
@@ -618,7 +620,7 @@ class Batches(Generic[K, V]):
         return batch
 
 
-def _rack_of(read_from: str, rack: str | None) -> str:
+def _preferred_rack(read_from: str, rack: str | None) -> str:
     """Return the rack to read in; empty: only from leaders."""
     if read_from == "leader":
         return ""

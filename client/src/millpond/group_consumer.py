@@ -27,7 +27,7 @@ from millpond._core.consumer.member import (
     Revoke,
     StartReading,
 )
-from millpond._core.consumer.options import check_group, checked_times
+from millpond._core.consumer.options import check_group, checked_group_durations
 from millpond._core.consumer.record_batch import RecordBatch
 from millpond._core.consumer.share import InHand, Share
 from millpond._core.consumer.subscription import assign, subscribed
@@ -38,7 +38,7 @@ from millpond._transport.connection import Connection
 from millpond._transport.consumer.beginnings import Beginnings
 from millpond._transport.consumer.binding import Binding
 from millpond._transport.consumer.callbacks import Callbacks
-from millpond._transport.consumer.giving_up import GivingUp
+from millpond._transport.consumer.giving_up import PartitionReleaser
 from millpond._transport.consumer.group_end import GroupEnd
 from millpond._transport.consumer.membership import Membership
 from millpond._transport.consumer.reading_task import ReadingTask
@@ -133,7 +133,7 @@ class GroupConsumer(Consumer[K, V]):
         **options: Any,
     ) -> None:
         check_group(group, commit, assignor, partitions)
-        session_timeout, commit_interval = checked_times(session_timeout, commit_interval)
+        session_timeout, commit_interval = checked_group_durations(session_timeout, commit_interval)
         self._callbacks = Callbacks(on_assign, on_revoke, on_lost)
         super().__init__(connection, *topics, **options)
         self._has_group = True
@@ -169,7 +169,7 @@ class GroupConsumer(Consumer[K, V]):
             is_auto=is_auto,
             changed=self._wake_all,
         )
-        self._giving_up = GivingUp(
+        self._giving_up = PartitionReleaser(
             self._share,
             self._binding,
             self._callbacks,
@@ -400,9 +400,9 @@ class GroupConsumer(Consumer[K, V]):
             kind = type(what).__name__
             raise TypeError(f"commit() takes a record, or a mapping of partitions to offsets, not {kind}")
         if isinstance(what, Record):
-            offsets = self._share.through(what)
+            offsets = self._share.offset_after(what)
         elif what is not None:
-            offsets = self._share.chosen(what)
+            offsets = self._share.explicit_offsets(what)
         else:
             self._reader.look()
             if self._callbacks.has_caller:  # the program may still be processing records of other partitions
@@ -414,7 +414,9 @@ class GroupConsumer(Consumer[K, V]):
             offsets = self._share.take_uncommitted()
         if what is not None:
             named = {self._share.reading[each]: position.next_offset for each, position in offsets.items()}
-            if errors := await past_the_end(self._connection, self._share.unheard(named), deadline):
+            if errors := await past_the_end(
+                self._connection, self._share.offsets_past_known_end(named), deadline
+            ):
                 raise errors[0]
         kept = offsets if what is not None else self._share.finished()
         try:
@@ -518,7 +520,7 @@ class GroupConsumer(Consumer[K, V]):
                 return []
         return await super().poll(max_records, self._connection.left_s(deadline))
 
-    async def _ready_with(
+    async def _wait_for_result(
         self, attempt: Callable[[float], Any], deadline: Deadline | None, *, wait: bool
     ) -> Any:
         def attempt_in_session(now: float) -> Any:
@@ -538,7 +540,7 @@ class GroupConsumer(Consumer[K, V]):
                 self._share.touch()
             return found
 
-        return await super()._ready_with(attempt_in_session, deadline, wait=wait)
+        return await super()._wait_for_result(attempt_in_session, deadline, wait=wait)
 
     def _resume_at_end(self, error: OffsetOutOfRange) -> bool:
         """Seek to the log's end if the offset is past it, and return whether that was done.
@@ -554,8 +556,8 @@ class GroupConsumer(Consumer[K, V]):
         self._wake_all()
         return True
 
-    def _diverged(self, found: FetchedDivergence) -> None:
-        super()._diverged(found)
+    def _on_divergence(self, found: FetchedDivergence) -> None:
+        super()._on_divergence(found)
         self._share.moved(found.cursor)
 
     async def _wait(self, deadline: Deadline | None) -> bool:
@@ -598,7 +600,7 @@ class GroupConsumer(Consumer[K, V]):
         """
         self._check()
         if isinstance(offset := where.get("offset"), int):
-            unheard = self._share.unheard({self._cursor_of(topic, partition): offset})
+            unheard = self._share.offsets_past_known_end({self._cursor_of(topic, partition): offset})
             deadline = self._connection.deadline(where.get("timeout"))
             for error in await past_the_end(self._connection, unheard, deadline):
                 _log.warning("%s; the group continues at %d", error, error.log_end)

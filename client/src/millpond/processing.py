@@ -15,7 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from millpond._core.worker.messages import Message, Verdict
-from millpond._transport.runner.job import finished, is_asynchronous, is_unfinished
+from millpond._transport.runner.job import finished, is_asynchronous, needs_awaiting
 from millpond._transport.tasks import Tasks
 from millpond.changes import Changes
 from millpond.group_consumer import GroupConsumer
@@ -75,7 +75,7 @@ def run_here(work: Coroutine[Any, Any, Any]) -> Any:
 
 async def _call_handler(handler: Handler, what: Record[Any, Any], changes: Changes, wait: Wait) -> object:
     result = handler(what, changes)
-    return await wait(partial(finished, result)) if is_unfinished(result) else result
+    return await wait(partial(finished, result)) if needs_awaiting(result) else result
 
 
 def _is_transient_failure(error: BaseException | None) -> bool:

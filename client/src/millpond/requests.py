@@ -84,7 +84,7 @@ def _raising_reply_timeout(topic: str, deadline: Deadline) -> Iterator[None]:
 
 
 class Requests:
-    """The requests of one producer."""
+    """Tracks a producer's pending requests, and reads their replies."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -104,7 +104,7 @@ class Requests:
         with _raising_reply_timeout(topic, deadline):
             async with asyncio.timeout_at(deadline.at), self._opening:
                 if self._replies is None:
-                    await self._listen(deadline)
+                    await self._start_reading_replies(deadline)
         request_id = f"{self._asker}-{next(self._numbers)}".encode()
         left_s = self._connection.left_s(deadline) + EXPIRY_MARGIN_SECONDS
         pairs = expiring(headers, left_s).multi_items()
@@ -128,11 +128,11 @@ class Requests:
         if self._replies is not None:
             await self._replies.close()
         await self._tasks.stop()
-        self._fail(ClientClosed(what="producer"))
+        self._fail_pending_requests(ClientClosed(what="producer"))
 
-    async def _listen(self, deadline: Deadline) -> None:
+    async def _start_reading_replies(self, deadline: Deadline) -> None:
         """Begin to read replies."""
-        topic = await self._topic(deadline)
+        topic = await self._ensure_reply_topic(deadline)
         led = [each.partition for each in topic.partitions if each.leader is not None]
         number = random.choice(led or range(len(topic.partitions)))  # noqa: S311 - spreads askers, guards nothing
         replies: Consumer[bytes | None, bytes | None] = Consumer(
@@ -143,7 +143,7 @@ class Requests:
         self._tasks.start(self._read(replies), "replies")
         self._replies = replies
 
-    async def _topic(self, deadline: Deadline) -> TopicView:
+    async def _ensure_reply_topic(self, deadline: Deadline) -> TopicView:
         try:
             return await self._connection.topic(REPLIES, deadline)
         except UnknownTopic:
@@ -170,10 +170,10 @@ class Requests:
                     request.reply.set_result(record)
         except MillpondError as error:
             self._replies = None  # the next request starts listening again
-            self._fail(error)
+            self._fail_pending_requests(error)
             await replies.close()
 
-    def _fail(self, error: MillpondError) -> None:
+    def _fail_pending_requests(self, error: MillpondError) -> None:
         """Fail all pending requests. Their handlers may still have run."""
         for request in list(self._waiting.values()):
             if not request.reply.done():

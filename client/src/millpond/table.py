@@ -16,7 +16,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.consumer.fetch_buffer import FetchedDivergence
-from millpond._core.consumer.record_batch import Reading, own_batch
+from millpond._core.consumer.record_batch import Reading, decode_own_batch
 from millpond._core.durations import Duration
 from millpond._core.producer.batch import PendingBatch
 from millpond._core.producer.draft import current_draft, differs
@@ -113,8 +113,8 @@ class _TableConsumer(Consumer[K, V]):
         if self._is_replaced:
             raise _RecordsLost
 
-    def _diverged(self, found: FetchedDivergence) -> None:
-        super()._diverged(found)
+    def _on_divergence(self, found: FetchedDivergence) -> None:
+        super()._on_divergence(found)
         raise _RecordsLost
 
 
@@ -341,7 +341,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
             queue = pending.queue
             if queue.topic_id == self._consumer.topic_id:
                 key = TopicPartition(self.topic, queue.partition)
-                records = own_batch(key, batch, pending.acked_base_offset, self._reading)
+                records = decode_own_batch(key, batch, pending.acked_base_offset, self._reading)
                 self._values.apply_own(records, self._position(queue.partition))
 
     # --- following the topic ----------------------------------------------------------------------------

@@ -21,7 +21,7 @@ from millpond._core.worker.messages import Message, Settlement
 from millpond._core.worker.traced import traced
 from millpond._transport.connection import Connection
 from millpond._transport.opening import Openable
-from millpond._transport.runner.running import RunOptions, work_of
+from millpond._transport.runner.running import RunOptions, validate_run_arguments
 from millpond._transport.runner.termination import on_sigterm
 from millpond._transport.tracing import in_trace
 from millpond._transport.worker.message_source import MessageSource
@@ -100,9 +100,9 @@ class Worker(Openable, Generic[K, V]):
         if not 1 <= concurrency <= CONCURRENCY_MAX:
             reason = f"{concurrency} is not between 1 and {CONCURRENCY_MAX}"
             raise InvalidConfig(key="concurrency", reason=reason)
-        _one_of("order", order, ("none", "key", "strict"))
-        _one_of("start", start, ("beginning", "end"))
-        _one_of("stop", stop, (None, "end"))
+        _check_choice("order", order, ("none", "key", "strict"))
+        _check_choice("start", start, ("beginning", "end"))
+        _check_choice("stop", stop, (None, "end"))
         for key, number in (("time_limit", time_limit), ("rate", rate)):
             if number is not None and not number > 0:
                 raise InvalidConfig(key=key, reason=f"must be greater than 0, not {number}")
@@ -230,7 +230,9 @@ class Worker(Openable, Generic[K, V]):
         program has ten seconds to end by itself.
         """
         arounds = () if self._connection.telemetry.tracer is None else (in_trace,)
-        work = work_of(handler, self._concurrency, self._time_limit, self._replies.send, arounds, **options)
+        work = validate_run_arguments(
+            handler, self._concurrency, self._time_limit, self._replies.send, arounds, **options
+        )
         grace = seconds(grace, "grace")
         if self._taking.is_over:
             await asyncio.sleep(0)  # a program that calls this in a loop must not block the event loop
@@ -266,7 +268,7 @@ class Worker(Openable, Generic[K, V]):
         return await self._taking.poll(max_messages, timeout)
 
 
-def _one_of(key: str, value: object, choices: tuple[object, ...]) -> None:
+def _check_choice(key: str, value: object, choices: tuple[object, ...]) -> None:
     if value not in choices:
         words = " or ".join(repr(choice) for choice in choices)
         raise InvalidConfig(key=key, reason=f"{value!r} is not {words}")

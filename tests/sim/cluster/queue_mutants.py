@@ -12,7 +12,7 @@ from millpond._core.worker import lane
 from millpond.wire.errors import MillpondError
 from millpond.wire.ranges import Range
 from millpond_broker.core.queues.lease_table import LeaseTable
-from millpond_broker.core.queues.leases import Tried
+from millpond_broker.core.queues.leases import AttemptHistory
 from millpond_broker.core.queues.outcomes import Outcomes
 from millpond_broker.core.queues.pending_changes import PendingChanges
 from millpond_broker.core.queues.progress import Posting
@@ -47,7 +47,7 @@ def _takes_any_ticket(self: Any, worker: str, settlement: Any, now_ms: int) -> N
     if known is not None and settlement.ticket in known.held:
         _settle_held(self, worker, settlement, now_ms)
     else:
-        self.outcomes.conclude(settlement, [settlement.records], Tried(0, 0), now_ms)
+        self.outcomes.conclude(settlement, [settlement.records], AttemptHistory(0, 0), now_ms)
 
 
 _settle_held: Final[Callable[..., None]] = LeaseTable.settle
@@ -78,13 +78,13 @@ def _has_a_new_sequence(letters: Any, group: str, _posting: Any, now_ms: int) ->
 _producer_ids: Final = count(1 << 40)
 
 
-_letter_batch: Final[Callable[..., Any]] = dead_letters.letter_batch
+_letter_batch: Final[Callable[..., Any]] = dead_letters.encode_dead_letters
 
 
 async def _settles_before_it_posts(self: Any, delivery: Any, found: Any) -> None:
     posting = delivery.letters.posting
     if posting is None:
-        delivery.letters.post_as(await self._letters.new_producer_id())
+        delivery.letters.set_producer_id(await self._letters.new_producer_id())
         return
     delivery.letters.posted(found)
     self._wake()
@@ -105,7 +105,7 @@ MUTANTS: Final = (
     _mutant(
         "an outcome is answered that nobody has stored (rule Q1)",
         Dispatcher,
-        "_is_stored",
+        "_store_step",
         _stores_nothing,
         ("settled-again", "two-workers"),
         story=leaders_die,
@@ -137,7 +137,7 @@ MUTANTS: Final = (
     _mutant(
         "a worker that comes back does not name what it has (rule Q2)",
         lane,
-        "_held",
+        "_held_ranges",
         lambda _partition: [],
         ("two-workers", "repeated"),
         story=brokers_restart,
@@ -161,7 +161,7 @@ MUTANTS: Final = (
     _mutant(
         "dead letters are posted again under another producer id (rule Q9)",
         dead_letters,
-        "letter_batch",
+        "encode_dead_letters",
         _has_a_new_sequence,
         ("letter-repeated",),
         story=answers_are_lost,

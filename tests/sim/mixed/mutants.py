@@ -278,7 +278,7 @@ GROUPS: Final = (
     Mutant(
         "a record of a deleted topic is committed in the next one of its name",
         ("skipped",),
-        (around(Share, "through", _commits_by_name), (Share, "unheard", lambda *_: {})),
+        (around(Share, "offset_after", _commits_by_name), (Share, "offsets_past_known_end", lambda *_: {})),
         story(
             *("groups", "deletion"),
             seconds=4,
@@ -317,7 +317,7 @@ GROUPS: Final = (
 
 
 async def _only_by_offsets(self: Any, partitions: list[Any]) -> set[Any]:
-    committed = await self._ask_group(partitions) or {}
+    committed = await self._fetch_committed_offsets(partitions) or {}
     return {each for each, position in committed.items() if position.next_offset >= self.stops[each]}
 
 
@@ -403,7 +403,7 @@ ENDS: Final = (
     Mutant(
         "members wait for each other to commit markers",
         ("no-end",),
-        ((GroupEnd, "_done", _only_by_offsets),),
+        ((GroupEnd, "_fully_read_partitions", _only_by_offsets),),
         story("transactions", "groups", seconds=1, writers=0, reads_as_a_group=1),
     ),
 )

@@ -35,7 +35,7 @@ pytestmark = pytest.mark.virtual_time
 COUNTERS = InternalTopic(TOPIC, "t", "t", 1)
 
 
-class Hosted:
+class HostedCoordinator:
     """A counter and its host. `told`: its effects."""
 
     def __init__(self, node, partition, machine=CounterMachine):
@@ -63,7 +63,7 @@ class Counters:
                 COUNTERS,
                 node.partitions,
                 node,
-                lambda partition, node=node: Hosted(
+                lambda partition, node=node: HostedCoordinator(
                     node, partition, machines.get(node.broker_id, CounterMachine)
                 ),
                 broker_id,
@@ -129,7 +129,7 @@ async def test_a_coordinator_that_failed_is_followed_by_one_that_knows_all_it_di
         await cluster.settled()
         node = cluster.leader()
         for total in (1, 2, 3):
-            hosted = Hosted(node, node.partition())
+            hosted = HostedCoordinator(node, node.partition())
             running = asyncio.create_task(hosted.run())
             async with asyncio.timeout(10):
                 while True:

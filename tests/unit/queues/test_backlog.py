@@ -33,6 +33,6 @@ def test_nothing_is_kept_of_topics_that_were_deleted() -> None:
     metadata = SimpleNamespace(image=SimpleNamespace(topics={b"here": None}))
     backlogs = Backlogs(metadata, None, SimpleNamespace(counters=counters), None)
     backlogs._cut_to = {("g", b"here", 0): 5, ("g", b"deleted", 0): 5}
-    backlogs._forget()
+    backlogs._forget_deleted_topics()
     assert list(counters) == [("g", b"here")]
     assert list(backlogs._cut_to) == [("g", b"here", 0)]

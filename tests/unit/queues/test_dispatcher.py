@@ -164,7 +164,7 @@ async def test_an_outcome_is_stored_sooner_if_something_depends_on_it(broker, ve
         asked = set()
         broker.dispatchers.of("g", TOPIC, 0).flush_timer.hurry = asked.add
         outcome = pb.Settlement(number=7, handle=1, ticket=leased.lease.ticket, end=1, verdict=verdict)
-        rpc._take(session, pb.WorkRequest(settlements=[outcome], awaited=awaited), "", "")
+        rpc._handle_work_request(session, pb.WorkRequest(settlements=[outcome], awaited=awaited), "", "")
         assert asked == hurries
         assert [each.caller for each in (await taken(session, NOTHING)).settled] == [7]
 

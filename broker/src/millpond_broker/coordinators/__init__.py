@@ -1,1 +1,1 @@
-"""What all features with a replicated state machine on an internal topic share (rules H1 to H8)."""
+"""The shared code for running replicated state machines on internal topics (rules H1 to H8)."""

@@ -54,7 +54,7 @@ class Caller(Protocol):
 
 
 class Reply:
-    """A `Caller` to be awaited."""
+    """A `Caller` whose reply can be awaited with `wait`."""
 
     def __init__(self) -> None:
         self._done: asyncio.Future[object] = asyncio.get_running_loop().create_future()
@@ -107,7 +107,7 @@ class MachineHost:
 
     @property
     def is_leading(self) -> bool:
-        """Whether the leadership that this host belongs to still lasts."""
+        """Whether this broker still leads the partition, in the leader epoch of this host."""
         return self.partition.leader is self.leader
 
     @property
@@ -142,7 +142,7 @@ class MachineHost:
             raise BrokerNotReady(reason=f"{self._waiting} requests wait for replicas")
         self._coordinator.serve(calls, self._clock.now_ms())
         self._waiting += len(calls)
-        self._release()
+        self._send_committed_replies()
 
     async def ask(self, request: object) -> object:
         """Serve one request and return the reply, or raise it if it is an error. The caller sets the
@@ -160,7 +160,7 @@ class MachineHost:
             self._event_bytes += sum(map(len, events))
         return log.log_end
 
-    def _release(self) -> None:
+    def _send_committed_replies(self) -> None:
         assert self._coordinator is not None, "it serves"
         for answer in self._coordinator.committed(self.leader.high_watermark):
             self._waiting -= 1
@@ -175,7 +175,7 @@ class MachineHost:
         self._moved.set()
         self._moved = asyncio.Event()
 
-    async def _change(self) -> None:
+    async def _wait_for_partition_change(self) -> None:
         moved = self._moved
         self.partition.watch(self)
         await moved.wait()
@@ -186,19 +186,19 @@ class MachineHost:
             if not await self._load():
                 return
             async with asyncio.TaskGroup() as tasks:
-                owned = [tasks.create_task(self._snapshots(), name="snapshots")]
+                owned = [tasks.create_task(self._write_snapshots_when_due(), name="snapshots")]
                 if serving is not None:
                     owned.append(tasks.create_task(_run(serving), name="serving"))
                 while self.is_leading:
-                    self._release()
-                    await self._change()
+                    self._send_committed_replies()
+                    await self._wait_for_partition_change()
                 for task in owned:
                     task.cancel()
         finally:
             self.partition.unwatch(self)
-            self._end()
+            self._fail_pending_requests()
 
-    def _end(self) -> None:
+    def _fail_pending_requests(self) -> None:
         """Fail the pending requests with an unknown outcome: this host will never learn it (rule H5)."""
         coordinator, self._coordinator = self._coordinator, None
         if coordinator is not None:
@@ -225,7 +225,7 @@ class MachineHost:
                     while self.is_leading and self._is_loss_accepted == was_accepted:
                         with suppress(TimeoutError):
                             async with asyncio.timeout(RETRY_SECONDS):
-                                await self._change()
+                                await self._wait_for_partition_change()
                     return False  # if the leadership lasts, a new host begins
                 await asyncio.sleep(RETRY_SECONDS)
             else:
@@ -237,21 +237,21 @@ class MachineHost:
 
     async def _restore(self) -> bool:
         """Apply the log's contents. Return False if the leadership ended first."""
-        stored = await self._read()
-        if stored is None or not await self._apply(stored):
+        stored = await self._read_stored_state()
+        if stored is None or not await self._apply_stored_state(stored):
             return False
         self._event_bytes, self._snapshot_bytes = stored.event_bytes, stored.snapshot_bytes
         return True
 
-    async def _read(self) -> StoredState | None:
+    async def _read_stored_state(self) -> StoredState | None:
         while self.is_leading and not self.leader.can_report_offsets:
-            await self._change()
+            await self._wait_for_partition_change()
         if not self.is_leading:
             return None
         log, _ = self.partition.leading()
         end = log.log_end  # past the epoch's start if a host before this one failed in the same leadership
         while self.is_leading and self.leader.high_watermark < end:
-            await self._change()
+            await self._wait_for_partition_change()
         stored, offset = StoredState(log.log_start), log.log_start
         turn = TimeSlice(self._clock)
         while self.is_leading and offset < end:
@@ -261,7 +261,7 @@ class MachineHost:
             await turn.over()
         return stored if self.is_leading else None
 
-    async def _apply(self, stored: StoredState) -> bool:
+    async def _apply_stored_state(self, stored: StoredState) -> bool:
         if stored.lacks_beginning:
             if not self._is_loss_accepted:
                 raise CorruptBatch(reason=self._recovery_advice())
@@ -283,30 +283,30 @@ class MachineHost:
 
     # --- snapshots (rule H7) --------------------------------------------------------------------------
 
-    async def _snapshots(self) -> None:
+    async def _write_snapshots_when_due(self) -> None:
         while True:
             if self._begins_anew or is_snapshot_due(self._event_bytes, self._snapshot_bytes):
                 try:
-                    await self._snapshot()
+                    await self._write_snapshot()
                     self._begins_anew = False
                 except MillpondError as error:  # the next attempt starts from scratch
                     event(_log, logging.INFO, "no_snapshot", log=str(self.partition.name), error=str(error))
             await asyncio.sleep(RETRY_SECONDS)
 
-    async def _snapshot(self) -> None:
+    async def _write_snapshot(self) -> None:
         taken_at = self.partition.leading()[0].log_end
         parts, size, before = slices(self.machine), 0, self._event_bytes
         for part in parts:
-            self._write(snapshot_batch(taken_at, part, self._clock.now_ms()))
+            self._append_snapshot_batch(snapshot_batch(taken_at, part, self._clock.now_ms()))
             size += sum(map(len, part))
             await asyncio.sleep(0)
-        end = self._write(snapshot_batch(taken_at, (), self._clock.now_ms()))
+        end = self._append_snapshot_batch(snapshot_batch(taken_at, (), self._clock.now_ms()))
         self._event_bytes, self._snapshot_bytes = self._event_bytes - before, size
         while self.leader.high_watermark < end:
-            await self._change()
+            await self._wait_for_partition_change()
         self.partition.trim(taken_at)
 
-    def _write(self, batch: bytes) -> int:
+    def _append_snapshot_batch(self, batch: bytes) -> int:
         log, leader = self.partition.leading()
         if leader is not self.leader:
             raise CoordinatorLoading(reason="it has only just taken over")

@@ -62,7 +62,7 @@ class Outbox:
 
     async def _append(self, topic_id: bytes, partition: int, batch: bytes) -> None:
         done: asyncio.Future[MillpondError | None] = asyncio.get_running_loop().create_future()
-        if self._partitions.find(topic_id, partition).produce(batch, Acks.ALL, _Waiting(done)).settled:
+        if self._partitions.find(topic_id, partition).produce(batch, Acks.ALL, _AckWaiter(done)).settled:
             return
         async with asyncio.timeout(POST_SECONDS_MAX):
             error = await done
@@ -70,8 +70,8 @@ class Outbox:
             raise error
 
 
-class _Waiting:
-    """An `AckReceiver` for one batch."""
+class _AckWaiter:
+    """An `AckReceiver` that completes a future when one batch is committed or has failed."""
 
     def __init__(self, done: asyncio.Future[MillpondError | None]) -> None:
         self._done = done

@@ -31,7 +31,7 @@ RESTART_SECONDS: Final = 5.0
 """How long to wait after a fault in a coordinator, which then loads its state again."""
 
 
-class Hosted(Protocol):
+class HostedCoordinator(Protocol):
     """A coordinator that runs on one partition."""
 
     @property
@@ -42,7 +42,7 @@ class Hosted(Protocol):
         """Serve until the leadership ends."""
 
 
-H = TypeVar("H", bound=Hosted)
+H = TypeVar("H", bound=HostedCoordinator)
 
 
 class Coordinators(Generic[H]):
@@ -70,7 +70,7 @@ class Coordinators(Generic[H]):
     async def run(self) -> None:
         """Coordinate until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._create(), name=f"creation of {self._topic.name}")
+            tasks.create_task(self._create_topic_on_demand(), name=f"creation of {self._topic.name}")
             version = 0
             while True:
                 with suppress(TimeoutError):
@@ -103,7 +103,7 @@ class Coordinators(Generic[H]):
 
     # --- the topic ------------------------------------------------------------------------------------
 
-    async def _create(self) -> None:
+    async def _create_topic_on_demand(self) -> None:
         """Create the topic whenever it is needed and missing."""
         while True:
             await self._is_wanted.wait()

@@ -24,8 +24,8 @@ Ask = Callable[[Sequence[Inquiry]], Awaitable[Sequence[Outcome | None]]]
 
 
 class TransactionInquiry:
-    """Asks about open transactions, with growing pauses. Inquiries that differ only in their times and
-    `is_abandoned` count as one.
+    """Asks transaction coordinators for the outcome of open transactions, with growing pauses. Inquiries that
+    differ only in their times and `is_abandoned` count as one.
     """
 
     def __init__(self, clock: Clock, ask: Ask) -> None:

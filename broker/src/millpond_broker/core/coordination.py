@@ -42,7 +42,7 @@ class Decision(NamedTuple):
 
 
 class StateMachine(Protocol):
-    """A machine, as its host sees it (rule H2)."""
+    """The interface that a replicated state machine offers to its host (rule H2)."""
 
     codec: EventCodec
 
@@ -50,7 +50,7 @@ class StateMachine(Protocol):
         """Decide a request at `now_ms` (ms since 1970), without changing the state."""
 
     def apply(self, event: Any) -> None:
-        """Change the state. Never fails for an event that `decide` returned."""
+        """Apply an event to the state. Never fails for an event that `decide` returned."""
 
     def snapshot(self) -> Iterator[Event]:
         """Return events that rebuild this state in a new machine (rule H7).
@@ -125,7 +125,7 @@ class Answer(NamedTuple):
 
 
 class Coordinator:
-    """A loaded machine under one leader epoch. Make a new one, with a new machine, after each election.
+    """Serves requests to a loaded state machine in one leader epoch. Each election needs a new machine.
 
     `append` writes events as one batch under this epoch, or raises; it returns the log end. Without events it
     writes nothing. `feature_level` returns the cluster's feature level.
@@ -209,5 +209,5 @@ def _slices(codec: EventCodec, events: Iterable[Event], bytes_max: int) -> Itera
 
 
 def is_snapshot_due(event_bytes: int, snapshot_bytes: int) -> bool:
-    """Whether this many bytes of events since the last snapshot call for a new one (rule H7)."""
+    """Whether the events since the last snapshot are large enough for a new snapshot (rule H7)."""
     return event_bytes > max(SNAPSHOT_AFTER_BYTES, 2 * snapshot_bytes)

@@ -28,7 +28,7 @@ def snapshot_batch(taken_at: int, events: Sequence[bytes], now_ms: int) -> bytes
 
 
 class StoredState:
-    """What a log holds, read from its start: the newest complete snapshot, and the events after it."""
+    """The contents of a coordinator's log: the newest complete snapshot, and the events after it."""
 
     def __init__(self, log_start: int) -> None:
         self._log_start = log_start
@@ -48,9 +48,9 @@ class StoredState:
             elif value is not None:
                 self._open.setdefault(int.from_bytes(key, "big"), []).append(value)
             else:
-                self._complete(int.from_bytes(key, "big"))
+                self._complete_snapshot(int.from_bytes(key, "big"))
 
-    def _complete(self, taken_at: int) -> None:
+    def _complete_snapshot(self, taken_at: int) -> None:
         self._snapshot_at, self._snapshot = taken_at, self._open.get(taken_at, [])
         self._open.clear()  # snapshots are written one after another, so any older one was abandoned
         self._events = [event for event in self._events if event[0] >= taken_at]

@@ -19,7 +19,7 @@ from millpond_broker.core.metadata.commands import QUEUE_SETTINGS_LEVEL, SetQueu
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.progress import Progress
-from millpond_broker.core.queues.settings import QueueSettings, day_of, is_dead_letters, queue_topic
+from millpond_broker.core.queues.settings import QueueSettings, day_of, is_dead_letter_topic, queue_topic
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
 from millpond_broker.queues.counters import QueueCounters
@@ -44,15 +44,15 @@ Place = tuple[str, bytes, int]
 """Group, topic id and partition."""
 
 
-class _Read(NamedTuple):
-    """A state as the coordinator had it, during one leadership."""
+class _CachedState(NamedTuple):
+    """A queue's state as it was read from the coordinator, valid while `leader` leads the partition."""
 
     leader: object
     table: LeaseTable
     read_at: float
 
 
-class _Limit(NamedTuple):
+class _DepthLimit(NamedTuple):
     """The depth limit of one queue. `parts`: the queue's partitions on this broker, whether led here or
     not.
     """
@@ -74,13 +74,13 @@ class Backlogs:
         self._partitions = partitions
         self._dispatchers = dispatchers
         self._clock = clock
-        self._read: dict[Place, _Read] = {}
+        self._read: dict[Place, _CachedState] = {}
         self._wanted: dict[Place, None] = {}
         self._cut_to: dict[Place, int] = {}
         """The offset up to which messages that were deleted unsettled have been counted."""
         self._is_missing = asyncio.Event()
         """Set when a state is requested that has never been read."""
-        self._limits: dict[bytes, list[_Limit]] = {}
+        self._limits: dict[bytes, list[_DepthLimit]] = {}
         """The depth limits, by topic id."""
         self._limits_in: object = None
         """The `topics` of the image from which `_limits` was computed."""
@@ -96,28 +96,28 @@ class Backlogs:
             wanted, self._wanted = self._wanted, {}
             for place in wanted:
                 with suppress(MillpondError, TimeoutError):  # the next use requests the state again
-                    await self._read_one(place)
+                    await self._refresh_state(place)
             if (now := self._clock.monotonic()) - seen_at >= SEEN_SECONDS:
                 seen_at = now
-                self._forget()
+                self._forget_deleted_topics()
                 with suppress(MillpondError, TimeoutError):  # the next check tries again
-                    await self._note_workers()
+                    await self._record_worker_activity()
 
-    def _forget(self) -> None:
-        """Drop what is known of topics that were deleted."""
+    def _forget_deleted_topics(self) -> None:
+        """Drop the cached states and the counters of deleted topics."""
         topics = self._metadata.image.topics
         tables: tuple[dict[Any, Any], ...] = (self._read, self._cut_to, self._dispatchers.counters)
         for known in tables:
             for key in [key for key in known if key[1] not in topics]:
                 del known[key]
 
-    async def _read_one(self, place: Place) -> None:
+    async def _refresh_state(self, place: Place) -> None:
         _, topic_id, number = place
         leader = self._partitions.find(topic_id, number).leader
         table = await self._dispatchers.view(*place)
-        self._read[place] = _Read(leader, table, self._clock.monotonic())
+        self._read[place] = _CachedState(leader, table, self._clock.monotonic())
 
-    async def _note_workers(self) -> None:
+    async def _record_worker_activity(self) -> None:
         """Record in the metadata, once a day, that a group has workers. This also registers groups that began
         before the metadata had queues.
         """
@@ -170,10 +170,12 @@ class Backlogs:
                     behind.append((group, state.changes.progress))
         if is_cut or not found:
             for group, progress in behind:
-                self._count_cut(group, partition, progress, end)
+                self._count_deleted_unsettled(group, partition, progress, end)
         return found
 
-    def _count_cut(self, group: str, partition: Partition, progress: Progress, end: int) -> None:
+    def _count_deleted_unsettled(
+        self, group: str, partition: Partition, progress: Progress, end: int
+    ) -> None:
         place = group, partition.topic_id, partition.name.partition
         start = max(progress.head, self._cut_to.get(place, 0))
         self._cut_to[place] = max(start, end)
@@ -187,7 +189,7 @@ class Backlogs:
     def groups_of(self, topic_id: bytes) -> Iterator[tuple[str, QueueSettings]]:
         """Yield the queue groups of a topic with their settings; none for a dead-letter topic."""
         image = self._metadata.image
-        if is_dead_letters(image, topic_id):
+        if is_dead_letter_topic(image, topic_id):
             return
         main = queue_topic(image, topic_id, "")
         yield from () if main is None else main.queues.items()
@@ -210,8 +212,8 @@ class Backlogs:
                 topic = partition.name.topic
                 raise QueueFull(topic=topic, group=limit.group, depth=limit.depth, room=max(0, room))
 
-    def _find_limits(self, image: MetadataImage) -> dict[bytes, list[_Limit]]:
-        found: dict[bytes, list[_Limit]] = {}
+    def _find_limits(self, image: MetadataImage) -> dict[bytes, list[_DepthLimit]]:
+        found: dict[bytes, list[_DepthLimit]] = {}
         limited = {
             key for key, topic in image.topics.items() if any(each.depth for each in topic.queues.values())
         }
@@ -219,14 +221,14 @@ class Backlogs:
             return found
         lanes: dict[bytes, list[bytes]] = {}
         for topic_id in image.topics:
-            main = None if is_dead_letters(image, topic_id) else queue_topic(image, topic_id, "")
+            main = None if is_dead_letter_topic(image, topic_id) else queue_topic(image, topic_id, "")
             if main is not None and main.topic_id in limited:
                 lanes.setdefault(main.topic_id, []).append(topic_id)
         for main_id, topic_ids in lanes.items():
             parts = tuple(part for part in self._partitions if part.topic_id in topic_ids)
             partitions = sum(len(image.topics[topic_id].partitions) for topic_id in topic_ids)
             limits = [
-                _Limit(group, settings.depth, parts, partitions)
+                _DepthLimit(group, settings.depth, parts, partitions)
                 for group, settings in image.topics[main_id].queues.items()
                 if settings.depth is not None
             ]

@@ -13,7 +13,7 @@ from typing import Final
 from millpond.wire.errors import CorruptBatch, InvalidRequest, MillpondError, StorageFailed, StorageFull
 from millpond_broker.core.queues.machine import Key, Loaded, LoadProgress, ReadProgress, StoreProgress
 from millpond_broker.core.queues.messages import Request, decode_reply, encode_reply
-from millpond_broker.core.queues.restoring import steps_of
+from millpond_broker.core.queues.restoring import restore_steps
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.queues.dispatcher import Dispatchers
 from millpond_broker.replication.partition import Bounds, Partition, WaitingCaller
@@ -45,7 +45,7 @@ class Restoring:
         replica in sync has everything. Raises InvalidRequest for a topic that is not being restored,
         CorruptBatch, and as an append of a producer.
         """
-        partition = self._open(topic_id, number)
+        partition = self._find_restoring_partition(topic_id, number)
         if batches and partition.bounds().log_end == log_end:
             self._append(partition, batches)
         return await _wait_until_committed(partition)
@@ -69,10 +69,8 @@ class Restoring:
         partition.advance()
 
     async def begin(self, topic_id: bytes, number: int, offset: int) -> Bounds:
-        """Let a log without records begin at this offset. Any other stays as it is. Returns and raises as
-        `append`.
-        """
-        partition = self._open(topic_id, number)
+        """Make an empty log start at `offset`; leave any other as it is. Otherwise like `append`."""
+        partition = self._find_restoring_partition(topic_id, number)
         log, leader = partition.leading()
         if log.log_start == log.log_end < offset:
             leader.check_in_sync(has_lease=self._partitions.has_lease())
@@ -85,7 +83,7 @@ class Restoring:
             partition.advance()
         return await _wait_until_committed(partition)
 
-    def _open(self, topic_id: bytes, number: int) -> Partition:
+    def _find_restoring_partition(self, topic_id: bytes, number: int) -> Partition:
         partition = self._partitions.find(topic_id, number)
         partition.leading()
         if not partition.options.is_restoring:
@@ -99,15 +97,17 @@ class Restoring:
     # --- work queues ----------------------------------------------------------------------------------
 
     async def read_progress(self, key: Key) -> tuple[bytes, int]:
-        """What is stored of a queue group in one partition, and from which offset on nothing was leased."""
+        """Return a group's encoded progress in one partition, and the first offset never leased."""
         loaded = await self._ask(ReadProgress(key))
         assert loaded is not None, "it was a request to read"
         return encode_reply(loaded), max(loaded.progress.leased_to, loaded.progress.head)
 
     async def restore_progress(self, key: Key, stored: bytes) -> None:
-        """Store that again, unless that has been done. Raises UnsupportedFormat, and the errors of `Ask`."""
+        """Store the progress that `read_progress` returned, unless it is restored already. Raises
+        UnsupportedFormat, and the errors of `Ask`.
+        """
         _, topic_id, number = key
-        partition = self._open(bytes.fromhex(topic_id), number)
+        partition = self._find_restoring_partition(bytes.fromhex(topic_id), number)
         log, leader = partition.leading()
         epochs = [*log.epochs.entries()]
         if not epochs or epochs[-1][0] < leader.term.leader_epoch:
@@ -122,7 +122,7 @@ class Restoring:
         self._dispatchers.unleased_from.setdefault(leader, {})[key[0]] = log.log_end, True
         if loaded.progress.leased_to:
             return
-        for step, change in enumerate(steps_of(wanted.progress, log.log_end), 1):
+        for step, change in enumerate(restore_steps(wanted.progress, log.log_end), 1):
             await self._ask(StoreProgress(key, loaded.load, step, change))
 
 

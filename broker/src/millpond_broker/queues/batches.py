@@ -47,7 +47,7 @@ class SentBatches:
         self._read = Range(first, end)
         return end
 
-    def read_nothing(self) -> None:
+    def skip_read(self) -> None:
         """Skip `read`, because the next leases are redeliveries."""
         self._read, self._fresh = Range(-1, -1), b""
 

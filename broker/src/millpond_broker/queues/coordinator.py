@@ -62,10 +62,10 @@ class QueueCoordinator:
 
     async def run(self) -> None:
         """Serve until the leadership ends."""
-        await self.host.run(self._forget)
+        await self.host.run(self._purge_deleted_topics)
 
-    async def _forget(self) -> None:
-        """Delete what is stored of topics that were deleted (rule G9)."""
+    async def _purge_deleted_topics(self) -> None:
+        """Periodically delete the stored progress of queues whose topics were deleted (rule G9)."""
         missing: set[tuple[str, str]] = set()
         while True:
             await asyncio.sleep(FORGET_SECONDS)
@@ -151,7 +151,7 @@ class Queues:
         return leader
 
     async def answer(self, question: Coordinate) -> Reply:
-        """Answer a leader on another broker."""
+        """Serve a coordinator request from a partition's leader on another broker."""
         try:
             reply = await self._serve(messages.decode_request(question.request))
             return Coordinated(messages.encode_reply(reply))

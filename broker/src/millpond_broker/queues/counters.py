@@ -9,7 +9,7 @@ from millpond_broker.core.queues.progress import Change
 
 @dataclass(slots=True)
 class QueueCounters:
-    """What this broker has done with the messages of a group, since it started."""
+    """Counts of a group's settled, redelivered and deleted messages, since this broker started."""
 
     settled: int = 0
     redelivered: int = 0

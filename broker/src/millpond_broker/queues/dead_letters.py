@@ -19,7 +19,7 @@ from millpond.wire.record import NO_HEADERS, Record
 from millpond_broker.coordinators.outbox import POST_SECONDS_MAX, Outbox
 from millpond_broker.core.access.rules import is_tenant
 from millpond_broker.core.cluster.admin_requests import new_topic
-from millpond_broker.core.queues.dead_letter_format import Message, letter_batch
+from millpond_broker.core.queues.dead_letter_format import Message, encode_dead_letters
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.pending_dead_letters import Letter
 from millpond_broker.core.queues.progress import Posting
@@ -65,22 +65,22 @@ class DeadLetters:
         """Post dead letters. With the same `posting` they are stored once, however often this is called.
         Raises retriable errors, and OutOfOrderSequence if the topic does not know the producer id any more.
         """
-        messages = _Messages(source)
+        messages = _MessageReader(source)
         found = [(messages.find(offset), again) for offset, again in letters]
         if len(found) == 1 and found[0][0] is None:
             return  # retention has removed the message
         # The batch may already be stored, so it keeps its size: a message that was removed meanwhile gets a
         # dead letter without a value.
         whole = [
-            (messages.removed(offset) if message is None else message, again)
+            (messages.placeholder(offset) if message is None else message, again)
             for (offset, _), (message, again) in zip(letters, found, strict=True)
         ]
-        batch = letter_batch(whole, group, posting, self._clock.now_ms())
-        await self._outbox.post(await self._topic(source), 0, bytes(batch.data))
+        batch = encode_dead_letters(whole, group, posting, self._clock.now_ms())
+        await self._outbox.post(await self._ensure_dead_letter_topic(source), 0, bytes(batch.data))
 
-    def together(self, source: Partition, letters: Sequence[Letter]) -> int:
+    def count_fitting_in_batch(self, source: Partition, letters: Sequence[Letter]) -> int:
         """Return how many of these dead letters fit in one batch."""
-        messages, size = _Messages(source), 0
+        messages, size = _MessageReader(source), 0
         for number, (offset, again) in enumerate(letters):
             message = messages.find(offset)
             if message is not None:
@@ -90,7 +90,7 @@ class DeadLetters:
                 return number
         return len(letters)
 
-    async def _topic(self, source: Partition) -> bytes:
+    async def _ensure_dead_letter_topic(self, source: Partition) -> bytes:
         """Return the id of the dead-letter topic, creating the topic if it is missing."""
         image, name = self._metadata.image, source.name.topic + DEAD_LETTERS
         if name not in image.topic_ids:
@@ -118,7 +118,7 @@ class DeadLetters:
         return topic.topic_id
 
 
-class _Messages:
+class _MessageReader:
     """Reads the messages of a partition. Consecutive lookups in one stored batch decode it only once."""
 
     def __init__(self, source: Partition) -> None:
@@ -137,7 +137,7 @@ class _Messages:
             self._batch = {record.offset: record for record in records}
         return self._batch.get(offset)
 
-    def removed(self, offset: int) -> Message:
+    def placeholder(self, offset: int) -> Message:
         """Return an empty placeholder for a removed message."""
         return Record(*self._source.name, offset, 0, None, None, NO_HEADERS)
 
@@ -202,7 +202,7 @@ class DeadLetterWriter:
                 together = 0
                 if self._may_join():
                     behind = letters.after(found, TOGETHER_MAX)
-                    together = self._letters.together(self._partition, behind)
+                    together = self._letters.count_fitting_in_batch(self._partition, behind)
                 letters.posted(found, together)
                 return
-        letters.post_as(await self._letters.new_producer_id())
+        letters.set_producer_id(await self._letters.new_producer_id())

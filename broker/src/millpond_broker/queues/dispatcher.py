@@ -188,7 +188,7 @@ class Dispatcher:
         self._wake.set()
 
     def look(self) -> None:
-        """Make the task look at everything, after a change to the lease table or the broker's lease."""
+        """Wake the dispatcher's task, after a change to the lease table or the broker's lease."""
         self._wake.set()
 
     def changed(self) -> None:
@@ -270,14 +270,14 @@ class Dispatcher:
                 continue
             assert loaded is not None, "it was a request to load"
             self._load = loaded.load
-            self.table = self.make(loaded)
+            self.table = self.build_table(loaded)
             self.is_quiet = False
             for taker in self._takers.values():
                 taker.ready()
             return True
         return False
 
-    def make(self, loaded: Loaded) -> LeaseTable:
+    def build_table(self, loaded: Loaded) -> LeaseTable:
         """Build the lease table from the coordinator's state."""
         table = LeaseTable(
             loaded.progress,
@@ -300,7 +300,7 @@ class Dispatcher:
         assert table is not None, "it was loaded"
         async with asyncio.TaskGroup() as tasks:
             working = [
-                tasks.create_task(self._store(table), name="store"),
+                tasks.create_task(self._store_changes(table), name="store"),
                 tasks.create_task(self._letter_writer.run(table), name="post"),
             ]
             idle_since = self._clock.monotonic()
@@ -341,7 +341,7 @@ class Dispatcher:
                 wait_s = max(0.001, min(table.wake_at(now) or latest, latest) - now)
                 await self._sleep(wait_s)
                 if (late_s := self._clock.monotonic() - now - wait_s) >= LATE_SECONDS:
-                    table.stood_still(late_s)
+                    table.extend_deadlines(late_s)
             self._stop()  # a worker that connects while the tasks end gets no messages
             for task in working:
                 task.cancel()
@@ -357,7 +357,7 @@ class Dispatcher:
             self.leave(taker)
         while self._is_leading and not self._has_lease():
             await self._sleep(LEASE_POLL_SECONDS)
-        table.stood_still(self._clock.monotonic() - began)
+        table.extend_deadlines(self._clock.monotonic() - began)
 
     async def _sleep(self, seconds: float) -> None:
         """Sleep for `seconds`, or until the task is woken."""
@@ -402,12 +402,12 @@ class Dispatcher:
             self._wake.set()
         return min(room, taker.credit)
 
-    def took(self, messages: int) -> None:
+    def charge_rate_limit(self, messages: int) -> None:
         """Charge messages that a worker has taken to the rate limit."""
         if self._bucket is not None:
             self._bucket.take(messages)
 
-    async def _store(self, table: LeaseTable) -> None:
+    async def _store_changes(self, table: LeaseTable) -> None:
         """Store the changes in steps, one at a time. Each step is retried until its outcome is known (rule
         Q1).
         """
@@ -423,7 +423,7 @@ class Dispatcher:
             change = table.next_change()
             if change is not None and self._level() < RECEIPTS_LEVEL:
                 change = change._replace(expired=0, dead=())  # older brokers have no field for them
-            if change is None or not await self._is_stored(change):
+            if change is None or not await self._store_step(change):
                 continue
             self.counters.count(change)
             if deaths := table.stored(self._clock.monotonic(), self._clock.now_ms()):
@@ -435,7 +435,7 @@ class Dispatcher:
                 taker.settled(type(answer)(number, *answer[1:]))
             self._wake.set()
 
-    async def _is_stored(self, change: Change) -> bool:
+    async def _store_step(self, change: Change) -> bool:
         """Store one step. Return False if another leader has loaded the state, or the leadership has
         ended.
         """
@@ -522,7 +522,7 @@ class Dispatchers:
             return found.table
         loaded = await self._ask(ReadProgress(found.key))
         assert loaded is not None, "it was a request to read"
-        table, bounds = found.make(loaded), found.partition.stable_bounds()
+        table, bounds = found.build_table(loaded), found.partition.stable_bounds()
         table.advance(bounds.log_start, bounds.high_watermark)
         if len(table.letters):
             self.of(group, topic_id, number)

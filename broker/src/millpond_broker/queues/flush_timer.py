@@ -28,7 +28,7 @@ AWAITED_MS: Final = 10
 
 
 class FlushTimer:
-    """Times the flushes (steps) of one partition."""
+    """Decides when the pending queue changes of one partition are stored at the coordinator."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock

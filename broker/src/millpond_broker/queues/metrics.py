@@ -49,7 +49,7 @@ class QueueGauges:
                 counts["redelivered"] += counted.redelivered
                 counts["cut"] += counted.cut
         found: dict[Name, Counter[str]] = {}
-        yield from self._count(image, now_ms, found)
+        yield from self._partition_gauges(image, now_ms, found)
         for (topic, group), counts in found.items():
             labels = {"topic": topic, "group": group}
             for name in ("ready", "leased", "waiting", "full", "workers"):
@@ -60,7 +60,9 @@ class QueueGauges:
             for name in ("settled", "redelivered", "dead", "expired", "cut"):
                 yield f"queue_{name}_total", labels, counts[name]
 
-    def _count(self, image: MetadataImage, now_ms: int, found: dict[Name, Counter[str]]) -> Iterator[Gauge]:
+    def _partition_gauges(
+        self, image: MetadataImage, now_ms: int, found: dict[Name, Counter[str]]
+    ) -> Iterator[Gauge]:
         """Add the counts of each queue to `found`, and yield the metrics of each partition."""
         oldest, self._oldest = self._oldest, {}
         for partition in self._partitions:
@@ -88,7 +90,7 @@ class QueueGauges:
                 if (offset := described.oldest_offset) is not None:
                     since = oldest.get((group, partition))
                     if since is None or since[0] != offset:
-                        since = offset, _written_ms(partition, offset, now_ms)
+                        since = offset, _record_time_ms(partition, offset, now_ms)
                     self._oldest[group, partition] = since
                     counts["oldest_ms"] = max(counts["oldest_ms"], now_ms - since[1])
 
@@ -99,7 +101,7 @@ def _labels(topic: str, group: str, partition: Partition) -> Mapping[str, str]:
     return {"topic": topic, "group": group, "priority": priority, "partition": number}
 
 
-def _written_ms(partition: Partition, offset: int, now_ms: int) -> int:
+def _record_time_ms(partition: Partition, offset: int, now_ms: int) -> int:
     try:
         return now_ms - round(1000 * lag_at(partition, offset).seconds(now_ms))
     except MillpondError:  # this broker has just lost the leadership, or the message

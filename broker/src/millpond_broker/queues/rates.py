@@ -32,11 +32,11 @@ class Rates:
         if topic is None:  # the topic was deleted
             return Bucket(now), rate
         if topic.topic_id not in self._shares:
-            self._shares[topic.topic_id] = self._share(image, topic)
+            self._shares[topic.topic_id] = self._share_of_led_partitions(image, topic)
         bucket = self._buckets.setdefault((group, topic.topic_id), Bucket(now))
         return bucket, rate * self._shares[topic.topic_id]
 
-    def _share(self, image: MetadataImage, topic: TopicImage) -> float:
+    def _share_of_led_partitions(self, image: MetadataImage, topic: TopicImage) -> float:
         own = [each for each in companions_of(image, topic) if each.name.rpartition(".")[0] == topic.name]
         leaders = [partition.leader for each in (topic, *own) for partition in each.partitions]
         return max(1, leaders.count(self._broker_id)) / len(leaders)

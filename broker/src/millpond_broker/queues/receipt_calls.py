@@ -39,10 +39,10 @@ class ReceiptCall:
     ) -> None:
         self._dispatcher.leave(self)
 
-    async def loaded(self) -> LeaseTable:
+    async def wait_for_table(self) -> LeaseTable:
         """Wait until the dispatcher has loaded its lease table, and return the table."""
         while self._dispatcher.table is None:
-            await self.move()
+            await self.wait_for_notification()
         return self._dispatcher.table
 
     async def answers(self, count: int = 1) -> list[Answer]:
@@ -50,10 +50,10 @@ class ReceiptCall:
         self._dispatcher.flush_timer.hurry(AWAITED_MS)
         self._dispatcher.look()
         while len(self._answers) < count:
-            await self.move()
+            await self.wait_for_notification()
         return self._answers
 
-    async def move(self) -> None:
+    async def wait_for_notification(self) -> None:
         """Wait for the next notification from the dispatcher. Raises the error that has ended the call."""
         if self._error is not None:
             raise self._error

@@ -63,7 +63,7 @@ class QueueRegistry:
     # --- for dispatchers ------------------------------------------------------------------------------
 
     async def ask(self, request: Request) -> Loaded | None:
-        """As `Queues.ask`. A group whose state is loaded is registered before this returns. Raises
+        """Send a request to the queue's coordinator, as `Queues.ask`; a load also registers the group. Raises
         InvalidRequest for a new group whose name belongs to a consumer group (rule G2).
         """
         reply = await self._queues.ask(request)
@@ -109,9 +109,9 @@ class QueueRegistry:
 
         Raises UnknownTopic, UnknownGroup, InvalidConfig, and InvalidRequest for the name of a consumer group.
         """
-        topic = self._topic(name)
+        topic = self._find_topic(name)
         defaults = new_settings(self._metadata.image.queue_defaults, topic.name)
-        self._check(topic.queues.get(group, defaults), put, unset)
+        self._validate_settings(topic.queues.get(group, defaults), put, unset)
         settings = sorted(put.items())
         if group not in topic.queues:
             settings.append(self._seen_today_setting)
@@ -127,7 +127,7 @@ class QueueRegistry:
         """Remove a queue group and its progress. Return the version of the metadata without it. Raises
         UnknownTopic and UnknownGroup.
         """
-        topic = self._topic(name)
+        topic = self._find_topic(name)
         if group not in topic.queues:
             raise UnknownGroup(group=group)
         image = self._metadata.image
@@ -145,8 +145,8 @@ class QueueRegistry:
         """Set the default settings of new queues on topics whose names match the pattern; an empty `put`
         removes them. Return the metadata version that has the change. Raises InvalidConfig.
         """
-        self._check_level()
-        self._check(DEFAULTS, put)
+        self._check_feature_level()
+        self._validate_settings(DEFAULTS, put)
         await self._metadata.propose(SetQueueDefaults(pattern, tuple(sorted(put.items()))))
         return self._metadata.image.version
 
@@ -163,8 +163,8 @@ class QueueRegistry:
                 raise
             raise BrokerNotReady(reason=f"the coordinator of the group is not available: {error}") from None
 
-    def _topic(self, name: str) -> TopicImage:
-        self._check_level()
+    def _find_topic(self, name: str) -> TopicImage:
+        self._check_feature_level()
         image = self._metadata.image
         topic_id = topic_id_of(image, name)
         if topic_id is None:
@@ -172,11 +172,13 @@ class QueueRegistry:
         check_not_internal(topic_id)
         return image.topics[topic_id]
 
-    def _check_level(self) -> None:
+    def _check_feature_level(self) -> None:
         if self._metadata.image.feature_level < QUEUE_SETTINGS_LEVEL:
             raise BrokerNotReady(reason="queues have settings once all brokers have been upgraded")
 
-    def _check(self, settings: QueueSettings, put: Mapping[str, str], unset: Sequence[str] = ()) -> None:
+    def _validate_settings(
+        self, settings: QueueSettings, put: Mapping[str, str], unset: Sequence[str] = ()
+    ) -> None:
         """Validate a change as far as possible before it is proposed. Raises InvalidConfig and
         BrokerNotReady.
         """

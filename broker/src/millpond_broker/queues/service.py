@@ -25,7 +25,7 @@ from millpond_broker.core.queues.administration import (
 )
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Settled, Settlement, Verdict
-from millpond_broker.core.queues.settings import is_dead_letters, settings_of
+from millpond_broker.core.queues.settings import is_dead_letter_topic, settings_of
 from millpond_broker.core.queues.webhook import Network
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.groups.coordinator import Groups
@@ -43,7 +43,7 @@ from millpond_broker.queues.metrics import QueueGauges
 from millpond_broker.queues.rates import Rates
 from millpond_broker.queues.receipt_calls import ReceiptCall
 from millpond_broker.queues.registry import QueueRegistry
-from millpond_broker.queues.transactions import JoinedMessages
+from millpond_broker.queues.transactions import TransactionalMessages
 from millpond_broker.queues.webhooks import Webhooks
 from millpond_broker.queues.worker_stream import CHUNK_BYTES, Leased, WorkSession
 from millpond_broker.replication.lag import hidden_offset_counter
@@ -56,7 +56,7 @@ RANGES_MAX: Final = 10_000
 
 
 class Queue(NamedTuple):
-    """A group in one partition."""
+    """Identifies a queue group in one partition."""
 
     group: str
     topic_id: bytes
@@ -64,7 +64,7 @@ class Queue(NamedTuple):
 
 
 class Wanted(NamedTuple):
-    """What a caller without a stream asks for."""
+    """The options of a receive call, which leases messages without a stream."""
 
     messages_max: int
     """With 0, no message is leased; the caller only learns when there are some."""
@@ -119,10 +119,10 @@ class WorkQueues:
             level=lambda: metadata.image.feature_level,
             rates=Rates(lambda: metadata.image, broker_id),
             count=self._count_partitions,
-            has_letters=lambda topic_id: not is_dead_letters(metadata.image, topic_id),
+            has_letters=lambda topic_id: not is_dead_letter_topic(metadata.image, topic_id),
             died=self._webhooks.died,
         )
-        self._joined = JoinedMessages(self._dispatchers, clock, ask_transactions)
+        self._joined = TransactionalMessages(self._dispatchers, clock, ask_transactions)
         self.restoring: Final = Restoring(partitions, self.registry.ask, self._dispatchers)
         """Reads and restores queues for backups."""
         self.backlogs = Backlogs(metadata, partitions, self._dispatchers, clock)
@@ -150,7 +150,7 @@ class WorkQueues:
 
     async def describe(self, queue: Queue, end: int | None = None) -> Description:
         """Return a group's progress in a partition that this broker leads."""
-        self._check_level()
+        self._check_feature_level()
         table = await self._dispatchers.view(*queue)
         partition = self._partitions.find(queue.topic_id, queue.number)
         return describe(table, self._clock.now_ms(), end, count_hidden=hidden_offset_counter(partition))
@@ -161,27 +161,27 @@ class WorkQueues:
         """Return the messages in this state from offset `start` on, whose latest failure reason contains
         `reason`.
         """
-        self._check_level()
+        self._check_feature_level()
         table = await self._dispatchers.view(*queue)
         return list_records(table, state, self._clock.now_ms(), start, limit, reason=reason)
 
     async def change(self, queue: Queue, settle: Sequence[Range], reopen: Sequence[Range]) -> Changed:
         """Settle messages, and reopen settled ones. The change is durable when this returns."""
-        self._check_level()
+        self._check_feature_level()
         if len(settle) + len(reopen) > RANGES_MAX:
             raise InvalidRequest(reason=f"more than {RANGES_MAX} ranges in one request")
         found = self._dispatchers.of(*queue)
         async with ReceiptCall(found) as call:
-            await call.loaded()  # loading claims the name for the group
-            if reopen and is_dead_letters(self._metadata.image, queue.topic_id):
-                await self._tell_workers(queue.group, queue.topic_id)
-            change(await call.loaded(), call.caller, settle, reopen, self._clock.monotonic())
+            await call.wait_for_table()  # loading claims the name for the group
+            if reopen and is_dead_letter_topic(self._metadata.image, queue.topic_id):
+                await self._register_on_dead_letter_topic(queue.group, queue.topic_id)
+            change(await call.wait_for_table(), call.caller, settle, reopen, self._clock.monotonic())
             found.interrupt()
             (answer,) = await call.answers()
             assert isinstance(answer, Changed), "it was a change"
             return answer
 
-    async def _tell_workers(self, group: str, topic_id: bytes) -> None:
+    async def _register_on_dead_letter_topic(self, group: str, topic_id: bytes) -> None:
         """Register the group with a dead-letter topic, so that its workers take from that topic too (rule
         Q10).
         """
@@ -189,7 +189,7 @@ class WorkQueues:
         if topic is not None and group not in topic.queues:
             await self._metadata.propose(SetQueue(topic_id, group))
 
-    def _check_level(self) -> None:
+    def _check_feature_level(self) -> None:
         if self._metadata.image.feature_level < RECEIPTS_LEVEL:
             raise BrokerNotReady(reason="this is available once all brokers have been upgraded")
 
@@ -197,14 +197,14 @@ class WorkQueues:
 
     async def receive(self, queue: Queue, wanted: Wanted) -> tuple[list[Leased], bool]:
         """Lease messages to a caller without a stream. Return them, and whether there may be more."""
-        self._check_level()
+        self._check_feature_level()
         found = self._dispatchers.of(*queue)
         async with ReceiptCall(found, max(1, wanted.messages_max)) as call:
             until = self._clock.monotonic() + wanted.wait_s
-            (await call.loaded()).look_ahead(self._clock.monotonic())
+            (await call.wait_for_table()).look_ahead(self._clock.monotonic())
             found.look()
             while True:
-                table, now = await call.loaded(), self._clock.monotonic()
+                table, now = await call.wait_for_table(), self._clock.monotonic()
                 if table.is_in_order:
                     raise InvalidRequest(reason="messages of a queue with an order go to workers only")
                 is_admitted = table.admit(redriven_only=wanted.redriven_only)
@@ -218,7 +218,7 @@ class WorkQueues:
                     return [], False
                 with suppress(TimeoutError):
                     async with asyncio.timeout(until - now):
-                        await call.move()
+                        await call.wait_for_notification()
 
     async def _hand_out(
         self, found: Dispatcher, table: LeaseTable, call: ReceiptCall, room: int, wanted: Wanted
@@ -238,7 +238,7 @@ class WorkQueues:
                 may_dead_letter=wanted.may_dead_letter,
             )
             for lease in leases:
-                found.took(lease.records.end - lease.records.start)
+                found.charge_rate_limit(lease.records.end - lease.records.start)
                 leased.append(Leased(0, lease, b""))  # first, so that the lease is released if the read fails
                 leased[-1] = Leased(0, lease, sent.of(lease))
             return len(leases)
@@ -246,7 +246,7 @@ class WorkQueues:
         answers = 0
         try:
             if table.has_due(now):
-                sent.read_nothing()
+                sent.skip_read()
                 first = table.next_offset
                 while len(leased) < min(room, DUE_MAX) and take(1, first):
                     answers += 1
@@ -267,17 +267,17 @@ class WorkQueues:
 
     async def settle(self, queue: Queue, settlements: Sequence[Settlement]) -> list[Settled]:
         """Apply the outcomes of received messages. They are durable when this returns."""
-        self._check_level()
+        self._check_feature_level()
         async with ReceiptCall(self._dispatchers.of(*queue)) as call:
             named = [each._replace(caller=(call, each.caller)) for each in settlements]
-            receiving.settle(await call.loaded(), named, self._clock.now_ms())
+            receiving.settle(await call.wait_for_table(), named, self._clock.now_ms())
             return [each for each in await call.answers(len(named)) if isinstance(each, Settled)]
 
     async def begin(self, queue: Queue, offset: int) -> None:
         """Make a group that is new to the partition begin at this offset. Durable when this returns."""
-        self._check_level()
+        self._check_feature_level()
         async with ReceiptCall(self._dispatchers.of(*queue)) as call:
-            table = await call.loaded()
+            table = await call.wait_for_table()
             bounds = self._partitions.find(queue.topic_id, queue.number).stable_bounds()
             table.advance(bounds.log_start, bounds.high_watermark)
             begin(table, call.caller, offset)
@@ -287,9 +287,9 @@ class WorkQueues:
         self, queue: Queue, held: Sequence[tuple[int, Range]], lease_s: float
     ) -> Sequence[Range]:
         """Extend the leases of received messages. Return the ranges that the caller no longer held."""
-        self._check_level()
+        self._check_feature_level()
         async with ReceiptCall(self._dispatchers.of(*queue)) as call:
-            table = await call.loaded()
+            table = await call.wait_for_table()
             now, now_ms = self._clock.monotonic(), self._clock.now_ms()
             receiving.extend(table, call.caller, held, lease_s or table.lease_s, now=now, now_ms=now_ms)
             (answer,) = await call.answers()
@@ -323,5 +323,5 @@ class WorkQueues:
         return group in image.topics[letters].queues
 
     def answer(self, question: Coordinate) -> Awaitable[Reply]:
-        """Answer another broker."""
+        """Serve another broker's request to a queue coordinator on this broker."""
         return self._coordinators.answer(question)

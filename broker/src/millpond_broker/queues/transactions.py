@@ -22,7 +22,7 @@ END_SECONDS_MAX = 5.0
 """The timeout for storing that messages are released. After it, their transaction is asked about again."""
 
 
-class JoinedMessages:
+class TransactionalMessages:
     """Ties queue messages to transactions. `run` is its task, which asks for the outcome of transactions
     whose end has not been reported.
     """
@@ -37,7 +37,7 @@ class JoinedMessages:
     ) -> Sequence[Range]:
         """Make messages part of a transaction. Return the ranges that the caller no longer held."""
         async with ReceiptCall(found) as call:
-            joining.join(await call.loaded(), call.caller, transaction, held)
+            joining.join(await call.wait_for_table(), call.caller, transaction, held)
             (answer,) = await call.answers()
             assert isinstance(answer, Settled), "it names what was lost"
             return answer.lost
@@ -47,7 +47,7 @@ class JoinedMessages:
         assert marker.group, "it is about messages"
         async with ReceiptCall(self._dispatchers.of(marker.group, marker.topic_id, marker.partition)) as call:
             answers = joining.end(
-                await call.loaded(),
+                await call.wait_for_table(),
                 call.caller,
                 marker.transaction,
                 self._clock.now_ms(),

@@ -103,7 +103,7 @@ async def post(
     networks: Sequence[Network],
     look_up: LookUp = look_up,
 ) -> int:
-    """Return the status of the response. Raises OSError, and ValueError if the response is not HTTP."""
+    """POST the body and return the status. Raises OSError, and ValueError if the response is not HTTP."""
     found = await look_up(target.host, target.port)
     allowed = [address for address in found if is_allowed(address, networks)]
     if not allowed:
@@ -121,7 +121,7 @@ async def post(
         }
         lines = [f"POST {target.path} HTTP/1.1", *(f"{name}: {value}" for name, value in head.items())]
         writer.write("\r\n".join((*lines, "", "")).encode("ascii") + body)
-        return await _status(reader)
+        return await _read_status(reader)
     finally:
         writer.transport.abort()
 
@@ -129,10 +129,10 @@ async def post(
 async def _connect_to_any(
     target: Target, addresses: Sequence[str]
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Try one address after the other. Raises the error of the last one."""
+    """Connect to the first address that accepts. If none does, raise the error of the last one."""
     options: dict[str, Any] = {"limit": LINE_BYTES_MAX}
     if target.scheme == "https":
-        options |= {"ssl": await asyncio.to_thread(_certificates), "server_hostname": target.host}
+        options |= {"ssl": await asyncio.to_thread(_tls_context), "server_hostname": target.host}
     for address in addresses[:-1]:
         with suppress(OSError):  # includes TimeoutError
             async with asyncio.timeout(CONNECT_SECONDS):
@@ -140,7 +140,7 @@ async def _connect_to_any(
     return await asyncio.open_connection(addresses[-1], target.port, **options)
 
 
-async def _status(reader: asyncio.StreamReader) -> int:
+async def _read_status(reader: asyncio.StreamReader) -> int:
     while True:
         found = _STATUS.fullmatch(await reader.readline())
         if found is None:
@@ -152,6 +152,6 @@ async def _status(reader: asyncio.StreamReader) -> int:
 
 
 @cache
-def _certificates() -> ssl.SSLContext:
+def _tls_context() -> ssl.SSLContext:
     """Return a TLS context with the certificates that this machine trusts. Reading them takes some ms."""
     return ssl.create_default_context()

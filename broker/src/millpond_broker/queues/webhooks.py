@@ -101,7 +101,7 @@ class Webhooks:
         finally:
             del self._telling[place]
 
-    def _find(self, place: Place) -> tuple[str, QueueSettings] | None:
+    def _webhook_settings(self, place: Place) -> tuple[str, QueueSettings] | None:
         """Return the topic's name and the queue's current settings; None if the queue has no webhook."""
         topic_id, group = place
         topic = self._metadata.image.topics.get(topic_id)
@@ -113,10 +113,10 @@ class Webhooks:
         """Send one request, with retries. The retries start over if the address or the secret changes."""
         number, told = f"msg_{self._new_id().hex()}", b""
         retries = iter(RETRIES_SECONDS)
-        while (found := self._find(place)) is not None:
+        while (found := self._webhook_settings(place)) is not None:
             topic, settings = found
             told = told or body(topic, place[1], notice.dead, notice.count, self._clock.now_ms())
-            reason = await self._attempt(settings, number, told)
+            reason = await self._post_once(settings, number, told)
             if reason is None:
                 return
             facts = {"topic": topic, "group": place[1], "error": reason}
@@ -132,12 +132,12 @@ class Webhooks:
         ends_at = self._clock.monotonic() + seconds
         while (left := ends_at - self._clock.monotonic()) > 0:
             await asyncio.sleep(min(left, POLL_SECONDS))
-            found = self._find(place)
-            if found is None or _target(found[1]) != _target(settings):
+            found = self._webhook_settings(place)
+            if found is None or _url_and_secret(found[1]) != _url_and_secret(settings):
                 return True
         return False
 
-    async def _attempt(self, settings: QueueSettings, number: str, told: bytes) -> str | None:
+    async def _post_once(self, settings: QueueSettings, number: str, told: bytes) -> str | None:
         """Make one attempt. Return why it has failed, or None if the webhook has accepted the request."""
         if not settings.webhook_secret:
             return "the queue has no webhook_secret"
@@ -153,5 +153,5 @@ class Webhooks:
         return None if 200 <= status < 300 else f"the answer has status {status}"
 
 
-def _target(settings: QueueSettings) -> tuple[str, str]:
+def _url_and_secret(settings: QueueSettings) -> tuple[str, str]:
     return settings.webhook, settings.webhook_secret

@@ -43,7 +43,7 @@ message has failed, so that a refusal is logged.
 
 
 class WorkerOptions(NamedTuple):
-    """The identity and the terms of a worker."""
+    """A worker's group and id, and the options that it connects with."""
 
     group: str
     worker: str
@@ -62,7 +62,7 @@ class Start(NamedTuple):
 
 
 class Leased(NamedTuple):
-    """Messages for the worker."""
+    """A lease to send to a worker, with the record batches that it needs for it."""
 
     handle: int
     lease: Lease
@@ -72,7 +72,7 @@ class Leased(NamedTuple):
 
 
 class WorkMessage(NamedTuple):
-    """One message for the worker."""
+    """One response on a worker's stream: leases, confirmed outcomes, and ended subscriptions."""
 
     leased: Sequence[Leased] = ()
     settled: Sequence[Settled] = ()
@@ -134,13 +134,13 @@ class PartitionWork:
         if begin is not None and log is not None:
             begin = min(begin, log.log_end)
         elif log is not None and table.is_new and table.has_letters:
-            self._tell_missed(log.log_start - table.changes.progress.head)
+            self._report_missed_messages(log.log_start - table.changes.progress.head)
         terms = options.terms._replace(may_dead_letter=self.may_dead_letter)
         table.connect(self.worker, held, now, terms, begin=begin, redriven_only=redriven_only)
         self.is_connected, self._start = True, Start()
         self.session.connected(self)
 
-    def _tell_missed(self, messages: int) -> None:
+    def _report_missed_messages(self, messages: int) -> None:
         """Report messages that were deleted before the queue existed: retention cannot wait for a queue that
         it does not know (rule Q12).
         """
@@ -248,7 +248,7 @@ class WorkSession:
         if work is None:
             return  # the worker is notified, or has been, that the partition is led elsewhere
         topic_id = work.dispatcher.partition.topic_id
-        settlements = [with_right(each, topic_id, self.may_dead_letter) for each in settlements]
+        settlements = [with_dead_letter_right(each, topic_id, self.may_dead_letter) for each in settlements]
         if not work.is_connected:
             self._early.setdefault(handle, []).extend(settlements)
             return
@@ -372,7 +372,7 @@ class WorkSession:
         """
         if self._error is not None:
             raise self._error
-        leased = self._collect() if self._ready else []
+        leased = self._lease_from_ready_partitions() if self._ready else []
         if not (leased or self._settled or self._ended or self._pong or self._redriven):
             return None if self._input_ended else NOTHING
         message = WorkMessage(leased, self._settled, self._ended, self._pong, self._redriven, self._missed)
@@ -381,7 +381,7 @@ class WorkSession:
         self._settled, self._ended, self._pong, self._redriven, self._missed = [], [], 0, [], []
         return message
 
-    def _collect(self) -> list[Leased]:
+    def _lease_from_ready_partitions(self) -> list[Leased]:
         found: list[Leased] = []
         room_bytes = 0 if self.hold.is_on() else CHUNK_BYTES
         for _ in range(len(self._ready)):
@@ -390,13 +390,13 @@ class WorkSession:
             work = self._ready.popleft()
             work.is_ready = False
             if self._works.get(work.handle) is work:
-                taken = self._take(work)
+                taken = self._lease_from_partition(work)
                 found += taken
                 for each in taken:
                     room_bytes -= len(each.batches)
         return found
 
-    def _take(self, work: PartitionWork) -> list[Leased]:
+    def _lease_from_partition(self, work: PartitionWork) -> list[Leased]:
         """Lease messages of one partition, at most as many as one read returns."""
         table = work.dispatcher.table
         if table is None or not work.dispatcher.may_lease:
@@ -409,17 +409,17 @@ class WorkSession:
         found: list[Leased] = []
         try:
             if table.has_due(now):
-                work.sent.read_nothing()
+                work.sent.skip_read()
                 size, first = 0, table.next_offset
                 while size < DUE_BYTES and len(found) < min(room, DUE_MAX):
                     leases = table.take(work.worker, 1, now, first)
                     if not leases:
                         break
-                    found += self._leased(work, table, leases)
+                    found += self._charge_and_attach_batches(work, table, leases)
                     size += len(found[-1].batches)
             if not found:
                 end = work.sent.read(table, now, CHUNK_BYTES if room >= SMALL_CREDIT else 1)
-                found = self._leased(work, table, table.take(work.worker, room, now, end))
+                found = self._charge_and_attach_batches(work, table, table.take(work.worker, room, now, end))
         except MillpondError as error:
             self.credit = credit  # none of these messages is sent
             self._leave(work, error)
@@ -431,18 +431,22 @@ class WorkSession:
                 work.dispatcher.look()  # other workers may take the rest
         return found
 
-    def _leased(self, work: PartitionWork, table: LeaseTable, leases: Sequence[Lease]) -> list[Leased]:
+    def _charge_and_attach_batches(
+        self, work: PartitionWork, table: LeaseTable, leases: Sequence[Lease]
+    ) -> list[Leased]:
         found = []
         ttl_ms = table.settings.ttl_ms if table.has_letters else None  # dead letters do not expire
         for lease in leases:
             messages = lease.records.end - lease.records.start
             self.credit -= messages
-            work.dispatcher.took(messages)
+            work.dispatcher.charge_rate_limit(messages)
             found.append(Leased(work.handle, lease, work.sent.of(lease), ttl_ms or 0))
         return found
 
 
-def with_right(settlement: Settlement, topic_id: bytes, may_dead_letter: MayDeadLetter) -> Settlement:
+def with_dead_letter_right(
+    settlement: Settlement, topic_id: bytes, may_dead_letter: MayDeadLetter
+) -> Settlement:
     """Note in the settlement of a failure whether its caller may dead-letter messages."""
     if settlement.verdict not in (Verdict.NACK, Verdict.REJECT):
         return settlement

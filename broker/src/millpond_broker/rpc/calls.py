@@ -56,7 +56,7 @@ def parse(message: type[M], data: bytes | memoryview, bytes_max: int = REQUEST_B
 
 
 async def refuse(context: Context, error: MillpondError) -> NoReturn:
-    """End the call with the error: its status, its message, and its facts."""
+    """Abort the call with the error's gRPC status and message, and its details in the trailing metadata."""
     detail = error_detail(error)
     await context.abort(
         grpc.StatusCode[error.status], detail.message, ((ERROR_KEY, detail.SerializeToString()),)
@@ -128,7 +128,7 @@ class Exchange:
             call.fail = self.fail
         with watched(self):
             while (data := await self._read(context)) is not None:
-                response = await self._answered(request, answer, data)
+                response = await self._answer_request(request, answer, data)
                 await context.write(response.SerializeToString())
 
     async def _read(self, context: Context) -> bytes | None:
@@ -144,7 +144,7 @@ class Exchange:
         assert self._error is not None, "nothing else ends the wait"
         raise self._error
 
-    async def _answered(
+    async def _answer_request(
         self, request: type[M], answer: Callable[[M], Awaitable[Message]], data: bytes
     ) -> Message:
         try:

@@ -1,4 +1,4 @@
-"""Implements FetchService."""
+"""The gRPC FetchService, which streams record batches to consumers."""
 
 from __future__ import annotations
 
@@ -72,11 +72,11 @@ def _responses(session: FetchSession) -> Messages:
             continue
         has_read(taken.fetched)
         yield fetch_pb2.FetchResponse(
-            fetched=map(_fetched, taken.fetched), pong=taken.pong
+            fetched=map(_encode_fetched, taken.fetched), pong=taken.pong
         ).SerializeToString()
 
 
-def _fetched(fetched: Fetched) -> fetch_pb2.Fetched:
+def _encode_fetched(fetched: Fetched) -> fetch_pb2.Fetched:
     bounds = fetched.bounds
     return fetch_pb2.Fetched(
         handle=fetched.handle,

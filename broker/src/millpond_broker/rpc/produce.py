@@ -1,4 +1,4 @@
-"""Implements ProduceService and ProducerService."""
+"""The gRPC ProduceService, which appends batches, and ProducerService, which assigns producer ids."""
 
 from __future__ import annotations
 
@@ -94,12 +94,14 @@ def _responses(session: ProduceSession, its_gate: Gate | None) -> Messages:
         throttled_ms = 0
         its = None if its_gate is None else its_gate.caller.meter
         if its is not None and any(result.error is None for result in results):
-            throttled_ms = yield from _held_back(its)
-        response = produce_pb2.ProduceResponse(results=map(_result, results), throttled_ms=throttled_ms)
+            throttled_ms = yield from _throttle_response(its)
+        response = produce_pb2.ProduceResponse(
+            results=map(_encode_result, results), throttled_ms=throttled_ms
+        )
         yield response.SerializeToString()
 
 
-def _held_back(its: Meter) -> Generator[bytes | float, None, int]:
+def _throttle_response(its: Meter) -> Generator[bytes | float, None, int]:
     """Delay a response to a caller that has written too fast. Return the delay in ms, beyond what the notices
     have reported meanwhile.
     """
@@ -112,7 +114,7 @@ def _held_back(its: Meter) -> Generator[bytes | float, None, int]:
     return round(1000 * seconds)
 
 
-def _result(result: Result) -> produce_pb2.ProduceResult:
+def _encode_result(result: Result) -> produce_pb2.ProduceResult:
     error = None if result.error is None else error_detail(result.error)
     return produce_pb2.ProduceResult(
         id=result.id, base_offset=result.base_offset, error=error, append_time=result.append_time

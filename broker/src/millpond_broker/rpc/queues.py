@@ -1,4 +1,4 @@
-"""Implements QueueService."""
+"""The gRPC QueueService: worker streams, calls with receipts, and the administration of work queues."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from millpond_broker.queues.worker_stream import (
     WorkerOptions,
     WorkMessage,
     WorkSession,
-    with_right,
+    with_dead_letter_right,
 )
 from millpond_broker.rpc.calls import Context, bidi, unary
 from millpond_broker.rpc.convert import error_detail
@@ -100,7 +100,9 @@ class QueueService:
             "Receive": unary(pb.ReceiveRequest, self._receive),
             "Settle": unary(pb.SettleRequest, self._settle),
             "Extend": unary(pb.ExtendRequest, self._extend),
-            "AcknowledgeInTransaction": unary(pb.AcknowledgeInTransactionRequest, self._join),
+            "AcknowledgeInTransaction": unary(
+                pb.AcknowledgeInTransactionRequest, self._acknowledge_in_transaction
+            ),
         }
 
     async def _work(self, context: Context) -> None:
@@ -113,7 +115,7 @@ class QueueService:
                 context,
                 session,
                 pb.WorkRequest,
-                lambda request: _take(session, request, *client),
+                lambda request: _handle_work_request(session, request, *client),
                 _responses(session),
                 direct=self._direct,
             ).serve()
@@ -122,7 +124,7 @@ class QueueService:
 
     async def _describe(self, request: pb.DescribeWorkRequest) -> pb.DescribeWorkResponse:
         end = request.end if request.HasField("end") else None
-        found = await self._broker.queues().describe(_queue(request), end)
+        found = await self._broker.queues().describe(_queue_of(request), end)
         return pb.DescribeWorkResponse(
             ready=found.ready,
             leased=found.leased,
@@ -130,7 +132,7 @@ class QueueService:
             dead=found.dead,
             expired=found.expired,
             oldest_offset=found.oldest_offset,
-            workers=[_connected(worker, leased, terms) for worker, leased, terms in found.workers],
+            workers=[_encode_worker(worker, leased, terms) for worker, leased, terms in found.workers],
             reasons=found.reasons,
             settled=found.finished,
             full=found.is_full,
@@ -143,7 +145,7 @@ class QueueService:
             raise InvalidRequest(reason=f"state {request.state} is not supported")
         start = request.after + 1 if request.HasField("after") else 0
         found = await self._broker.queues().list_records(
-            _queue(request), state, start, request.limit, reason=request.reason
+            _queue_of(request), state, start, request.limit, reason=request.reason
         )
         return pb.ListWorkResponse(
             messages=[
@@ -159,8 +161,8 @@ class QueueService:
         )
 
     async def _change(self, request: pb.ChangeWorkRequest) -> pb.ChangeWorkResponse:
-        settle, reopen = map(_ranges, (request.settle, request.reopen))
-        found = await self._broker.queues().change(_queue(request), settle, reopen)
+        settle, reopen = map(_decode_ranges, (request.settle, request.reopen))
+        found = await self._broker.queues().change(_queue_of(request), settle, reopen)
         return pb.ChangeWorkResponse(settled=found.settled, reopened=found.reopened)
 
     # --- receipts -------------------------------------------------------------------------------------
@@ -175,41 +177,44 @@ class QueueService:
         )
         if seconds := read_wait_seconds():
             await asyncio.sleep(seconds)
-        leased, has_more = await self._broker.queues().receive(_queue(request), wanted)
+        leased, has_more = await self._broker.queues().receive(_queue_of(request), wanted)
         has_read(leased)
-        return pb.ReceiveResponse(leased=map(_leased, leased), has_more=has_more)
+        return pb.ReceiveResponse(leased=map(_encode_leased, leased), has_more=has_more)
 
     async def _settle(self, request: pb.SettleRequest) -> pb.SettleResponse:
         settlements = [
-            with_right(_settlement(each), request.topic_id, may_dead_letter) for each in request.settlements
+            with_dead_letter_right(_decode_settlement(each), request.topic_id, may_dead_letter)
+            for each in request.settlements
         ]
         if request.begin:
-            await self._broker.queues().begin(_queue(request), request.begin)
-        settled = await self._broker.queues().settle(_queue(request), settlements)
-        return pb.SettleResponse(settled=map(_settled, settled))
+            await self._broker.queues().begin(_queue_of(request), request.begin)
+        settled = await self._broker.queues().settle(_queue_of(request), settlements)
+        return pb.SettleResponse(settled=map(_encode_settled, settled))
 
     async def _extend(self, request: pb.ExtendRequest) -> pb.ExtendResponse:
         held = [(each.ticket, Range(each.start, each.end)) for each in request.held]
         lease_s = min(request.lease_ms / 1000, LEASE_SECONDS_MAX)
-        lost = await self._broker.queues().extend(_queue(request), held, lease_s)
+        lost = await self._broker.queues().extend(_queue_of(request), held, lease_s)
         return pb.ExtendResponse(lost=[pb.OffsetRange(start=start, end=end) for start, end in lost])
 
-    async def _join(self, request: pb.AcknowledgeInTransactionRequest) -> pb.AcknowledgeInTransactionResponse:
+    async def _acknowledge_in_transaction(
+        self, request: pb.AcknowledgeInTransactionRequest
+    ) -> pb.AcknowledgeInTransactionResponse:
         held = [(each.ticket, Range(each.start, each.end)) for each in request.held]
         transaction = Transaction(request.producer_id, request.producer_epoch)
-        lost = await self._broker.queues().join(_queue(request), transaction, held)
+        lost = await self._broker.queues().join(_queue_of(request), transaction, held)
         return pb.AcknowledgeInTransactionResponse(
             lost=[pb.OffsetRange(start=start, end=end) for start, end in lost]
         )
 
 
-def _queue(request: _OfQueue) -> Queue:
+def _queue_of(request: _OfQueue) -> Queue:
     if not request.group:
         raise InvalidRequest(reason="a queue needs a group")
     return Queue(request.group, request.topic_id, request.partition)
 
 
-def _connected(worker: str, leased: int, terms: Terms) -> pb.ConnectedWorker:
+def _encode_worker(worker: str, leased: int, terms: Terms) -> pb.ConnectedWorker:
     delays = None if terms.retries_s is None else [round(1000 * delay) for delay in terms.retries_s]
     return pb.ConnectedWorker(
         worker_id=worker,
@@ -223,11 +228,11 @@ def _connected(worker: str, leased: int, terms: Terms) -> pb.ConnectedWorker:
     )
 
 
-def _ranges(ranges: Iterable[pb.OffsetRange]) -> list[Range]:
+def _decode_ranges(ranges: Iterable[pb.OffsetRange]) -> list[Range]:
     return [Range(each.start, each.end) for each in ranges if each.start < each.end]
 
 
-def _take(session: WorkSession, request: pb.WorkRequest, client_id: str, address: str) -> None:
+def _handle_work_request(session: WorkSession, request: pb.WorkRequest, client_id: str, address: str) -> None:
     if request.HasField("worker"):
         worker = request.worker
         delays = [delay_ms / 1000 for delay_ms in worker.retries.delays_ms]
@@ -246,7 +251,7 @@ def _take(session: WorkSession, request: pb.WorkRequest, client_id: str, address
         work_start = Start(held, begin, start.redriven_only)
         session.start(start.handle, start.topic_id, start.partition, work_start)
     for handle, settlements in groupby(request.settlements, attrgetter("handle")):
-        session.settle(handle, [*map(_settlement, settlements)])
+        session.settle(handle, [*map(_decode_settlement, settlements)])
     if request.awaited:
         session.hurry(AWAITED_MS)
     elif request.settlements and not request.HasField("awaited"):
@@ -261,7 +266,7 @@ def _take(session: WorkSession, request: pb.WorkRequest, client_id: str, address
         session.done()
 
 
-def _settlement(message: pb.Settlement) -> Settlement:
+def _decode_settlement(message: pb.Settlement) -> Settlement:
     verdict = _VERDICTS.get(message.verdict)
     if verdict is None:
         raise InvalidRequest(reason=f"verdict {message.verdict} is not supported")
@@ -281,13 +286,13 @@ def _responses(session: WorkSession) -> Messages:
             yield None
             continue
         has_read(message.leased)
-        yield _response(message).SerializeToString()
+        yield _encode_response(message).SerializeToString()
 
 
-def _response(message: WorkMessage) -> pb.WorkResponse:
-    response = pb.WorkResponse(leased=map(_leased, message.leased), pong=message.pong)
+def _encode_response(message: WorkMessage) -> pb.WorkResponse:
+    response = pb.WorkResponse(leased=map(_encode_leased, message.leased), pong=message.pong)
     if message.settled:
-        response.settled.extend(map(_settled, message.settled))
+        response.settled.extend(map(_encode_settled, message.settled))
     for handle, error in message.ended:
         response.ended.add(handle=handle, error=error_detail(error))
     if message.redriven or message.missed:
@@ -296,7 +301,7 @@ def _response(message: WorkMessage) -> pb.WorkResponse:
     return response
 
 
-def _leased(leased: Leased) -> pb.LeasedMessages:
+def _encode_leased(leased: Leased) -> pb.LeasedMessages:
     lease = leased.lease
     return pb.LeasedMessages(
         handle=leased.handle,
@@ -313,7 +318,7 @@ def _leased(leased: Leased) -> pb.LeasedMessages:
     )
 
 
-def _settled(settled: Settled) -> pb.Settled:
+def _encode_settled(settled: Settled) -> pb.Settled:
     assert isinstance(settled.caller, int), "the number of the settlement"
     if not (settled.lost or settled.unknown or settled.dead):
         return pb.Settled(number=settled.caller)

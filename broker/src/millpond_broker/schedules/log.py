@@ -183,11 +183,11 @@ class ScheduledLog(MachineHost):
         while self.leader.high_watermark < end:
             if not self.is_leading:
                 raise NotLeader(topic=self.partition.name.topic, partition=self.partition.name.partition)
-            await self._change()
+            await self._wait_for_partition_change()
 
     async def wait_for_change(self) -> None:
         """Wait until the high watermark moves, or the leadership ends."""
-        await self._change()
+        await self._wait_for_partition_change()
 
     def records(self, offsets: Iterable[int]) -> dict[int, bytes]:
         """Return the records at these offsets, which must not be trimmed. They are committed, or are copies
@@ -229,14 +229,14 @@ class ScheduledLog(MachineHost):
 
     async def _restore(self) -> bool:
         while self.is_leading and not self.leader.can_report_offsets:
-            await self._change()
+            await self._wait_for_partition_change()
         if not self.is_leading:
             return False
         turn, machine = TimeSlice(self._clock), self.messages
         log = self.partition.leading()[0]
         end = log.log_end  # past the epoch's start if a host before this one failed in the same leadership
         while self.is_leading and self.leader.high_watermark < end:
-            await self._change()
+            await self._wait_for_partition_change()
         offset = max(self._restored_to, log.log_start)
         while self.is_leading and offset < end:
             for found in self.partition.read(offset, READ_BYTES):
@@ -254,7 +254,7 @@ class ScheduledLog(MachineHost):
 
     # --- trimming -------------------------------------------------------------------------------------
 
-    async def _snapshots(self) -> None:
+    async def _write_snapshots_when_due(self) -> None:
         patient_since, has_waited = self._clock.monotonic(), False
         while True:
             if self.messages.pending.backlog <= BACKLOG_MESSAGES:

@@ -173,10 +173,10 @@ class FetchSession:
             partition = self._partitions.find(topic_id, number)
             diverged_at = None if leader_epoch is None else partition.diverged_at(offset, leader_epoch)
         except MillpondError as error:
-            self._end(handle, error)
+            self._end_subscription(handle, error)
             return
         if diverged_at is not None:
-            self._end(handle, None, diverged_at)
+            self._end_subscription(handle, None, diverged_at)
             return
         subscription = Subscription(
             self, handle, partition, offset, is_uncommitted=is_uncommitted, follows=follows
@@ -224,7 +224,7 @@ class FetchSession:
         self._error = error
         self.wake()
 
-    def _end(
+    def _end_subscription(
         self,
         handle: int,
         error: MillpondError | None,
@@ -245,13 +245,13 @@ class FetchSession:
             raise self._error
         if self._input_ended:
             return None
-        fetched = self._collect() if self._ready or self._ends else []
+        fetched = self._collect_responses() if self._ready or self._ends else []
         if not (fetched or self._pong):
             return NOTHING
         pong, self._pong = self._pong, 0
         return FetchMessage(fetched, pong)
 
-    def _collect(self) -> list[Fetched]:
+    def _collect_responses(self) -> list[Fetched]:
         answers: list[Fetched] = []
         room_bytes = 0 if self.hold.is_on() else self._limits.chunk_bytes
         for _ in range(len(self._ready)):  # at most one turn per subscription and message
@@ -261,7 +261,7 @@ class FetchSession:
             subscription.is_ready = False
             if self._subscriptions.get(subscription.handle) is not subscription:
                 continue  # unsubscribed while it was waiting for its turn
-            answer = self._turn(subscription, min(room_bytes, self._credit_bytes))
+            answer = self._read_subscription(subscription, min(room_bytes, self._credit_bytes))
             if answer is not None:
                 answers.append(answer)
                 room_bytes -= len(answer.batches)
@@ -271,7 +271,7 @@ class FetchSession:
             self._has_room.set()
         return answers
 
-    def _turn(self, subscription: Subscription, bytes_max: int) -> Fetched | None:
+    def _read_subscription(self, subscription: Subscription, bytes_max: int) -> Fetched | None:
         """Read the next batches for one subscription; None if there is nothing to send."""
         partition = subscription.partition
         try:
@@ -293,7 +293,7 @@ class FetchSession:
                 if isinstance(error, OffsetOutOfRange)
                 else 0
             )
-            self._end(subscription.handle, error, hidden_offsets=hidden)
+            self._end_subscription(subscription.handle, error, hidden_offsets=hidden)
             return None
         if not stored:
             partition.watch(subscription)

@@ -99,8 +99,8 @@ class Backlog:
                 self._waiting.discard(waiter)
 
 
-class _Waiting:
-    """Implements `AckReceiver` for a batch that was appended, until its result is sent."""
+class _PendingBatch:
+    """A batch that was appended and waits for its acknowledgement. Implements `AckReceiver`."""
 
     __slots__ = (
         "append_time",
@@ -180,7 +180,7 @@ class ProduceSession:
 
     async def room(self) -> None:
         """Check the batches of the last message, and wait until the next message may be read."""
-        await self._check()
+        await self._validate_and_append()
         while (
             self._unanswered_bytes >= self._backlog.limits.stream_bytes_max
             or len(self._results) >= RESULTS_UNREAD_MAX
@@ -198,7 +198,7 @@ class ProduceSession:
         else:
             self._append(batch, acks, received_at)
 
-    async def _check(self) -> None:
+    async def _validate_and_append(self) -> None:
         """Check the waiting batches against their schemas, and append them. They stay in order, because the
         next message is read only afterwards (rule C2).
         """
@@ -222,10 +222,10 @@ class ProduceSession:
     ) -> None:
         if self._error is not None:
             return  # the end of the stream tells the client that the outcome of this batch is unknown
-        waiting: _Waiting | None = None
+        waiting: _PendingBatch | None = None
         size_bytes = len(batch.data)
         if acks is not Acks.NONE:
-            waiting = _Waiting(self, batch.id, size_bytes, received_at)
+            waiting = _PendingBatch(self, batch.id, size_bytes, received_at)
         try:
             if reason is not None:
                 raise reason
@@ -236,7 +236,7 @@ class ProduceSession:
             refused = self._metrics.refused
             refused[error.code] = refused.get(error.code, 0) + 1
             if acks is not Acks.NONE:
-                self._add(Result(batch.id, 0, error))
+                self._add_result(Result(batch.id, 0, error))
             return
         if waiting is None:
             return
@@ -245,8 +245,8 @@ class ProduceSession:
         waiting.received_ms = appended.at_ms - int(1000 * (waiting.appended_at - received_at))
         waiting.next_offset = appended.base_offset + (0 if appended.is_duplicate else appended.records)
         if appended.settled:
-            self._add(Result(batch.id, appended.base_offset, None, appended.append_time))
-            self._measure(waiting, None)
+            self._add_result(Result(batch.id, appended.base_offset, None, appended.append_time))
+            self._record_latency(waiting, None)
             return
         self._unanswered += 1
         self._unanswered_bytes += size_bytes
@@ -255,7 +255,7 @@ class ProduceSession:
     def refuse(self, batch_id: int, error: MillpondError) -> None:
         """Answer a batch with an error; nothing is written."""
         self._metrics.refused[error.code] = self._metrics.refused.get(error.code, 0) + 1
-        self._add(Result(batch_id, 0, error))
+        self._add_result(Result(batch_id, 0, error))
 
     def _partition_of(self, batch: Batch) -> Partition:
         if self.admit is not None:
@@ -263,7 +263,7 @@ class ProduceSession:
         check_not_internal(batch.topic_id)
         return self._partitions.find(batch.topic_id, batch.partition)
 
-    def settled(self, waiting: _Waiting, error: MillpondError | None) -> None:
+    def settled(self, waiting: _PendingBatch, error: MillpondError | None) -> None:
         """Record the result of a batch."""
         self._unanswered -= 1
         self._unanswered_bytes -= waiting.size_bytes
@@ -273,9 +273,9 @@ class ProduceSession:
         if not self._closed:
             self._results.append(Result(waiting.batch_id, waiting.base_offset, error, waiting.append_time))
             (self.wake if self._unanswered or error is not None else self.flush)()
-        self._measure(waiting, error)
+        self._record_latency(waiting, error)
 
-    def _measure(self, waiting: _Waiting, error: MillpondError | None) -> None:
+    def _record_latency(self, waiting: _PendingBatch, error: MillpondError | None) -> None:
         """Record the latency of a batch that was answered."""
         seconds = self._clock.monotonic() - waiting.received_at
         self._metrics.produce_seconds.observe(seconds)
@@ -292,7 +292,7 @@ class ProduceSession:
             )
         )
 
-    def _add(self, result: Result) -> None:
+    def _add_result(self, result: Result) -> None:
         self._results.append(result)
         self.wake()
 

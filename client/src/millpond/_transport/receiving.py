@@ -1,4 +1,4 @@
-"""Messages of work queues without a stream: each call goes to the leader of one partition."""
+"""Receives and settles queue messages with unary calls, each to the leader of one partition."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class QueuePartition(NamedTuple):
 
 
 class LeasedMessage(NamedTuple):
-    """A message that was received."""
+    """A received queue message, with the receipt for settling it."""
 
     record: Record[bytes | None, bytes | None]
     receipt: Receipt
@@ -73,16 +73,14 @@ class Settlement(NamedTuple):
 async def receive(
     connection: Connection, place: QueuePartition, messages_max: int, lease: float, deadline: Deadline
 ) -> list[LeasedMessage]:
-    """Take up to this many messages of a partition. They are the caller's for `lease` seconds; 0: as the
-    queue is set.
-    """
+    """Lease up to `messages_max` messages of a partition for `lease` seconds; 0 uses the queue's setting."""
     request = pb.ReceiveRequest(
         **place.fields(),
         messages_max=messages_max,
         lease_ms=round(1000 * lease),
         redriven_only=place.redriven_only,
     )
-    response = await _ask(connection, place.partition, "Receive", request, deadline)
+    response = await _call_leader(connection, place.partition, "Receive", request, deadline)
     taken: list[LeasedMessage] = []
     unread: list[Settlement] = []
     records: dict[int, Record[Any, Any]] = {}
@@ -90,7 +88,7 @@ async def receive(
         error = ""
         if leased.batches:
             try:
-                records = _records(place.partition, leased.batches)
+                records = _decode_records(place.partition, leased.batches)
             except (CorruptBatch, UnsupportedFormat) as refused:
                 records, error = {}, str(refused)
         for offset in range(leased.start, leased.end):
@@ -108,7 +106,7 @@ async def receive(
     return taken
 
 
-def _records(partition: TopicPartition, data: bytes) -> dict[int, Record[Any, Any]]:
+def _decode_records(partition: TopicPartition, data: bytes) -> dict[int, Record[Any, Any]]:
     found: dict[int, Record[Any, Any]] = {}
     view, at = memoryview(data), 0
     while at < len(view):
@@ -131,7 +129,7 @@ async def look(connection: Connection, places: Sequence[QueuePartition], deadlin
         while (left_s := connection.left_s(deadline)) > 0:
             wait_ms = round(1000 * min(left_s, POLL_SECONDS))
             request = pb.ReceiveRequest(**place.fields(), wait_ms=wait_ms, redriven_only=place.redriven_only)
-            answer = await _ask(
+            answer = await _call_leader(
                 connection, place.partition, "Receive", request, deadline, wait_s=wait_ms / 1000
             )
             if answer.has_more:
@@ -152,8 +150,8 @@ async def look(connection: Connection, places: Sequence[QueuePartition], deadlin
 async def settle(
     connection: Connection, partition: TopicPartition, outcomes: Sequence[Settlement], deadline: Deadline
 ) -> list[bool]:
-    """Settle messages of one group in one partition. For each, whether it was still the caller's, or was
-    settled before. The outcomes are durable.
+    """Durably settle messages of one group in one partition. Return a flag for each: False if its lease was
+    lost, True if it is settled now or was settled before.
     """
     first = outcomes[0].receipt
     request = pb.SettleRequest(
@@ -173,7 +171,7 @@ async def settle(
             for number, each in enumerate(outcomes)
         ],
     )
-    response = await _ask(connection, partition, "Settle", request, deadline)
+    response = await _call_leader(connection, partition, "Settle", request, deadline)
     lost = {settled.number for settled in response.settled if settled.lost}
     return [number not in lost for number in range(len(outcomes))]
 
@@ -196,8 +194,8 @@ async def extend(
         ],
         lease_ms=round(1000 * lease),
     )
-    response = await _ask(connection, partition, "Extend", request, deadline)
-    return [not _is_in(each.offset, response.lost) for each in receipts]
+    response = await _call_leader(connection, partition, "Extend", request, deadline)
+    return [not _is_in_ranges(each.offset, response.lost) for each in receipts]
 
 
 async def acknowledge_in_transaction(
@@ -207,8 +205,8 @@ async def acknowledge_in_transaction(
     transaction: tuple[int, int],
     deadline: Deadline,
 ) -> list[Receipt]:
-    """Messages of one group in one partition become part of a transaction, which has a producer id and an
-    epoch. Return those that were not the caller's any more.
+    """Add messages of one group and partition to a transaction, given as (producer id, epoch). Return the
+    receipts whose leases were lost.
     """
     first = receipts[0]
     producer_id, epoch = transaction
@@ -222,15 +220,15 @@ async def acknowledge_in_transaction(
         producer_id=producer_id,
         producer_epoch=epoch,
     )
-    response = await _ask(connection, partition, "AcknowledgeInTransaction", request, deadline)
-    return [each for each in receipts if _is_in(each.offset, response.lost)]
+    response = await _call_leader(connection, partition, "AcknowledgeInTransaction", request, deadline)
+    return [each for each in receipts if _is_in_ranges(each.offset, response.lost)]
 
 
-def _is_in(offset: int, ranges: Iterable[pb.OffsetRange]) -> bool:
+def _is_in_ranges(offset: int, ranges: Iterable[pb.OffsetRange]) -> bool:
     return any(part.start <= offset < part.end for part in ranges)
 
 
-async def _ask(
+async def _call_leader(
     connection: Connection,
     partition: TopicPartition,
     method: str,

@@ -73,7 +73,7 @@ class Handling:
 
     def has_caller(self, task: object, thread: int) -> bool:
         """Whether a handler runs in this task or thread."""
-        return self._handlers is not None and self._handlers.is_from_here(task, thread)
+        return self._handlers is not None and self._handlers.runs_handler_in(task, thread)
 
     @property
     def troubles(self) -> list[str]:

@@ -40,7 +40,7 @@ from millpond.wire.errors import (
     OperationTimeout,
 )
 from millpond.wire.ranges import Range
-from millpond_broker.core.queues.dead_letter_format import letter_batch
+from millpond_broker.core.queues.dead_letter_format import encode_dead_letters
 from millpond_broker.core.queues.lease_table import AWAY_SECONDS, LEADER_LEASE_SECONDS, LeaseTable
 from millpond_broker.core.queues.leases import Lease, Settled, Settlement, Terms, Verdict
 from millpond_broker.core.queues.machine import LoadProgress, StoreProgress
@@ -486,7 +486,7 @@ class Group:
                 continue
             is_busy = True
             if letters.posting is None:
-                letters.post_as(secrets.randbits(PRODUCER_ID_BITS))
+                letters.set_producer_id(secrets.randbits(PRODUCER_ID_BITS))
                 continue
             ((offset, again),) = found
             partition = self._home.lanes.at(number)
@@ -497,7 +497,7 @@ class Group:
                 continue
             for record in records:
                 if record.offset == offset:
-                    batch = letter_batch([(record, again)], self._name, letters.posting, _now_ms())
+                    batch = encode_dead_letters([(record, again)], self._name, letters.posting, _now_ms())
                     ticket = self._home.letters().append_once(batch)
                     for failure in self._home.commits.wait([] if ticket is None else [ticket]).values():
                         raise failure

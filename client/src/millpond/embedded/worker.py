@@ -18,7 +18,7 @@ from millpond._core.durations import Duration, in_seconds
 from millpond._core.timestamps import seconds
 from millpond._core.worker.messages import Message, reason_of
 from millpond._transport.own_loop import run_to_end
-from millpond._transport.runner.running import RunOptions, work_of
+from millpond._transport.runner.running import RunOptions, validate_run_arguments
 from millpond._transport.runner.termination import on_sigterm
 from millpond.embedded.handling import Handling
 from millpond.embedded.running import Begun
@@ -107,7 +107,7 @@ class Worker:
     def _prepare_handling(
         self, handler: Handler, grace: Duration, options: RunOptions
     ) -> tuple[Handling, Callable[[], Coroutine[Any, Any, None]]]:
-        work = work_of(handler, self._concurrency, self._time_limit, None, **options)
+        work = validate_run_arguments(handler, self._concurrency, self._time_limit, None, **options)
         handling = Handling(self._group, self._taker, partial(self._take_message, is_watched=False))
         running = partial(handling.run, work, seconds(grace, "grace"))
         self._handlings = [*(each for each in self._handlings if not each.has_ended), handling]

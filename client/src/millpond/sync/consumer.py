@@ -44,7 +44,7 @@ class Consumer(Closing, Generic[K, V]):
         if threading.get_ident() != self._owner:
             raise InvalidRequest(reason="a consumer belongs to the thread that made it; make one in each")
 
-    def _read(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def _read_with_callbacks(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Ask for records. `on_assign` and `on_lost` are called here, where they can use the client."""
         while True:
             try:
@@ -57,10 +57,10 @@ class Consumer(Closing, Generic[K, V]):
                 self._thread.call(call.undo)
                 raise
 
-    def _take(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """The same as `_read`, for a call that returns records. If an interrupt comes too late to cancel the
-        call, the program never gets its records: they are put back, and a group must not count them as
-        finished.
+    def _read_or_put_back(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """The same as `_read_with_callbacks`, for a call that returns records. If an interrupt comes too
+        late to cancel the call, the program never gets its records: they are put back, and a group must not
+        count them as finished.
         """
         inner = self._inner
         taken: Any = None
@@ -81,7 +81,7 @@ class Consumer(Closing, Generic[K, V]):
                     await inner.seek(topic, partition, offset=offset)
 
         try:
-            return self._read(noting)
+            return self._read_with_callbacks(noting)
         except BaseException as error:  # whatever a signal handler raises; re-raised
             if taken or not isinstance(error, Exception):
                 self._thread.finish(put_back)
@@ -97,7 +97,7 @@ class Consumer(Closing, Generic[K, V]):
         is_ready = at < inner._until and not (inner._has_group and inner._is_fenced())  # noqa: SLF001 - likewise
         if not is_ready or threading.get_ident() != self._owner:
             self._check()
-            if not self._read(inner._more):  # noqa: SLF001 - likewise
+            if not self._read_with_callbacks(inner._more):  # noqa: SLF001 - likewise
                 raise StopIteration
             at = hand.at
         hand.at = at + 1
@@ -107,7 +107,7 @@ class Consumer(Closing, Generic[K, V]):
         """Iterate over columns, the fastest way to read: `for batch in consumer.batches()`."""
         while True:
             self._check()
-            batch = self._take(self._inner._next_batch)  # noqa: SLF001 - one consumer with two surfaces
+            batch = self._read_or_put_back(self._inner._next_batch)  # noqa: SLF001 - one consumer with two surfaces
             if batch is None:
                 return
             yield batch
@@ -117,7 +117,7 @@ class Consumer(Closing, Generic[K, V]):
         seconds.
         """
         self._check()
-        return self._take(lambda: self._inner.poll(max_records, timeout))
+        return self._read_or_put_back(lambda: self._inner.poll(max_records, timeout))
 
     @property
     def finished(self) -> bool:
@@ -147,7 +147,7 @@ class Consumer(Closing, Generic[K, V]):
 
     @property
     def assignment(self) -> list[TopicPartition]:
-        """The partitions that are read now."""
+        """The partitions that this consumer currently reads."""
         self._check()
         return self._thread.call(lambda: self._inner.assignment)
 
@@ -174,12 +174,12 @@ class Consumer(Closing, Generic[K, V]):
         self._thread.run(seek)
 
     def pause(self, *partitions: TopicPartition) -> None:
-        """Return no records of these partitions until `resume`; without any, of all that are read now."""
+        """Return no records of these partitions until `resume`; with no arguments, pause all current ones."""
         self._check()
         self._thread.call(lambda: self._inner.pause(*partitions))
 
     def resume(self, *partitions: TopicPartition) -> None:
-        """Resume these partitions where they were paused; without any, resume all."""
+        """Resume these paused partitions; with no arguments, all."""
         self._check()
         self._thread.call(lambda: self._inner.resume(*partitions))
 

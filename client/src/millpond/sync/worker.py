@@ -41,10 +41,10 @@ class Worker(Closing, Generic[K, V]):
         self._run(lambda: self._inner.run(handler, grace, **options))
 
     def _run(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        with on_sigterm(self._begin_to_end):
+        with on_sigterm(self._stop_taking_messages):
             self._thread.run(work)
 
-    def _begin_to_end(self) -> None:
+    def _stop_taking_messages(self) -> None:
         with suppress(ClientClosed, ForkedClient):
             self._thread.call(self._inner._taking.end)  # noqa: SLF001 - one worker with two surfaces
 
@@ -71,7 +71,7 @@ class Worker(Closing, Generic[K, V]):
         return self._thread.run(lambda: self._inner.poll(max_messages, timeout))
 
     def close(self, timeout: Duration | None = None) -> None:
-        """Take no more messages, wait for handlers, and until all outcomes are durable; see
+        """Stop taking messages, wait for running handlers, and wait until all outcomes are durable; see
         `millpond.Worker.close`.
         """
         timeout = in_seconds(timeout)

@@ -162,7 +162,7 @@ def test_a_dead_letter_never_has_the_sequence_of_one_that_retention_removed():
     queue.connect()
     for lease in (queue.take()[0], queue.take()[0]):
         queue.settle(lease, Verdict.REJECT)
-    queue.table.letters.post_as(7)
+    queue.table.letters.set_producer_id(7)
     queue.store()
     first = queue.table.letters.next()
     queue.table.advance(1, 100)  # while the first one is being posted
@@ -177,7 +177,7 @@ def test_a_dead_letter_that_is_refused_does_not_hold_up_the_others():
     queue.connect()
     for lease in (queue.take()[0], queue.take()[0]):
         queue.settle(lease, Verdict.REJECT)
-    queue.table.letters.post_as(7)
+    queue.table.letters.set_producer_id(7)
     queue.store()
     letters = queue.table.letters
     letters.refused(letters.next())
@@ -196,7 +196,7 @@ def test_several_dead_letters_go_together_and_the_next_leader_posts_the_same_one
     for lease in [queue.take()[0] for _ in range(5)]:
         queue.settle(lease, Verdict.REJECT)
     letters = queue.table.letters
-    letters.post_as(7)
+    letters.set_producer_id(7)
     queue.store()
     letters.posted(letters.next(), together=3)
     queue.store()
@@ -217,7 +217,7 @@ def test_letters_that_wait_for_their_topic_do_not_keep_what_retention_has_remove
     queue.connect()
     for lease in [queue.take()[0] for _ in range(3)]:
         queue.settle(lease, Verdict.REJECT)
-    queue.table.letters.post_as(7)
+    queue.table.letters.set_producer_id(7)
     queue.store()
     queue.table.letters.posted(queue.table.letters.next(), together=2)
     queue.settle(queue.take()[0], Verdict.NACK)
@@ -236,7 +236,7 @@ def test_of_letters_that_are_refused_together_fewer_are_tried():
     for lease in [queue.take()[0] for _ in range(6)]:
         queue.settle(lease, Verdict.REJECT)
     letters = queue.table.letters
-    letters.post_as(7)
+    letters.set_producer_id(7)
     queue.store()
     letters.posted(letters.next(), together=5)
     tried = []

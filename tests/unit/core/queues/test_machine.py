@@ -12,7 +12,7 @@ from millpond_broker.core.queues.machine import (
     LoadProgress,
     QueueMachine,
     StoreProgress,
-    lost_from,
+    divergence_offset,
 )
 from millpond_broker.core.queues.messages import decode_reply, decode_request, encode_reply, encode_request
 from millpond_broker.core.queues.progress import Change, Redelivery
@@ -77,7 +77,7 @@ def test_what_the_log_has_lost_is_forgotten():
     ],
 )
 def test_logs_differ_from_where_their_epochs_end(before, now, log_end, lost):
-    assert lost_from(before, now, log_end) == lost
+    assert divergence_offset(before, now, log_end) == lost
 
 
 def test_a_deleted_group_begins_anew_under_a_later_load():

@@ -76,7 +76,7 @@ class Listed(NamedTuple):
     worker: str = ""
 
 
-def _none(_start: int, _end: int) -> int:
+def _no_hidden_offsets(_start: int, _end: int) -> int:
     return 0
 
 
@@ -85,7 +85,7 @@ def describe(
     now_ms: int,
     end: int | None = None,
     *,
-    count_hidden: Callable[[int, int], int] = _none,
+    count_hidden: Callable[[int, int], int] = _no_hidden_offsets,
 ) -> Description:
     """Describe the group's progress with the records before `end`. `count_hidden` returns how many offsets of
     a range are transaction markers or aborted records.
@@ -96,11 +96,11 @@ def describe(
     counted = Range(progress.head, _unsettled_end(table, end))
     is_open = OffsetSet(progress.settled.missing(*counted))
     dead = sum(progress.dead.values()) + len(letters)
-    for step in table.changes.unstored():
+    for step in table.changes.unstored_steps():
         dead += sum(step.dead.values())
         for part in step.settled:
             is_open.discard(*part)
-    busy = _not_ready(table, held, waiting, letters)
+    busy = _offsets_not_ready(table, held, waiting, letters)
     leased = sum(offset in counted for offset in held)
     free = (part for open_ in is_open for part in busy.missing(*open_))
     return Description(
@@ -154,7 +154,7 @@ def _settle(table: LeaseTable, records: OffsetSet) -> int:
     changes, progress = table.changes, table.changes.progress
     records.discard(table.high_watermark, OFFSET_MAX)
     if table.is_closed:
-        return _finish(table, records)
+        return _finish_dead_letters(table, records)
     records.discard(0, progress.head)
     for offset in table.letters.offsets():  # they may have been posted, without an answer
         records.discard(offset, offset + 1)
@@ -165,7 +165,7 @@ def _settle(table: LeaseTable, records: OffsetSet) -> int:
     return found.count
 
 
-def _finish(table: LeaseTable, records: OffsetSet) -> int:
+def _finish_dead_letters(table: LeaseTable, records: OffsetSet) -> int:
     """Mark dead letters as finished, whether or not they were reopened. Return how many."""
     changes = table.changes
     records.discard(0, table.log_start)
@@ -192,7 +192,7 @@ def _reopen(table: LeaseTable, records: OffsetSet) -> int:
         found.add(start, min(end, progress.head))
         for part in progress.settled.within(start, end):
             found.add(*part)
-    already = [progress.finished, *(step.reopened for step in changes.unstored())]
+    already = [progress.finished, *(step.reopened for step in changes.unstored_steps())]
     for part in [part for each in found for there in already for part in there.within(*each)]:
         found.discard(*part)
     for part in found:
@@ -222,23 +222,25 @@ def _unsettled_end(table: LeaseTable, end: int | None = None) -> int:
 
 
 def _held_and_waiting(table: LeaseTable, now_ms: int) -> tuple[dict[int, str], list[int]]:
-    """Return the held records and the waiting ones. In ordered delivery, workers hold the latter too."""
-    held, waiting = _holders_by_offset(table), _awaiting_retry(table, now_ms)
+    """Return the workers of leased records by offset, and the offsets that await a retry. In ordered delivery
+    a worker may hold a record that cannot start yet, which counts as waiting.
+    """
+    held, waiting = _holders_by_offset(table), _offsets_awaiting_retry(table, now_ms)
     if table.is_in_order:
         for offset in list(held):
-            known = table.changes.latest(offset)
+            known = table.changes.latest_redelivery(offset)
             if known is not None and known.due_ms > now_ms and not known.is_out:
                 del held[offset]
                 waiting.append(offset)
-        for offset in _blocked_by_key(table, held, waiting):
+        for offset in _offsets_blocked_by_key(table, held, waiting):
             del held[offset]
             waiting.append(offset)
         waiting.sort()
     return held, waiting
 
 
-def _blocked_by_key(table: LeaseTable, held: Mapping[int, str], waiting: Sequence[int]) -> list[int]:
-    """Records that their worker cannot start, because an earlier one with the same key waits (rule Q7)."""
+def _offsets_blocked_by_key(table: LeaseTable, held: Mapping[int, str], waiting: Sequence[int]) -> list[int]:
+    """Return the leased offsets that cannot start, because an earlier record awaits a retry (rule Q7)."""
     if not waiting or not held:
         return []
     first: dict[object, int] = {}
@@ -272,14 +274,14 @@ def _holders_by_offset(table: LeaseTable) -> dict[int, str]:
     return held
 
 
-def _awaiting_retry(table: LeaseTable, now_ms: int) -> list[int]:
+def _offsets_awaiting_retry(table: LeaseTable, now_ms: int) -> list[int]:
     """Records that wait for their next attempt."""
     known = {
         offset: entry
         for offset, entry in table.changes.progress.again.items()
         if offset in table.waiting or offset in table.doubtful
     }
-    for step in table.changes.unstored():
+    for step in table.changes.unstored_steps():
         known |= step.again
     return sorted(
         offset
@@ -288,10 +290,10 @@ def _awaiting_retry(table: LeaseTable, now_ms: int) -> list[int]:
     )
 
 
-def _not_ready(table: LeaseTable, *parts: Iterable[int]) -> OffsetSet:
-    """Return these offsets, and those that are settled by a step that is not stored yet."""
+def _offsets_not_ready(table: LeaseTable, *parts: Iterable[int]) -> OffsetSet:
+    """Return the offsets in `parts`, plus those that are settled by a step that is not stored yet."""
     found = OffsetSet((offset, offset + 1) for part in parts for offset in sorted(part))
-    for step in table.changes.unstored():
+    for step in table.changes.unstored_steps():
         for records in step.settled:
             found.add(*records)
     return found
@@ -328,16 +330,16 @@ def _list_in_state(
                 Range(max(start, table.log_start), table.high_watermark), progress.finished, is_open
             )
         case State.READY if has_failed:  # failed records are a few among millions
-            busy = _not_ready(table, held, waiting, letters)
+            busy = _offsets_not_ready(table, held, waiting, letters)
             offsets = (at for at in sorted(progress.again) if at not in busy and progress.is_open(at))
         case State.READY:
-            busy = _not_ready(table, held, waiting, letters)
+            busy = _offsets_not_ready(table, held, waiting, letters)
             offsets = _offsets_in_neither(
                 Range(max(start, progress.head), _unsettled_end(table)), progress.settled, busy
             )
     for offset in offsets:
         if offset >= start:
-            entry = table.changes.latest(offset) or Redelivery(0)
+            entry = table.changes.latest_redelivery(offset) or Redelivery(0)
             yield Listed(
                 offset,
                 entry.failures,

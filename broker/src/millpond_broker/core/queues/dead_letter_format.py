@@ -14,7 +14,7 @@ REASON_CHARACTERS_MAX: Final = 1000
 Message = Record[bytes | None, bytes | None]
 
 
-def letter_batch(
+def encode_dead_letters(
     letters: Sequence[tuple[Message, Redelivery]], group: str, posting: Posting, now_ms: int
 ) -> Batch:
     """Return dead letters as one batch. With the same `posting`, a log detects a repeated batch."""
@@ -23,12 +23,12 @@ def letter_batch(
         [message.value for message, _ in letters],
         now_ms,
         keys=None if all(key is None for key in keys) else keys,
-        headers=[_headers(message, group, again) for message, again in letters],
+        headers=[_dead_letter_headers(message, group, again) for message, again in letters],
         producer=Producer(posting.producer_id, 0, posting.sequence),
     )
 
 
-def _headers(message: Message, group: str, again: Redelivery) -> Headers:
+def _dead_letter_headers(message: Message, group: str, again: Redelivery) -> Headers:
     why = {
         "group": group,
         "topic": message.topic,

@@ -28,7 +28,7 @@ class ProgressLoaded(NamedTuple):
 
 
 class ProgressChanged(NamedTuple):
-    """A step of the partition's leader: `progress.Change` in columns."""
+    """One stored step of a queue's progress: a `progress.Change`, with its lists flattened into tuples."""
 
     group: str
     topic_id: str
@@ -75,14 +75,14 @@ class ProgressExtended(NamedTuple):
 
 
 class ProgressDeleted(NamedTuple):
-    """The group or the topic was deleted."""
+    """A queue's progress was deleted, together with its group or topic."""
 
     group: str
     topic_id: str
 
 
 class LoadReached(NamedTuple):
-    """In a snapshot: loads up to this one were used, maybe by groups that are deleted."""
+    """The highest load number used so far. Snapshots keep it, since its group may have been deleted."""
 
     load: int
 

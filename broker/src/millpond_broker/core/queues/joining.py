@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 
 from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.lease_table import LeaseTable
-from millpond_broker.core.queues.leases import Settled, Settlement, Tried, Verdict
+from millpond_broker.core.queues.leases import AttemptHistory, Settled, Settlement, Verdict
 from millpond_broker.core.queues.progress import Redelivery
 from millpond_broker.core.transactions.log import Transaction
 
@@ -28,23 +28,25 @@ def join(
         for part, tried in [*table.take_back(ticket, records), *_held_by_receipt(table, ticket, records)]:
             lost.discard(*part)
             entry = Redelivery(ticket, 0, tried.failures, tried.deaths, is_out=True, transaction=transaction)
-            changes.again(part, entry)
+            changes.set_redelivery(part, entry)
             table.receipts.add(part, ticket, math.inf)
     changes.pending.answers.append(Settled(caller, tuple(lost)))
 
 
-def _held_by_receipt(table: LeaseTable, ticket: int, records: Range) -> Iterator[tuple[Range, Tried]]:
+def _held_by_receipt(
+    table: LeaseTable, ticket: int, records: Range
+) -> Iterator[tuple[Range, AttemptHistory]]:
     for part in table.receipts.held(ticket, records):
-        known = table.changes.latest(part.start)
+        known = table.changes.latest_redelivery(part.start)
         assert known is not None, "it is out"
-        yield part, Tried(known.failures, known.deaths)
+        yield part, AttemptHistory(known.failures, known.deaths)
 
 
 def joined(table: LeaseTable) -> dict[Transaction, list[tuple[int, Range]]]:
     """Return the tickets and offset ranges of the messages that each transaction has taken over."""
     found: dict[Transaction, list[tuple[int, Range]]] = {}
     for offset in sorted(table.receipts.joined):
-        known = table.changes.latest(offset)
+        known = table.changes.latest_redelivery(offset)
         if known is not None and known.transaction is not None:
             messages = found.setdefault(Transaction(*known.transaction), [])
             messages.append((known.ticket, Range(offset, offset + 1)))
@@ -60,9 +62,9 @@ def end(
     messages = joined(table).get(transaction, [])
     verdict = Verdict.ACK if is_committed else Verdict.RELEASE
     for ticket, records in messages:
-        known = table.changes.latest(records.start)
+        known = table.changes.latest_redelivery(records.start)
         assert known is not None, "it is out"
         table.receipts.end(records)
-        tried = Tried(known.failures, known.deaths)
+        tried = AttemptHistory(known.failures, known.deaths)
         table.outcomes.conclude(Settlement(caller, ticket, records, verdict), [records], tried, now_ms)
     return len(messages)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
-from millpond_broker.core.queues.leases import Held, Lease, Settlement, Terms, Tried, Worker
+from millpond_broker.core.queues.leases import AttemptHistory, Held, Lease, Settlement, Terms, Worker
 from millpond_broker.core.queues.order import SUSPECT_DEATHS, begun
 from millpond_broker.core.queues.outcomes import Outcomes
 from millpond_broker.core.queues.pending_changes import Death, PendingChanges
@@ -44,7 +44,7 @@ _NEVER_LEASED: Final = Redelivery(0)
 
 
 class LeaseTable:
-    """One queue group in one partition, for as long as one leadership lasts."""
+    """Tracks which worker holds which record, for one queue group in one partition and one leader epoch."""
 
     def __init__(
         self,
@@ -105,7 +105,7 @@ class LeaseTable:
         """Ordered workers that must reconnect, because records were taken from them or the order changed."""
         self._look_at = now
         """The earliest time at which a worker may have been silent or disconnected for too long."""
-        self._move_to(self._next)  # an administrator may have settled the records that follow
+        self._advance_next_offset(self._next)  # an administrator may have settled the records that follow
         self._ahead = AHEAD_MIN
         self._ahead_since = now, self._next
 
@@ -129,9 +129,9 @@ class LeaseTable:
             for part in gone:
                 self.doubtful.discard(*part)
                 self.receipts.end(part)
-            self._move_to(log_start)
+            self._advance_next_offset(log_start)
 
-    def _move_to(self, offset: int) -> None:
+    def _advance_next_offset(self, offset: int) -> None:
         """Advance the next offset to lease to at least `offset`, and past any settled records there."""
         self._next = max(self._next, offset)
         settled = self._progress.settled
@@ -143,9 +143,9 @@ class LeaseTable:
     def _discard_waiting(self, records: OffsetSet) -> None:
         """Cancel redeliveries. Ordered workers must reconnect: their messages may wait for one of these."""
         if self.waiting.discard(records):
-            self._interrupt()
+            self._interrupt_ordered_workers()
 
-    def _interrupt(self) -> None:
+    def _interrupt_ordered_workers(self) -> None:
         if self.is_in_order:
             self.interrupted.update((name, None) for name, worker in self.workers.items() if worker.held)
 
@@ -165,8 +165,8 @@ class LeaseTable:
                     held.left.discard(*part)
                 if lost and self.is_in_order:
                     self.interrupted[name] = None
-                self._close(worker, held)
-        self._move_to(self._progress.head)
+                self._remove_lease_if_empty(worker, held)
+        self._advance_next_offset(self._progress.head)
 
     @property
     def is_closed(self) -> bool:
@@ -210,7 +210,7 @@ class LeaseTable:
         if self.is_new and begin is not None:
             self.changes.pending.settled.append(Range(self._progress.head, max(self._progress.head, begin)))
             self._progress.drop_before(begin)
-            self._move_to(begin)
+            self._advance_next_offset(begin)
         self.is_new = self.is_new and redriven_only
         known = self.workers.get(worker)
         if known is None:
@@ -218,23 +218,23 @@ class LeaseTable:
             self.members += 1
         known.away_since, known.silent_since = None, now
         known.terms, known.redriven_only = terms, redriven_only
-        self._arrange()
+        self._update_delivery_order()
         self._look_at = min(self._look_at, now + self.silence_s)
         named: dict[int, OffsetSet] = {}
         for ticket, records in holds:
             named.setdefault(ticket, OffsetSet()).add(*records)
-            self._adopt(known, ticket, records)
+            self._reclaim_doubtful_records(known, ticket, records)
         for held in list(known.held.values()):
             of_it = named.get(held.lease.ticket, OffsetSet())
             for part in list(held.left):
                 for missing in list(of_it.missing(*part)):
                     self._give_back(held, missing)
-            self._close(known, held)
+            self._remove_lease_if_empty(known, held)
         if self.owner == worker:
             self.owner = None  # the records that it did not reclaim must go first
         self.look_ahead(now)
 
-    def _adopt(self, worker: Worker, ticket: int, records: Range) -> None:
+    def _reclaim_doubtful_records(self, worker: Worker, ticket: int, records: Range) -> None:
         for part in list(self.doubtful.within(*records)):
             for offset in range(*part):
                 before = self._progress.again.get(offset)
@@ -254,8 +254,8 @@ class LeaseTable:
             known.away_since = now
             self._look_at = min(self._look_at, now + AWAY_SECONDS)
 
-    def stood_still(self, seconds: float) -> None:
-        """Discount `seconds` during which no worker could reconnect or be heard (rule Q3)."""
+    def extend_deadlines(self, seconds: float) -> None:
+        """Extend the workers' deadlines by `seconds`, in which none could reach this broker (rule Q3)."""
         self._doubtful_until += seconds
         for worker in self.workers.values():
             worker.silent_since += seconds
@@ -263,7 +263,7 @@ class LeaseTable:
                 worker.away_since += seconds
 
     def admit(self, *, redriven_only: bool) -> bool:
-        """Admit a caller without a stream. Return whether it can get messages, as in `connect` and `take`."""
+        """Register a receive call that has no stream, and return whether it may get messages now."""
         self.is_new = self.is_new and redriven_only
         return not self.settings.is_paused and (self.is_closed or not redriven_only)
 
@@ -274,10 +274,10 @@ class LeaseTable:
         for held in [] if known is None else known.held.values():
             for part in list(held.left):
                 self._give_back(held, part, now_ms)
-        self._arrange()
+        self._update_delivery_order()
 
     def renew(self, worker: str, now: float) -> bool:
-        """Renew all leases of a worker. Returns False if `tick` has already given the worker up."""
+        """Renew all leases of a worker. Return False if `tick` has already expired the worker."""
         if (known := self.workers.get(worker)) is None:
             return False
         known.silent_since = now
@@ -285,12 +285,12 @@ class LeaseTable:
 
     @property
     def lease_s(self) -> float:
-        """How long a message belongs to the holder of its receipt."""
+        """The default duration, in seconds, of a lease that is handed out with a receipt."""
         return self.settings.lease_ms / 1000
 
     @property
     def silence_s(self) -> float:
-        """How long a worker may be silent. It renews all its leases at once, every few seconds."""
+        """The seconds without a ping after which a worker loses its leases. Pings are seconds apart."""
         return max(self.lease_s, SILENCE_SECONDS_MIN)
 
     # --- order (rule Q7) ------------------------------------------------------------------------------
@@ -302,9 +302,9 @@ class LeaseTable:
                 self.interrupted[name] = None  # so that it drops messages queued in the old order
         self.settings = self.outcomes.settings = settings
         self._look_at = 0.0  # leases may be shorter now
-        self._arrange()
+        self._update_delivery_order()
 
-    def _arrange(self) -> None:
+    def _update_delivery_order(self) -> None:
         """Deliver in order if the queue's settings or any one worker ask for it."""
         wants_order = any(worker.terms.is_in_order for worker in self.workers.values())
         self.is_in_order = wants_order or self.settings.order != "none"
@@ -312,7 +312,7 @@ class LeaseTable:
 
     @property
     def is_free(self) -> bool:
-        """Whether another worker can have the partition: nothing is leased, or about to be given back."""
+        """Whether another worker can take over the partition: no record is leased or about to be released."""
         return self._is_free_for(None)
 
     def has_waiting(self, until: float) -> bool:
@@ -329,16 +329,16 @@ class LeaseTable:
         return any(held.lease.records.end > first[0] for held in worker.held.values())
 
     def _is_free_for(self, one: Worker | None) -> bool:
-        if self.doubtful or len(self.receipts) or self._is_giving_back:
+        if self.doubtful or len(self.receipts) or self._has_unstored_redeliveries:
             return False
         return not any(worker.held for worker in self.workers.values() if worker is not one)
 
     @property
-    def _is_giving_back(self) -> bool:
-        return any(step.again for step in self.changes.unstored())
+    def _has_unstored_redeliveries(self) -> bool:
+        return any(step.again for step in self.changes.unstored_steps())
 
-    def _room_in_order(self, name: str, worker: Worker, now: float) -> int:
-        """How many records a worker can get now."""
+    def _ordered_capacity(self, name: str, worker: Worker, now: float) -> int:
+        """Return how many records a worker can get in ordered delivery. It becomes the owner if it may."""
         if self.owner != name and not self._is_free_for(worker):
             return 0
         self.owner = name
@@ -347,7 +347,7 @@ class LeaseTable:
         # This worker does not support ordering, but keeps the order if it gets one record at a time.
         first = self.waiting.first()
         is_due = first is None or first[1] <= now
-        return 1 if is_due and not worker.held and not self._is_giving_back else 0
+        return 1 if is_due and not worker.held and not self._has_unstored_redeliveries else 0
 
     # --- leases ---------------------------------------------------------------------------------------
 
@@ -365,9 +365,9 @@ class LeaseTable:
         if self.settings.is_paused:
             return 0
         again = len(self.waiting) if self.waiting.next_at <= now else 0
-        return again + self._new(self.high_watermark)
+        return again + self._count_leasable_new_records(self.high_watermark)
 
-    def _new(self, end: int) -> int:
+    def _count_leasable_new_records(self, end: int) -> int:
         """How many records below `end` that were never leased can be leased now."""
         if end <= self._next or self.is_closed:
             return 0
@@ -384,10 +384,12 @@ class LeaseTable:
         if known.redriven_only and not self.is_closed:
             return []  # the group consumes all dead letters, not only redriven ones
         if self.is_in_order:
-            records_max = min(records_max, self._room_in_order(worker, known, now))
+            records_max = min(records_max, self._ordered_capacity(worker, known, now))
         leases, order = [], known.terms.order_with(self.settings.order)
         for records, entry, wait_s in self.pick(records_max, now, end):
-            tried = Tried(entry.failures, entry.deaths, known.terms.retries_s, known.terms.may_dead_letter)
+            tried = AttemptHistory(
+                entry.failures, entry.deaths, known.terms.retries_s, known.terms.may_dead_letter
+            )
             is_last = self.outcomes.is_last(tried)
             ticket = self.changes.new_ticket()
             lease = Lease(ticket, records, entry.failures, entry.deaths, wait_s, is_last, order)
@@ -406,23 +408,25 @@ class LeaseTable:
                 picked.append((Range(offset, offset + 1), entry, max(0.0, due_at - now)))
                 records_max -= 1
         start, settled = self._next, self._progress.settled
-        end = start + min(records_max, self._new(self.high_watermark if end is None else end))
+        end = start + min(
+            records_max, self._count_leasable_new_records(self.high_watermark if end is None else end)
+        )
         for part in settled.within(start, end) if settled.count else ():
             end = part.start
             break
         if end > start:
-            self._move_to(end)
+            self._advance_next_offset(end)
             picked.append((Range(start, end), _NEVER_LEASED, 0.0))
         return picked
 
     def look_ahead(self, now: float) -> None:
         """Advance the stored `leased_to` before leasing reaches it, and give tickets to reopened records."""
         if self._progress.reopened.count:
-            self._open_again()
+            self._assign_tickets_to_reopened()
         needed = self._next + self._ahead // 2
         if needed <= self._progress.leased_to or self.is_closed:
             return
-        if needed > max(step.leased_to for step in self.changes.unstored()):
+        if needed > max(step.leased_to for step in self.changes.unstored_steps()):
             since, leased = self._ahead_since
             pace = (self._next - leased) / max(now - since, 0.001)
             is_reached = self._next >= self._progress.leased_to
@@ -431,51 +435,51 @@ class LeaseTable:
             self._ahead_since = now, self._next
             self.changes.pending.leased_to = self._next + self._ahead
 
-    def _open_again(self) -> None:
-        """Give reopened records new tickets before they are leased, which void all their earlier ones."""
+    def _assign_tickets_to_reopened(self) -> None:
+        """Give reopened records new tickets before they are leased, which voids their earlier tickets."""
         room = min(REOPENED_MAX, OPEN_MAX - self.unsettled)
         if len(self.waiting) >= REOPENED_MAX or any(
-            self._opened_last in step.again for step in self.changes.unstored()
+            self._opened_last in step.again for step in self.changes.unstored_steps()
         ):
             return
         for start, end in self._progress.reopened:
             if room <= 0:
                 break
             records = Range(start, min(end, start + room))
-            self.changes.again(records, Redelivery(self.changes.new_ticket()))
+            self.changes.set_redelivery(records, Redelivery(self.changes.new_ticket()))
             room -= records.end - records.start
             self._opened_last = records.end - 1
 
     # --- outcomes -------------------------------------------------------------------------------------
 
     def settle(self, worker: str, settlement: Settlement, now_ms: int) -> None:
-        """Accept a worker's outcome. The answer appears in `book.answers` once the outcome is stored."""
+        """Accept a worker's outcome. The answer appears in `changes.answers` once the outcome is stored."""
         known = self.workers.get(worker)
         held = None if known is None else known.held.get(settlement.ticket)
         if known is None or held is None:
-            self.outcomes.conclude(settlement, [], Tried(0, 0), now_ms)
+            self.outcomes.conclude(settlement, [], AttemptHistory(0, 0), now_ms)
             return
         parts = held.left.pop(settlement.records)
-        self._close(known, held)
-        tried = Tried(held.lease.failures, held.lease.deaths, known.terms.retries_s)
+        self._remove_lease_if_empty(known, held)
+        tried = AttemptHistory(held.lease.failures, held.lease.deaths, known.terms.retries_s)
         self.outcomes.conclude(settlement, parts, tried, now_ms)
 
-    def take_back(self, ticket: int, records: Range) -> list[tuple[Range, Tried]]:
+    def take_back(self, ticket: int, records: Range) -> list[tuple[Range, AttemptHistory]]:
         """Take these records of a lease from their worker, and return them with their history."""
         found = []
         for worker in self.workers.values():
             if (held := worker.held.get(ticket)) is not None:
-                tried = Tried(held.lease.failures, held.lease.deaths)
+                tried = AttemptHistory(held.lease.failures, held.lease.deaths)
                 found = [(part, tried) for part in held.left.pop(records)]
-                self._close(worker, held)
+                self._remove_lease_if_empty(worker, held)
                 break
         return found
 
     def _give_back(self, held: Held, records: Range, due_ms: int = 0) -> None:
         held.left.discard(*records)
-        self.outcomes.give_back(records, Tried(held.lease.failures, held.lease.deaths), due_ms)
+        self.outcomes.give_back(records, AttemptHistory(held.lease.failures, held.lease.deaths), due_ms)
 
-    def _close(self, worker: Worker, held: Held) -> None:
+    def _remove_lease_if_empty(self, worker: Worker, held: Held) -> None:
         if not held.left.count:
             worker.held.pop(held.lease.ticket, None)
 
@@ -484,12 +488,12 @@ class LeaseTable:
     def tick(self, now: float, now_ms: int) -> None:
         """Expire lost or silent workers, overdue receipts, and the wait for an earlier leader's workers."""
         if now >= self._look_at:
-            self._end_leases(now, now_ms)
-        for offset in self.receipts.late(now):
+            self._expire_workers(now, now_ms)
+        for offset in self.receipts.pop_expired(now):
             may_dead_letter = offset not in self.receipts.not_to_dead_letter
             self.receipts.not_to_dead_letter.discard(offset)
-            if (entry := self.changes.latest(offset)) is not None:
-                tried = Tried(entry.failures, entry.deaths, may_dead_letter=may_dead_letter)
+            if (entry := self.changes.latest_redelivery(offset)) is not None:
+                tried = AttemptHistory(entry.failures, entry.deaths, may_dead_letter=may_dead_letter)
                 self.outcomes.fail(Range(offset, offset + 1), tried, now_ms, "it was not settled in time")
         if self.doubtful and now >= self._doubtful_until:
             for part in self.doubtful:
@@ -500,8 +504,8 @@ class LeaseTable:
         if self._progress.reopened and self.workers:
             self.look_ahead(now)
 
-    def _end_leases(self, now: float, now_ms: int) -> None:
-        """Give up workers that are silent or disconnected for too long, and schedule the next check."""
+    def _expire_workers(self, now: float, now_ms: int) -> None:
+        """Remove workers that were silent or disconnected for too long, and schedule the next check."""
         self._look_at = now + self.silence_s
         for name, worker in list(self.workers.items()):
             ends = worker.silent_since + self.silence_s
@@ -516,13 +520,13 @@ class LeaseTable:
             self._free_dead_workers_records(
                 worker, now_ms, "the lease ran out" if is_silent else "the worker was lost"
             )
-        self._arrange()
+        self._update_delivery_order()
 
     def _free_dead_workers_records(self, worker: Worker, now_ms: int, reason: str) -> None:
         """Free a dead worker's records. Only those that it may have started count a failure (rule Q6)."""
-        can_have_begun = self._possibly_started(worker, now_ms)
+        can_have_begun = self._possibly_started_offsets(worker, now_ms)
         for held in worker.held.values():
-            tried = Tried(
+            tried = AttemptHistory(
                 held.lease.failures, held.lease.deaths, worker.terms.retries_s, worker.terms.may_dead_letter
             )
             for part in list(held.left):
@@ -531,10 +535,12 @@ class LeaseTable:
                 for untouched in can_have_begun.missing(*part):
                     self._give_back(held, untouched)
 
-    def _possibly_started(self, worker: Worker, now_ms: int) -> OffsetSet:
+    def _possibly_started_offsets(self, worker: Worker, now_ms: int) -> OffsetSet:
         if self.is_in_order:
             is_strict = "strict" in (self.settings.order, worker.terms.order)
-            offsets = begun(worker, self.changes.latest, self.key_of, is_strict=is_strict, now_ms=now_ms)
+            offsets = begun(
+                worker, self.changes.latest_redelivery, self.key_of, is_strict=is_strict, now_ms=now_ms
+            )
             return OffsetSet((offset, offset + 1) for offset in offsets)
         found, count, has_suspect = OffsetSet(), worker.terms.concurrency, False
         for held in worker.held.values():
@@ -568,7 +574,7 @@ class LeaseTable:
         return self.changes.pending.leased_to > 0 and self._progress.leased_to <= self._next
 
     def next_change(self) -> Change | None:
-        """The next step to store: see `PendingChanges.changes`."""
+        """Return the next change to store at the coordinator, or None; see `PendingChanges.next_change`."""
         return self.changes.next_change()
 
     def stored(self, now: float, now_ms: int) -> Sequence[Death]:
@@ -576,12 +582,12 @@ class LeaseTable:
         step = self.changes.stored()
         for offset, entry in step.again.items():
             if offset not in self._progress.again:  # retention has removed the message meanwhile
-                self._interrupt()
+                self._interrupt_ordered_workers()
                 continue
             if entry.is_dead:
                 self.letters.add(offset, entry)
             elif not entry.is_out:
                 self.waiting.add(offset, now + (entry.due_ms - now_ms) / 1000)
-        self._move_to(self._progress.head)
+        self._advance_next_offset(self._progress.head)
         self.advance(self.log_start, self.high_watermark)
         return step.deaths

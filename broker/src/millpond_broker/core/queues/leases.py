@@ -59,7 +59,7 @@ class Settlement(NamedTuple):
 
 
 class Settled(NamedTuple):
-    """The answer to a `Settlement`."""
+    """The confirmation that a `Settlement` is stored, with the records to which it did not apply."""
 
     caller: object
     lost: Sequence[Range] = ()
@@ -79,7 +79,7 @@ class Changed(NamedTuple):
 
 
 class Received(NamedTuple):
-    """Records for a caller without a stream. Any client that has their tickets can settle them."""
+    """The answer to a receive call: its leases. Any client that has their tickets can settle the records."""
 
     caller: object
     leases: Sequence[Lease]
@@ -88,7 +88,7 @@ class Received(NamedTuple):
 Answer = Settled | Changed | Received
 
 
-class Tried(NamedTuple):
+class AttemptHistory(NamedTuple):
     """The history of a leased record, and the retry policy that applies to it."""
 
     failures: int
@@ -129,20 +129,20 @@ class Terms(NamedTuple):
     """Whether the worker has the right to make dead letters. The broker sets this, not the worker."""
 
     def order_with(self, of_queue: str) -> str:
-        """The order that the worker keeps in a queue whose setting is `of_queue`."""
+        """Return the ordering that applies to this worker in a queue whose `order` setting is `of_queue`."""
         if of_queue == "none" or not self.follows_order:
             return self.order
         return max(self.order, of_queue, key=ORDERS.index)
 
     @property
     def is_in_order(self) -> bool:
-        """Whether the worker asks for an order."""
+        """Whether the worker asks for ordered delivery."""
         return self.order != "none"
 
 
 @dataclass(slots=True, eq=False)
 class Worker:
-    """A worker that has connected, and has not been given up."""
+    """The broker's state of one worker, from its first connection until it leaves or expires."""
 
     terms: Terms
     silent_since: float

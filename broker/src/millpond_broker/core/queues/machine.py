@@ -1,4 +1,4 @@
-"""The coordinator's part of work queues, as a replicated state machine: what leaders store (rule Q1).
+"""The state machine in which a coordinator stores the progress of work queues (rule Q1).
 
 A partition's leader loads the state of a group when it begins to deliver, and stores each change of it in
 numbered steps. After a later load, by the next leader, steps of the earlier one are refused.
@@ -28,7 +28,9 @@ Key = tuple[str, str, int]
 
 
 class LoadProgress(NamedTuple):
-    """A leader begins to deliver. The reply is `Loaded`. Raises NotLeader if a later leader has loaded."""
+    """A leader's request for a group's progress, before it delivers. The reply is `Loaded`. Raises NotLeader
+    if a later leader has loaded it.
+    """
 
     key: Key
     epochs: Sequence[tuple[int, int]]
@@ -37,14 +39,16 @@ class LoadProgress(NamedTuple):
 
 
 class Loaded(NamedTuple):
-    """The number of a load, and a copy of the state that the leader owns."""
+    """The reply to `LoadProgress`: the number of this load, and a copy of the progress for the leader."""
 
     load: int
     progress: Progress
 
 
 class StoreProgress(NamedTuple):
-    """The next step of a leader, or the last one again. Raises NotLeader if another one has loaded since."""
+    """A leader's request to store a change; repeating the last step is harmless. Raises NotLeader if another
+    leader has loaded the progress since.
+    """
 
     key: Key
     load: int
@@ -66,7 +70,7 @@ class DeleteProgress(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Stored:
+class _StoredProgress:
     load: int = 0
     step: int = 0
     epochs: tuple[tuple[int, int], ...] = ()
@@ -79,18 +83,18 @@ class QueueMachine:
     codec = e.CODEC
 
     def __init__(self) -> None:
-        self._stored: dict[Key, _Stored] = {}
+        self._stored: dict[Key, _StoredProgress] = {}
         self._load = 0
 
     def decide(self, request: Any, _now_ms: int) -> Decision:
-        """Implements `coordination.StateMachine`."""
+        """Return the events and the reply for a request, without changing the state."""
         try:
             return self._deciders[type(request)](self, request)
         except MillpondError as error:
             return Decision(reply=error)
 
     def apply(self, event: Event) -> None:
-        """Implements `coordination.StateMachine`."""
+        """Apply one event to the stored progress."""
         self._appliers[type(event)](self, event)
 
     def topics(self) -> set[tuple[str, str]]:
@@ -100,14 +104,14 @@ class QueueMachine:
     # --- deciding -------------------------------------------------------------------------------------
 
     def _decide_load(self, request: LoadProgress) -> Decision:
-        stored = self._stored.get(request.key, _Stored())
+        stored = self._stored.get(request.key, _StoredProgress())
         if stored.epochs and request.epochs[-1][0] < stored.epochs[-1][0]:
             # A leader that has not heard of its successor. Its log would undo what the successor has stored.
             _, topic_id, partition = request.key
             raise NotLeader(topic=topic_id, partition=partition)
         cut_from = None
         if stored.epochs and request.epochs[-1][0] > stored.epochs[-1][0]:  # no loss within one epoch
-            cut_from = lost_from(stored.epochs, request.epochs, request.log_end)
+            cut_from = divergence_offset(stored.epochs, request.epochs, request.log_end)
         progress = stored.progress.copy()
         if cut_from is not None and cut_from < max(progress.head, progress.leased_to):
             progress.cut_from(cut_from)
@@ -148,7 +152,7 @@ class QueueMachine:
     # --- applying -------------------------------------------------------------------------------------
 
     def _apply_loaded(self, event: e.ProgressLoaded) -> None:
-        stored = self._stored.setdefault(event[:3], _Stored())
+        stored = self._stored.setdefault(event[:3], _StoredProgress())
         stored.load, stored.step = event.load, 0
         stored.epochs = tuple(zip(event.epochs, event.epoch_starts, strict=True))
         if event.cut_from >= 0:
@@ -162,7 +166,7 @@ class QueueMachine:
 
     def _apply_extended(self, event: e.ProgressExtended) -> None:
         progress = self._stored[event[:3]].progress
-        progress.apply(_with_rest(Change(), event))
+        progress.apply(_with_extended_fields(Change(), event))
         progress.hand_out(event.are_out)
         progress.join(event.joined, zip(event.producer_ids, event.epochs, strict=True))
 
@@ -182,15 +186,15 @@ class QueueMachine:
     }
 
     def snapshot(self) -> Iterator[Event]:
-        """Implements `coordination.StateMachine`."""
+        """Copy the state, and return events that rebuild it."""
         copies = [
-            (key, _Stored(stored.load, stored.step, stored.epochs, stored.progress.copy()))
+            (key, _StoredProgress(stored.load, stored.step, stored.epochs, stored.progress.copy()))
             for key, stored in self._stored.items()
         ]
-        return _events(copies, self._load)
+        return _snapshot_events(copies, self._load)
 
 
-def _events(copies: Sequence[tuple[Key, _Stored]], load: int) -> Iterator[Event]:
+def _snapshot_events(copies: Sequence[tuple[Key, _StoredProgress]], load: int) -> Iterator[Event]:
     yield e.LoadReached(load)
     for key, stored in copies:
         epochs, starts = zip(*stored.epochs, strict=True)
@@ -250,10 +254,10 @@ def change_of(event: e.ProgressChanged, rest: e.ProgressExtended | None = None) 
     settled = map(Range, event.settled_starts, event.settled_ends)
     posting = Posting(*event.posting) if event.posting else None
     change = Change(tuple(settled), tuple(again.items()), event.leased_to, posting)
-    return change if rest is None else _with_rest(change, rest)
+    return change if rest is None else _with_extended_fields(change, rest)
 
 
-def _with_rest(change: Change, rest: e.ProgressExtended) -> Change:
+def _with_extended_fields(change: Change, rest: e.ProgressExtended) -> Change:
     return change._replace(
         reopened=tuple(map(Range, rest.reopened_starts, rest.reopened_ends)),
         finished=tuple(map(Range, rest.finished_starts, rest.finished_ends)),
@@ -263,7 +267,7 @@ def _with_rest(change: Change, rest: e.ProgressExtended) -> Change:
     )
 
 
-def lost_from(
+def divergence_offset(
     before: Sequence[tuple[int, int]], epochs: Sequence[tuple[int, int]], log_end: int
 ) -> int | None:
     """The offset at which a log with these leader epochs diverges from one with the epochs `before`, judged

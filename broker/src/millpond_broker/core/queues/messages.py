@@ -87,7 +87,7 @@ def encode_request(request: Request) -> bytes:
         return _CODEC.encode(_Load(*request.key, request.log_end, epochs, starts))
     if isinstance(request, ReadProgress):
         return _CODEC.encode(_Read(*request.key))
-    return _encode(_Store(request.load), *changed(request.key, request.step, request.change))
+    return _encode_events(_Store(request.load), *changed(request.key, request.step, request.change))
 
 
 def decode_request(data: bytes) -> Request:
@@ -102,14 +102,14 @@ def decode_request(data: bytes) -> Request:
         return ReadProgress(first[:3])
     assert isinstance(first, _Store), "there is no other kind"
     step: Any = others[0]
-    return StoreProgress(step[:3], first.load, step.step, _change(others))
+    return StoreProgress(step[:3], first.load, step.step, _change_from_events(others))
 
 
 def encode_reply(reply: Loaded | None) -> bytes:
     """Encode a reply of the queue coordinator."""
     if reply is None:
         return _CODEC.encode(_Done())
-    return _encode(_Loaded(reply.load), *changed(("", "", 0), 0, reply.progress.whole()))
+    return _encode_events(_Loaded(reply.load), *changed(("", "", 0), 0, reply.progress.whole()))
 
 
 def decode_reply(data: bytes) -> Loaded | None:
@@ -119,15 +119,15 @@ def decode_reply(data: bytes) -> Loaded | None:
         return None
     assert isinstance(first, _Loaded), "there are two kinds of replies"
     progress = Progress()
-    progress.apply(_change(others))
+    progress.apply(_change_from_events(others))
     return Loaded(first.load, progress)
 
 
-def _encode(*parts: Event) -> bytes:
+def _encode_events(*parts: Event) -> bytes:
     return b"\n".join(map(_CODEC.encode, parts))
 
 
-def _change(events: Sequence[Event]) -> Change:
+def _change_from_events(events: Sequence[Event]) -> Change:
     change, *rest = events
     assert isinstance(change, e.ProgressChanged), "it comes first"
     extended = rest[0] if rest else None

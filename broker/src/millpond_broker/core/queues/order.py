@@ -17,23 +17,27 @@ CHOICES_MAX: Final = 2000
 
 
 def preferred(workers: Iterable[str], partition: int, partitions: int) -> str | None:
-    """Choose the worker for one of a topic's `partitions`. All leaders know the workers, and choose the same.
-    Each worker has its share, and most partitions stay where they are when one joins or leaves.
+    """Return the worker that should own a partition of an ordered queue. All leaders choose the same one.
+    Workers get even shares, and most partitions stay where they are when a worker joins or leaves.
     """
     names = sorted(workers)
     if not names:
         return None
     if len(names) * partitions > CHOICES_MAX:  # with this many, hashing alone is even enough
-        return max(names, key=partial(_weight, partition))
+        return max(names, key=partial(_rendezvous_weight, partition))
     left = dict.fromkeys(names, -(-partitions // len(names)))
     chosen = names[0]
     for number in range(partition + 1):
-        chosen = max((name for name in names if left[name] > 0), key=partial(_weight, number), default=chosen)
+        chosen = max(
+            (name for name in names if left[name] > 0),
+            key=partial(_rendezvous_weight, number),
+            default=chosen,
+        )
         left[chosen] -= 1
     return chosen
 
 
-def _weight(partition: int, name: str) -> int:
+def _rendezvous_weight(partition: int, name: str) -> int:
     return partition_for(f"{name}/{partition}".encode(), 1 << 32)
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from millpond.wire.ranges import OffsetSet, Range
-from millpond_broker.core.queues.leases import RETRIES_SECONDS, Settled, Settlement, Tried, Verdict
+from millpond_broker.core.queues.leases import RETRIES_SECONDS, AttemptHistory, Settled, Settlement, Verdict
 from millpond_broker.core.queues.order import SUSPECT_DEATHS
 from millpond_broker.core.queues.pending_changes import Death, PendingChanges
 from millpond_broker.core.queues.progress import Redelivery
@@ -31,7 +31,9 @@ class Outcomes:
         self._jitter = jitter
         self._has_letters = has_letters
 
-    def conclude(self, settlement: Settlement, parts: Sequence[Range], tried: Tried, now_ms: int) -> None:
+    def conclude(
+        self, settlement: Settlement, parts: Sequence[Range], tried: AttemptHistory, now_ms: int
+    ) -> None:
         """Apply a settlement to `parts`, the records that the caller still held, and queue its answer."""
         dead = [part for part in parts if self._apply_verdict(settlement, part, tried, now_ms)]
         if parts == [settlement.records]:
@@ -50,21 +52,21 @@ class Outcomes:
             gone.discard(*part)
         if settlement.verdict not in (Verdict.ACK, Verdict.EXPIRE):
             dead += unknown  # settled records are not redelivered either
-            dead += self._find_repeated(settlement.ticket, gone)
+            dead += self._detect_repeated_outcome(settlement.ticket, gone)
         return Settled(settlement.caller, tuple(gone), tuple(unknown), tuple(dead))
 
-    def _find_repeated(self, ticket: int, gone: OffsetSet) -> list[Range]:
+    def _detect_repeated_outcome(self, ticket: int, gone: OffsetSet) -> list[Range]:
         """Detect an outcome that is repeated because its answer was lost: its records await redelivery or are
         dead. Remove those records from `gone`, and return the dead ones.
         """
         dead = []
         for start, end in list(gone):
             for offset in range(start, min(end, start + REPEATED_MAX)):
-                known = self._changes.latest(offset)
+                known = self._changes.latest_redelivery(offset)
                 if known is None or known.ticket <= ticket or known.is_out:
                     continue
                 is_here = offset in self._waiting or any(
-                    offset in step.again for step in self._changes.unstored()
+                    offset in step.again for step in self._changes.unstored_steps()
                 )
                 if known.is_dead or is_here:
                     gone.discard(offset, offset + 1)
@@ -72,7 +74,9 @@ class Outcomes:
                     dead.append(Range(offset, offset + 1))
         return dead
 
-    def _apply_verdict(self, settlement: Settlement, records: Range, tried: Tried, now_ms: int) -> bool:
+    def _apply_verdict(
+        self, settlement: Settlement, records: Range, tried: AttemptHistory, now_ms: int
+    ) -> bool:
         """Settle, release or fail the records as the worker asked. Return whether they are now dead."""
         match settlement.verdict:
             case Verdict.ACK | Verdict.EXPIRE:
@@ -95,7 +99,7 @@ class Outcomes:
     def fail(
         self,
         records: Range,
-        tried: Tried,
+        tried: AttemptHistory,
         now_ms: int,
         reason: str,
         *,
@@ -103,7 +107,7 @@ class Outcomes:
         is_last: bool = False,
         is_death: bool = False,
     ) -> bool:
-        """Count a failed attempt, and schedule a retry if one is left. Return whether the records died."""
+        """Count a failed attempt, and schedule a retry if one is left. Return whether it was final."""
         retries_s = self._retries_s(tried)
         failures, deaths = tried.failures + 1, tried.deaths + is_death
         is_last = is_last or failures > len(retries_s)
@@ -112,7 +116,7 @@ class Outcomes:
             # retries are disabled.
             is_last, deaths, delay_s = False, SUSPECT_DEATHS, 0.0
         if is_last and self._may_dead_letter:
-            if self._has_right(tried):
+            if self._has_dead_letter_right(tried):
                 self._make_dead(records, failures, deaths, reason)
                 return True
             delay_s = WITHOUT_RIGHT_SECONDS
@@ -121,25 +125,27 @@ class Outcomes:
         for offset in range(*records):  # jitter, so that records that fail together do not return together
             wait_s = listed_s * (0.9 + 0.2 * self._jitter()) if delay_s is None else delay_s
             entry = Redelivery(ticket, now_ms + round(1000 * wait_s), failures, deaths, reason)
-            self._changes.again(Range(offset, offset + 1), entry)
+            self._changes.set_redelivery(Range(offset, offset + 1), entry)
         return False
 
-    def is_last(self, tried: Tried) -> bool:
+    def is_last(self, tried: AttemptHistory) -> bool:
         """Whether a failure of the next attempt is final."""
         return (
-            tried.failures >= len(self._retries_s(tried)) and self._may_dead_letter and self._has_right(tried)
+            tried.failures >= len(self._retries_s(tried))
+            and self._may_dead_letter
+            and self._has_dead_letter_right(tried)
         )
 
-    def _has_right(self, tried: Tried) -> bool:
-        """Whether the holder may end a record for good. A right is needed only if that posts a letter."""
+    def _has_dead_letter_right(self, tried: AttemptHistory) -> bool:
+        """Whether the holder may fail a record for good. It needs a right only to post a dead letter."""
         return tried.may_dead_letter or self._changes.progress.is_closed or not self.settings.dead_letter
 
     @property
     def _may_dead_letter(self) -> bool:
-        """Whether records can die. A group that consumes a dead-letter topic directly retries for ever."""
+        """Whether records can fail for good. A group that consumes a dead-letter topic retries for ever."""
         return self._has_letters or self._changes.progress.is_closed
 
-    def _retries_s(self, tried: Tried) -> Sequence[float]:
+    def _retries_s(self, tried: AttemptHistory) -> Sequence[float]:
         if tried.retries_s is not None:
             return tried.retries_s
         of_queue = self.settings.retries_ms
@@ -156,12 +162,12 @@ class Outcomes:
         else:
             for offset in range(*records):  # each gets its own ticket, which sets the order of posting
                 entry = Redelivery(changes.new_ticket(), 0, failures, deaths, reason, is_dead=True)
-                changes.again(Range(offset, offset + 1), entry)
+                changes.set_redelivery(Range(offset, offset + 1), entry)
 
-    def give_back(self, records: Range, tried: Tried, due_ms: int = 0) -> None:
+    def give_back(self, records: Range, tried: AttemptHistory, due_ms: int = 0) -> None:
         """Schedule records for redelivery, without counting a failure."""
         entry = Redelivery(self._changes.new_ticket(), due_ms, tried.failures, tried.deaths)
-        known = self._changes.latest(records.start) if records.end - records.start == 1 else None
+        known = self._changes.latest_redelivery(records.start) if records.end - records.start == 1 else None
         if known is not None and not known.is_out:  # ordered delivery leases records before they are due
             entry = entry._replace(due_ms=max(due_ms, known.due_ms), reason=known.reason)
-        self._changes.again(records, entry)
+        self._changes.set_redelivery(records, entry)

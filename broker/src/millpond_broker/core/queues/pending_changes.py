@@ -35,7 +35,7 @@ STEP_RECORDS_MAX: Final = 4_000
 
 
 class Death(NamedTuple):
-    """These messages have failed for good."""
+    """A range of messages that have failed for good, with the number of attempts and the last reason."""
 
     records: Range
     attempts: int
@@ -83,7 +83,9 @@ class Step:
 
 
 class PendingChanges:
-    """The stored `progress`, the step that is `storing`, and the step that is `pending` after it."""
+    """A leader's copy of a queue's stored `progress`, and the changes that the coordinator has yet to store:
+    the step in flight (`storing`), and the next one (`pending`).
+    """
 
     def __init__(self, progress: Progress, load: int) -> None:
         self.progress: Final = progress
@@ -114,7 +116,7 @@ class PendingChanges:
         if is_finished and self.progress.is_closed:
             self.pending.finished.append(records)
 
-    def again(self, records: Range, entry: Redelivery) -> None:
+    def set_redelivery(self, records: Range, entry: Redelivery) -> None:
         """Set the `Redelivery` of leased records: waiting, dead, or held by a receipt."""
         entry = entry._replace(reason=entry.reason[:REASON_CHARACTERS_MAX])
         again = self.pending.again
@@ -129,16 +131,16 @@ class PendingChanges:
             reason = OTHER_REASONS
         dead[reason] = dead.get(reason, 0) + records.end - records.start
 
-    def latest(self, offset: int) -> Redelivery | None:
+    def latest_redelivery(self, offset: int) -> Redelivery | None:
         """The latest `Redelivery` of a record, stored or not; None if it has none."""
-        for step in self.unstored():
+        for step in self.unstored_steps():
             if offset in step.again:
                 return step.again[offset]
         return self.progress.again.get(offset)
 
     # --- what is on its way ---------------------------------------------------------------------------
 
-    def unstored(self) -> Iterator[Step]:
+    def unstored_steps(self) -> Iterator[Step]:
         """Steps that are not known to be durable."""
         yield self.pending
         if self.storing is not None:
@@ -150,7 +152,7 @@ class PendingChanges:
         settled = OffsetSet([(records.start, min(records.end, progress.head))])
         for part in progress.settled.within(*records):
             settled.add(*part)
-        for step in self.unstored():
+        for step in self.unstored_steps():
             for start, end in step.settled:
                 settled.add(max(start, records.start), min(end, records.end))
         return list(settled)
@@ -168,12 +170,12 @@ class PendingChanges:
         """
         if self.storing is not None or not self.pending:
             return None
-        self.storing = self._first_part() or self.pending
+        self.storing = self._split_oversized_step() or self.pending
         if self.storing is self.pending:
             self.pending = Step()
         return self.storing.change()
 
-    def _first_part(self) -> Step | None:
+    def _split_oversized_step(self) -> Step | None:
         """Split off a step with the first redeliveries, if there are too many for one step. Answers wait for
         the last part.
         """

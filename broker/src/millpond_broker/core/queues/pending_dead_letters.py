@@ -36,13 +36,13 @@ class Letters:
         return list(self._waiting.values())
 
     def add(self, offset: int, entry: Redelivery) -> None:
-        """Add a record whose death is stored."""
+        """Queue a dead letter for posting, once its message's final failure is stored."""
         self._waiting[entry.ticket] = offset
 
     @property
     def has_next(self) -> bool:
         """Whether letters can be posted now. The result of the last posting has to be stored first."""
-        return bool(self._waiting) and all(step.posting is None for step in self._changes.unstored())
+        return bool(self._waiting) and all(step.posting is None for step in self._changes.unstored_steps())
 
     def next(self) -> list[Letter]:
         """The letters to post next, in one batch."""
@@ -76,16 +76,16 @@ class Letters:
         """The offsets of letters that stay even if retention has removed their messages: they may have been
         posted in one batch, which has to be posted again unchanged.
         """
-        postings = [self.posting, *(step.posting for step in self._changes.unstored())]
+        postings = [self.posting, *(step.posting for step in self._changes.unstored_steps())]
         together = max((posting.together for posting in postings if posting is not None), default=0)
         return dict.fromkeys(islice(self._waiting.values(), together))
 
     @property
     def posting(self) -> Posting | None:
-        """The producer id and sequence of the next letters; None: `post_as` must be called first."""
+        """The producer id and sequence of the next letters; None: `set_producer_id` must be called first."""
         return self._changes.progress.posting
 
-    def post_as(self, producer_id: int) -> None:
+    def set_producer_id(self, producer_id: int) -> None:
         """Use a new producer id for letters, as soon as that is stored."""
         self._changes.pending.posting = Posting(producer_id, 0)
 

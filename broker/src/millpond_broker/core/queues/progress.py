@@ -42,8 +42,8 @@ class Redelivery(NamedTuple):
 
 
 class Posting(NamedTuple):
-    """Dead letters are posted under this producer id, so that those that are posted again after a fail-over
-    are recognised (rule Q9).
+    """The producer id and sequence for posting dead letters. With them, the log detects letters that are
+    posted again after a fail-over (rule Q9).
     """
 
     producer_id: int
@@ -54,7 +54,7 @@ class Posting(NamedTuple):
 
 
 class Change(NamedTuple):
-    """What is stored in one step."""
+    """A change to a queue's `Progress`, which the coordinator stores atomically as one step."""
 
     settled: Sequence[Range] = ()
     """Records that are settled for good, and are not leased again."""
@@ -109,18 +109,18 @@ class Progress:
             self.settled.add(max(start, self.head), end)
             self.reopened.discard(start, end)
             if self.again:
-                self._forget(start, end)
-        self._advance()
+                self._drop_redeliveries(start, end)
+        self._advance_head()
         self.is_closed = self.is_closed or change.is_closed
         self.expired += change.expired
         for reason, count in change.dead:
-            self._count(reason, count)
+            self._count_dead_letters(reason, count)
         for part in change.finished:
             self.finished.add(*part)
         for part in change.reopened:
             self._reopen(*part)
 
-    def _count(self, reason: str, count: int) -> None:
+    def _count_dead_letters(self, reason: str, count: int) -> None:
         reason = reason[:REASON_CHARACTERS_MAX]
         if reason not in self.dead and len(self.dead) >= REASONS_MAX:
             reason = OTHER_REASONS
@@ -134,13 +134,13 @@ class Progress:
         self.reopened.add(start, end)
 
     def hand_out(self, offsets: Sequence[int]) -> None:
-        """Mark these records in `again` as belonging to the holders of their receipts."""
+        """Mark these records as leased with a receipt (`Redelivery.is_out`)."""
         for offset in offsets:
             if offset in self.again:
                 self.again[offset] = self.again[offset]._replace(is_out=True)
 
     def join(self, offsets: Sequence[int], transactions: Iterable[tuple[int, int]]) -> None:
-        """Mark records that are out as part of these transactions."""
+        """Record the transaction that holds each of these records."""
         for offset, transaction in zip(offsets, transactions, strict=True):
             if offset in self.again:
                 self.again[offset] = self.again[offset]._replace(transaction=transaction)
@@ -148,19 +148,19 @@ class Progress:
     def drop_before(self, log_start: int) -> None:
         """Count all records before a new log start as settled."""
         if log_start > self.head:
-            self._forget(self.head, log_start)
+            self._drop_redeliveries(self.head, log_start)
             self.settled.discard(self.head, log_start)
             self.reopened.discard(self.head, log_start)
             self.finished.discard(0, log_start)
             self.head = log_start
-            self._advance()
+            self._advance_head()
         self.leased_to = max(self.leased_to, self.head)
 
     def cut_from(self, end: int) -> None:
         """Drop the state from `end` on, where the log has lost its records and will get others."""
         for offsets in (self.settled, self.reopened, self.finished):
             offsets.discard(end, OFFSET_MAX)
-        self._forget(end, self.leased_to)
+        self._drop_redeliveries(end, self.leased_to)
         self.head, self.leased_to = min(self.head, end), min(self.leased_to, end)
 
     def is_open(self, offset: int) -> bool:
@@ -183,7 +183,7 @@ class Progress:
         )
 
     def copy(self) -> Progress:
-        """Another object with the same state."""
+        """Return an independent copy."""
         return replace(
             self,
             settled=self.settled.copy(),
@@ -193,7 +193,7 @@ class Progress:
             dead=self.dead.copy(),
         )
 
-    def _forget(self, start: int, end: int) -> None:
+    def _drop_redeliveries(self, start: int, end: int) -> None:
         if end - start < len(self.again):
             for offset in range(start, end):
                 self.again.pop(offset, None)
@@ -201,7 +201,7 @@ class Progress:
             for offset in [offset for offset in self.again if start <= offset < end]:
                 del self.again[offset]
 
-    def _advance(self) -> None:
+    def _advance_head(self) -> None:
         for part in self.settled:
             if part.start <= self.head:
                 self.head = max(self.head, part.end)

@@ -29,5 +29,5 @@ class Bucket:
         self._messages = max(-self._full, self._messages - messages)
 
     def wait_s(self, rate: float) -> float:
-        """Seconds until there is room again. The minimum lets a high rate hand out several at a time."""
+        """Return the seconds until a token is available. A minimum lets a high rate send several at once."""
         return max((1.0 - self._messages) / rate, BURST_SECONDS / 5)

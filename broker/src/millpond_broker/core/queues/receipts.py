@@ -18,7 +18,9 @@ SPARE_MAX: Final = 1000
 
 
 class Receipts:
-    """The records that are out. Times are monotonic, so a jump of the time of day ends no receipt early."""
+    """The records that are leased with a receipt, and their deadlines. Times are monotonic, so a jump of the
+    time of day ends no lease early.
+    """
 
     def __init__(self, changes: PendingChanges, now: float, now_ms: int, *, not_before: float = 0.0) -> None:
         """`not_before`: no stored deadline expires before this time."""
@@ -82,7 +84,7 @@ class Receipts:
         """The earliest time at which a receipt may expire."""
         return self._deadlines[0][0] if self._deadlines else None
 
-    def late(self, now: float) -> list[int]:
+    def pop_expired(self, now: float) -> list[int]:
         """Remove and return the records that were not settled in time."""
         found = []
         while self._deadlines and self._deadlines[0][0] <= now:

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.lease_table import LeaseTable
-from millpond_broker.core.queues.leases import Lease, Received, Settled, Settlement, Tried
+from millpond_broker.core.queues.leases import AttemptHistory, Lease, Received, Settled, Settlement
 from millpond_broker.core.queues.progress import Redelivery
 
 
@@ -24,15 +24,20 @@ def receive(
     end: int,
     may_dead_letter: bool = True,
 ) -> list[Lease]:
-    """Hand out up to this many records, new ones up to `end`. `Received` says when that is stored.
-    `may_dead_letter`: whether the caller has the right to make dead letters.
+    """Lease up to `records_max` records with receipts, new ones up to offset `end`. The answer `Received`
+    follows once the leases are stored. `may_dead_letter`: whether the caller has the right to make dead
+    letters.
     """
     changes, leases = table.changes, []
     for records, known, _ in table.pick(records_max, now, end):
-        is_last = table.outcomes.is_last(Tried(known.failures, known.deaths, may_dead_letter=may_dead_letter))
+        is_last = table.outcomes.is_last(
+            AttemptHistory(known.failures, known.deaths, may_dead_letter=may_dead_letter)
+        )
         lease = Lease(changes.new_ticket(), records, known.failures, known.deaths, is_last=is_last)
         due_ms = now_ms + round(1000 * lease_s)
-        changes.again(records, Redelivery(lease.ticket, due_ms, known.failures, known.deaths, is_out=True))
+        changes.set_redelivery(
+            records, Redelivery(lease.ticket, due_ms, known.failures, known.deaths, is_out=True)
+        )
         table.receipts.add(records, lease.ticket, now + lease_s)
         if not may_dead_letter:
             table.receipts.not_to_dead_letter.update(range(*records))
@@ -44,14 +49,14 @@ def receive(
 
 
 def settle(table: LeaseTable, settlements: Iterable[Settlement], now_ms: int) -> None:
-    """Accept outcomes. Each gets its own answer, `Settled`."""
+    """Apply the outcomes of records that were leased with receipts. Each gets its own answer, `Settled`."""
     for settlement in settlements:
         parts = table.receipts.held(settlement.ticket, settlement.records)
-        tried = Tried(0, 0)
+        tried = AttemptHistory(0, 0)
         for part in parts:
-            known = table.changes.latest(part.start)
+            known = table.changes.latest_redelivery(part.start)
             assert known is not None, "it is out"
-            tried = Tried(known.failures, known.deaths)  # the same for all records of a ticket
+            tried = AttemptHistory(known.failures, known.deaths)  # the same for all records of a ticket
             table.receipts.end(part)
         table.outcomes.conclude(settlement, parts, tried, now_ms)
 
@@ -73,7 +78,7 @@ def extend(
             lost.discard(*part)
             table.receipts.add(part, ticket, now + lease_s)
             for offset in range(*part):
-                known = table.changes.latest(offset)
+                known = table.changes.latest_redelivery(offset)
                 assert known is not None, "it is out"
                 table.changes.pending.again[offset] = known._replace(due_ms=now_ms + round(1000 * lease_s))
     table.changes.pending.answers.append(Settled(caller, tuple(lost)))

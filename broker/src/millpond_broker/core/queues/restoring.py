@@ -11,8 +11,8 @@ from millpond_broker.core.queues.progress import Change, Progress
 T = TypeVar("T")
 
 
-def steps_of(progress: Progress, log_end: int) -> Iterator[Change]:
-    """Yield the steps. The state of records from `log_end` on is left out, since the log lacks them.
+def restore_steps(progress: Progress, log_end: int) -> Iterator[Change]:
+    """Yield the changes that recreate `progress`, without the records from `log_end` on, which the log lacks.
 
     Tickets, and the producer of dead letters, belonged to the other cluster. The last step has `leased_to`
     and the counters, so a state without them is not completely restored.
@@ -23,17 +23,17 @@ def steps_of(progress: Progress, log_end: int) -> Iterator[Change]:
         (offset, entry._replace(ticket=0, is_out=False, due_ms=0 if entry.is_out else entry.due_ms))
         for offset, entry in whole.again
     ]
-    for settled in _parts(whole.settled, RANGES_MAX):
+    for settled in _chunks(whole.settled, RANGES_MAX):
         yield Change(settled=settled)
-    for entries in _parts(again, ROWS_MAX):
+    for entries in _chunks(again, ROWS_MAX):
         yield Change(again=entries)
-    for finished in _parts(whole.finished, RANGES_MAX):
+    for finished in _chunks(whole.finished, RANGES_MAX):
         yield Change(finished=finished)
-    for reopened in _parts(whole.reopened, RANGES_MAX):
+    for reopened in _chunks(whole.reopened, RANGES_MAX):
         yield Change(reopened=reopened)
     yield Change(leased_to=whole.leased_to, expired=whole.expired, dead=whole.dead, is_closed=whole.is_closed)
 
 
-def _parts(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
+def _chunks(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
     for at in range(0, len(items), size):
         yield items[at : at + size]

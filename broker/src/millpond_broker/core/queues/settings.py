@@ -94,7 +94,7 @@ def queue_topic(image: MetadataImage, topic_id: bytes, group: str) -> TopicImage
     return main if companion_id(topic_id, main_id) == topic_id else topic
 
 
-def is_dead_letters(image: MetadataImage, topic_id: bytes) -> bool:
+def is_dead_letter_topic(image: MetadataImage, topic_id: bytes) -> bool:
     """Whether dead letters of another topic go to this one, whoever created it (rule Q8)."""
     topic = image.topics.get(topic_id)
     if topic is None or not topic.name.endswith(DEAD_LETTERS):
@@ -108,8 +108,8 @@ def day_of(now_ms: int) -> int:
 
 
 def changed(base: QueueSettings, put: Pairs, unset: Sequence[str] = ()) -> QueueSettings:
-    """Change settings, and reset those in `unset` to their defaults. Raises InvalidConfig, which names the
-    key.
+    """Return `base` with the settings in `put` applied, and those in `unset` reset to their defaults. Raises
+    InvalidConfig, which names the key.
     """
     named: set[str] = set()
     values: dict[str, Any] = {}
@@ -117,7 +117,7 @@ def changed(base: QueueSettings, put: Pairs, unset: Sequence[str] = ()) -> Queue
         if key in named:
             raise InvalidConfig(key=key, reason="is given twice")
         named.add(key)
-        setting = _setting(key)
+        setting = _find_setting(key)
         values[setting.field] = getattr(DEFAULTS, setting.field) if text is None else setting.parse(key, text)
     return replace(base, **values)
 
@@ -166,7 +166,7 @@ class _Setting(NamedTuple):
     format: Callable[[Any], str] = str
 
 
-def _setting(key: str) -> _Setting:
+def _find_setting(key: str) -> _Setting:
     if key not in _SETTINGS:
         close = get_close_matches(key, _GUESSED, n=1)
         guess = f"; did you mean {close[0]}?" if close else ""
@@ -174,7 +174,7 @@ def _setting(key: str) -> _Setting:
     return _SETTINGS[key]
 
 
-def _integer(minimum: int, maximum: int, unit: str = "") -> Callable[[str, str], int]:
+def _integer_parser(minimum: int, maximum: int, unit: str = "") -> Callable[[str, str], int]:
     def parse(key: str, text: str) -> int:
         if not (text.isascii() and text.isdigit() and len(text) <= 20):
             raise InvalidConfig(key=key, reason=f"{text[:40]!r} is not a whole number from 0 on")
@@ -187,14 +187,14 @@ def _integer(minimum: int, maximum: int, unit: str = "") -> Callable[[str, str],
     return parse
 
 
-def _delays(key: str, text: str) -> tuple[int, ...]:
+def _parse_delays(key: str, text: str) -> tuple[int, ...]:
     parts = text.split(",", RETRIES_MAX) if text else []
     if len(parts) > RETRIES_MAX:
         raise InvalidConfig(key=key, reason=f"has more than {RETRIES_MAX} delays")
-    return tuple(_integer(0, MS_MAX, " ms")(key, part) for part in parts)
+    return tuple(_integer_parser(0, MS_MAX, " ms")(key, part) for part in parts)
 
 
-def _choice(*choices: str) -> Callable[[str, str], str]:
+def _choice_parser(*choices: str) -> Callable[[str, str], str]:
     def parse(key: str, text: str) -> str:
         if text not in choices:
             raise InvalidConfig(key=key, reason=f"{text[:40]!r} is not one of {', '.join(choices)}")
@@ -203,11 +203,11 @@ def _choice(*choices: str) -> Callable[[str, str], str]:
     return parse
 
 
-def _flag(key: str, text: str) -> bool:
-    return _choice("true", "false")(key, text) == "true"
+def _parse_flag(key: str, text: str) -> bool:
+    return _choice_parser("true", "false")(key, text) == "true"
 
 
-def _rate(key: str, text: str) -> float:
+def _parse_rate(key: str, text: str) -> float:
     try:
         rate = float(text) if len(text) <= 40 else math.nan
     except ValueError:
@@ -217,13 +217,13 @@ def _rate(key: str, text: str) -> float:
     return rate
 
 
-def _address(key: str, text: str) -> str:
+def _parse_webhook_url(key: str, text: str) -> str:
     if not text.startswith(("http://", "https://")) or len(text) > WEBHOOK_CHARACTERS_MAX:
         raise InvalidConfig(key=key, reason=f"is not an address of up to {WEBHOOK_CHARACTERS_MAX} characters")
     return text
 
 
-def _secret(key: str, text: str) -> str:
+def _parse_webhook_secret(key: str, text: str) -> str:
     try:
         size = len(secret_bytes(text))
     except ValueError:
@@ -234,23 +234,23 @@ def _secret(key: str, text: str) -> str:
     return text
 
 
-def _flag_text(value: bool) -> str:
+def _format_flag(value: bool) -> str:
     return "true" if value else "false"
 
 
 _SETTINGS: Final[Mapping[str, _Setting]] = {
-    "retries": _Setting("retries_ms", _delays, lambda delays: ",".join(map(str, delays))),
-    "lease": _Setting("lease_ms", _integer(LEASE_MS_MIN, MS_MAX, " ms")),
-    "ttl": _Setting("ttl_ms", _integer(1, MS_MAX, " ms")),
-    "depth": _Setting("depth", _integer(1, DEPTH_MAX)),
-    "order": _Setting("order", _choice(*ORDERS)),
-    "dead_letter": _Setting("dead_letter", _flag, _flag_text),
-    "webhook": _Setting("webhook", _address),
-    "rate": _Setting("rate", _rate, repr),
-    "paused": _Setting("is_paused", _flag, _flag_text),
-    "seen": _Setting("seen_day", _integer(0, 1 << 31)),
-    "since": _Setting("since", _integer(0, (1 << 64) - 1)),
-    "webhook_secret": _Setting("webhook_secret", _secret),
+    "retries": _Setting("retries_ms", _parse_delays, lambda delays: ",".join(map(str, delays))),
+    "lease": _Setting("lease_ms", _integer_parser(LEASE_MS_MIN, MS_MAX, " ms")),
+    "ttl": _Setting("ttl_ms", _integer_parser(1, MS_MAX, " ms")),
+    "depth": _Setting("depth", _integer_parser(1, DEPTH_MAX)),
+    "order": _Setting("order", _choice_parser(*ORDERS)),
+    "dead_letter": _Setting("dead_letter", _parse_flag, _format_flag),
+    "webhook": _Setting("webhook", _parse_webhook_url),
+    "rate": _Setting("rate", _parse_rate, repr),
+    "paused": _Setting("is_paused", _parse_flag, _format_flag),
+    "seen": _Setting("seen_day", _integer_parser(0, 1 << 31)),
+    "since": _Setting("since", _integer_parser(0, (1 << 64) - 1)),
+    "webhook_secret": _Setting("webhook_secret", _parse_webhook_secret),
 }
 """The settings, by the key used in commands, snapshots and errors."""
 _GUESSED: Final = tuple(key for key in _SETTINGS if key != "webhook_secret")

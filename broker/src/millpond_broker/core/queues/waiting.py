@@ -31,9 +31,9 @@ class Waiting:
             self.is_in_order = in_order
             self._heap = [(0.0 if in_order else due_at, offset, due_at) for _, offset, due_at in self._heap]
             heapq.heapify(self._heap)
-            self._changed()
+            self._update_next_at()
 
-    def _changed(self) -> None:
+    def _update_next_at(self) -> None:
         if not self._heap:
             self.next_at = math.inf
         else:
@@ -43,7 +43,7 @@ class Waiting:
         """Add a record that may be leased again from `due_at` on."""
         self._there[offset] = None
         heapq.heappush(self._heap, (0.0 if self.is_in_order else due_at, offset, due_at))
-        self._changed()
+        self._update_next_at()
 
     def first(self) -> tuple[int, float] | None:
         """The offset and due time of the next record, or None."""
@@ -53,7 +53,7 @@ class Waiting:
         """Remove the next record, and return its offset and due time."""
         _, offset, due_at = heapq.heappop(self._heap)
         self._there.pop(offset, None)
-        self._changed()
+        self._update_next_at()
         return offset, due_at
 
     def discard(self, records: OffsetSet) -> bool:
@@ -63,7 +63,7 @@ class Waiting:
             return False
         heapq.heapify(kept)
         self._heap = kept
-        self._changed()
+        self._update_next_at()
         self._there = dict.fromkeys(offset for _, offset, _ in kept)
         return True
 

@@ -61,8 +61,8 @@ def secret_bytes(secret: str) -> bytes:
 
 
 def signature(secret: str, number: str, now_ms: int, told: bytes) -> dict[str, str]:
-    """Return the headers that prove the sender and the time. `number` is the request's id, which retries
-    keep.
+    """Return the Standard Webhooks headers that sign the body `told`. `number` is the request's id, which
+    retries keep.
     """
     at = str(now_ms // 1000)
     signed = hmac.digest(secret_bytes(secret), f"{number}.{at}.".encode() + told, "sha256")

@@ -1,1 +1,1 @@
-"""The consumer's decisions: what to fetch, where each partition stands, records out of batches."""
+"""The consumer's logic, without I/O: what to fetch, positions in partitions, and decoding of batches."""

@@ -111,7 +111,7 @@ class FetchFrom(NamedTuple):
 
 
 class FetchAsk(NamedTuple):
-    """A message to a leader: additional credit, subscriptions to start and stop, and a ping (0: none)."""
+    """A fetch request: additional credit, subscriptions to start and stop, and a ping (0: none)."""
 
     credit_bytes: int
     start: tuple[FetchFrom, ...]

@@ -131,15 +131,15 @@ class Fetcher:
         cursor.trouble = None
 
     def pause(self, key: TopicPartition, offset: int) -> None:
-        """Fetch nothing until `paused` is cleared, and then from `offset` on. What was fetched is dropped,
-        since it would take the room of other partitions.
+        """Stop fetching a partition until `paused` is cleared, and then continue at `offset`. Its buffered
+        records are dropped, since they would take the buffer space of other partitions.
         """
         cursor = self.cursors[key]
         cursor.fetched_epoch = cursor.read_epoch
         self.seek(key, offset, floating=cursor.floating)
         cursor.paused = True
 
-    def go_on(self) -> None:
+    def remove_stop_offsets(self) -> None:
         """Remove the `stop_at` limits, so that reading continues past them."""
         for cursor in self.cursors.values():
             if cursor.stop_at is not None:
@@ -180,7 +180,7 @@ class Fetcher:
                     )
                 continue
             epoch = view.topics[cursor.key.topic].partitions[cursor.key.partition].leader_epoch
-            place = KnownLeader(self._replica(view, cursor, leader.id, epoch, now), epoch)
+            place = KnownLeader(self._choose_replica(view, cursor, leader.id, epoch, now), epoch)
             if cursor.session is not None:
                 if self.sessions[cursor.session].broker == place.broker:
                     continue
@@ -195,7 +195,7 @@ class Fetcher:
             session.closing = session.closing or not session.cursors
         return opened
 
-    def _replica(self, view: ClusterView, cursor: Cursor, leader: int, epoch: int, now: float) -> int:
+    def _choose_replica(self, view: ClusterView, cursor: Cursor, leader: int, epoch: int, now: float) -> int:
         """The broker to read from. A new leader must first confirm that it has the records read so far."""
         if not self._rack or cursor.confirmed_in != epoch or now < cursor.nearest_at:
             return leader
@@ -218,15 +218,17 @@ class Fetcher:
         It is returned once. Then the time starts again for all partitions that were overdue, so that a
         cluster that is down causes one error and not one for each partition.
         """
-        error = self.troubled(now, patience_s)
+        error = self.lasting_error(now, patience_s)
         if error is not None:
             for cursor in self.cursors.values():
                 if cursor.trouble is not None and now - cursor.troubled_at >= patience_s:
                     cursor.troubled_at = now
         return error
 
-    def troubled(self, now: float, since_s: float) -> MillpondError | None:
-        """The same as `overdue`, but without restarting the time. 0.0 finds any current error."""
+    def lasting_error(self, now: float, since_s: float) -> MillpondError | None:
+        """Return an error that has blocked a partition for at least `since_s` seconds, or None. Unlike
+        `overdue`, this does not restart the time.
+        """
         for cursor in self.cursors.values():
             if cursor.trouble is None or cursor.is_idle:
                 continue
@@ -344,7 +346,7 @@ class Fetcher:
             if part.error is None:
                 self._update_log_bounds(cursor, part)
             if part.batches:
-                self._take_batches(session, cursor, part, now)
+                self._buffer_batches(session, cursor, part, now)
             if part.error is not None and cursor.session == session.id and cursor.handle == part.handle:
                 self._on_subscription_ended(session, cursor, part.error, part.hidden_offsets, now)
         for cursor in session.cursors.values():
@@ -364,7 +366,7 @@ class Fetcher:
             cursor.confirmed_in = cursor.place.leader_epoch
             self.replan = True
 
-    def _to_leader(self, cursor: Cursor, now: float) -> None:
+    def _fall_back_to_leader(self, cursor: Cursor, now: float) -> None:
         """A follower does not serve a partition: read from the leader for a while."""
         cursor.follows = False
         cursor.retry_at, cursor.nearest_at = now, now + AGAIN_SECONDS
@@ -378,7 +380,7 @@ class Fetcher:
         for cursor in session.cursors.values():
             cursor.session = None
             if cursor.follows:
-                self._to_leader(cursor, now)
+                self._fall_back_to_leader(cursor, now)
                 continue
             told = error
             if isinstance(error, ClusterUnavailable):
@@ -391,13 +393,13 @@ class Fetcher:
                 self._record_failure(cursor, told, now)
         session.cursors.clear()
 
-    def _take_batches(self, session: Session, cursor: Cursor, part: FetchedPart, now: float) -> None:
+    def _buffer_batches(self, session: Session, cursor: Cursor, part: FetchedPart, now: float) -> None:
         data = memoryview(part.batches)
         at = 0
         while at < len(data):
             try:
                 batch, unreadable = _batch_at(data, at)
-                _check_place(cursor, batch.header, part)
+                _check_batch_offsets(cursor, batch.header, part)
             except CorruptBatch as error:
                 self._on_corrupt_batch(cursor, error, now)
                 return
@@ -436,9 +438,11 @@ class Fetcher:
         resumed_at = min(header.base_offset, log_start)
         if resumed_at <= cursor.fetch_offset or cursor.floating:
             return True
-        return self._gap(cursor, resumed_at, 0, log_start, header.next_offset)
+        return self._skip_gap_or_halt(cursor, resumed_at, 0, log_start, header.next_offset)
 
-    def _gap(self, cursor: Cursor, resumed_at: int, hidden: int, log_start: int, log_end: int) -> bool:
+    def _skip_gap_or_halt(
+        self, cursor: Cursor, resumed_at: int, hidden: int, log_start: int, log_end: int
+    ) -> bool:
         """Skip a gap, or halt and return False. `hidden`: missing offsets that held no visible record."""
         offset = cursor.fetch_offset
         skipped = resumed_at - offset - hidden
@@ -481,12 +485,12 @@ class Fetcher:
         if isinstance(error, OffsetOutOfRange) and error.log_start > cursor.fetch_offset:
             if cursor.floating:
                 cursor.fetch_offset = cursor.next_offset = error.log_start
-            elif not self._gap(cursor, error.log_start, hidden, error.log_start, error.log_end):
+            elif not self._skip_gap_or_halt(cursor, error.log_start, hidden, error.log_start, error.log_end):
                 return
             cursor.retry_at = now
             cursor.place = None
         elif cursor.follows:
-            self._to_leader(cursor, now)
+            self._fall_back_to_leader(cursor, now)
         elif error.retriable or error.refresh_metadata:
             self._record_failure(cursor, error, now)
         else:
@@ -538,7 +542,7 @@ def _batch_at(data: memoryview, at: int) -> tuple[Batch, MillpondError | None]:
         return Batch(header, piece), error
 
 
-def _check_place(cursor: Cursor, header: BatchHeader, part: FetchedPart) -> None:
+def _check_batch_offsets(cursor: Cursor, header: BatchHeader, part: FetchedPart) -> None:
     """Raise CorruptBatch for a batch with an impossible offset, which the checksum does not cover.
 
     The batch is then fetched again. Otherwise records would be skipped.

@@ -70,7 +70,7 @@ class Join(NamedTuple):
 
 
 class Heartbeat(NamedTuple):
-    """Keep the session open."""
+    """A request that keeps the member's session alive."""
 
 
 class Commit(NamedTuple):
@@ -178,7 +178,7 @@ class _Holding:
     """The offset that the group has stored, as far as this member knows."""
 
 
-class _Sent(NamedTuple):
+class _SentRequest(NamedTuple):
     request: Request
     at: float
     concerns: Sequence[_Holding] = ()
@@ -216,7 +216,7 @@ class Member:
         self._held: dict[Partition, _Holding] = {}
         self._dropped_at: dict[Partition, tuple[Position | None, ...]] = {}
         """The offsets that the group may have stored for each partition when it dropped this member."""
-        self._sent: dict[int, _Sent] = {}
+        self._sent: dict[int, _SentRequest] = {}
         self._last_request = 0
         self._is_connected = False
         self._is_in_touch = False
@@ -263,13 +263,13 @@ class Member:
                 holding.is_asked = False
         self._sent.clear()
         self._is_connected = self._is_in_touch = False
-        self._recommit()
+        self._requeue_commits()
 
     def is_stalled(self, now: float) -> bool:
         """Whether the coordinator has not answered in time."""
         return any(now >= self._overdue_at(sent) for sent in self._sent.values())
 
-    def _overdue_at(self, sent: _Sent) -> float:
+    def _overdue_at(self, sent: _SentRequest) -> float:
         if isinstance(sent.request, Heartbeat):
             return sent.at + min(HEARTBEAT_ANSWER_SECONDS, self._session_s / 2)
         return sent.at + ANSWER_SECONDS
@@ -284,9 +284,9 @@ class Member:
             return [] if self._sent or now < self._retry_at else [self._send(self._join(), now)]
         if now < self._retry_at:
             return self._heartbeat(now)
-        return [*self._heartbeat(now), *self._requests(now)]
+        return [*self._heartbeat(now), *self._due_requests(now)]
 
-    def _requests(self, now: float) -> Iterable[tuple[int, Request]]:
+    def _due_requests(self, now: float) -> Iterable[tuple[int, Request]]:
         if self._to != self._joined_to and not self._is_sent(Join):
             yield self._send(self._join(), now)
         new = {
@@ -323,7 +323,7 @@ class Member:
         self._committing, self._pending = self._pending, Commits()
         return self._send(Commit(self.epoch, self._committing.offsets, may_wait), now)
 
-    def _want_answer(self) -> None:
+    def _request_commit_answer(self) -> None:
         """Repeat the unanswered commits in one that asks for an answer."""
         if self._unanswered:
             self._repeat_unanswered()
@@ -349,7 +349,7 @@ class Member:
     def _heartbeat(self, now: float) -> list[tuple[int, Request]]:
         if now < self._heartbeat_at:
             return []
-        self._want_answer()  # for the latest commits, if no answered commit has followed them
+        self._request_commit_answer()  # for the latest commits, if no answered commit has followed them
         self._heartbeat_at = now + self._heartbeat_s
         return [self._send(Heartbeat(), now)]
 
@@ -364,7 +364,7 @@ class Member:
         answer_to: OffsetsTold | None = None,
     ) -> tuple[int, Request]:
         self._last_request += 1
-        self._sent[self._last_request] = _Sent(request, now, concerns, answer_to)
+        self._sent[self._last_request] = _SentRequest(request, now, concerns, answer_to)
         return self._last_request, request
 
     def _is_sent(self, kind: type[Request]) -> bool:
@@ -402,10 +402,10 @@ class Member:
             self._held[partition] = _Holding()  # even if the member held the partition before
         self._revoke(change.revoked)
 
-    def _on_request_succeeded(self, sent: _Sent, answer: Answer, now: float) -> None:
+    def _on_request_succeeded(self, sent: _SentRequest, answer: Answer, now: float) -> None:
         match sent.request, answer:
             case Join() as join, Assignment() as assignment:
-                self._joined(join, assignment, sent.at, now)
+                self._on_joined(join, assignment, sent.at, now)
             case Heartbeat(), _:
                 self._extend_session(sent.at)
             case Commit(), Fenced(fenced, is_renewed):
@@ -420,7 +420,7 @@ class Member:
             case FetchOffsets(), Mapping() as offsets if sent.answer_to is not None:
                 sent.answer_to(offsets)
             case FetchOffsets(partitions=partitions), Mapping() as offsets:
-                self._begin(partitions, sent.concerns, offsets)
+                self._start_reading(partitions, sent.concerns, offsets)
             case Confirm(partitions=partitions), _:
                 for partition, holding in zip(partitions, sent.concerns, strict=True):
                     if self._held.get(partition) is holding:
@@ -435,7 +435,7 @@ class Member:
         # A little later than due: the next commit, which makes a heartbeat unnecessary, may be late.
         self._heartbeat_at = max(self._heartbeat_at, sent_at + 1.2 * self._heartbeat_s)
 
-    def _joined(self, join: Join, assignment: Assignment, sent_at: float, now: float) -> None:
+    def _on_joined(self, join: Join, assignment: Assignment, sent_at: float, now: float) -> None:
         if not join.is_returning:
             self.alive_until = sent_at + self._session_s
         self._joined_to, self._is_in_touch, self._previous = join.to, True, ""
@@ -453,7 +453,7 @@ class Member:
                 self._held[partition] = _Holding()
         self._revoke(assignment.revoked)
 
-    def _begin(
+    def _start_reading(
         self,
         partitions: Sequence[Partition],
         holdings: Sequence[_Holding],
@@ -483,7 +483,7 @@ class Member:
         if begun:
             self.events.append(Revoke(begun))
 
-    def _on_request_refused(self, sent: _Sent, error: MillpondError, now: float) -> None:
+    def _on_request_refused(self, sent: _SentRequest, error: MillpondError, now: float) -> None:
         for holding in sent.concerns:
             holding.is_asked = False
         if isinstance(sent.request, Heartbeat):
@@ -496,7 +496,7 @@ class Member:
                 self._is_connected = False  # another broker may be the coordinator by now
         if isinstance(sent.request, Commit):
             if is_passing:
-                self._recommit()
+                self._requeue_commits()
             else:
                 commits, self._committing = self._committing, None
                 assert commits is not None, "it was on its way"
@@ -540,7 +540,7 @@ class Member:
         if known:
             self.events.append(PartitionsLost(known, is_fenced))
 
-    def _recommit(self) -> None:
+    def _requeue_commits(self) -> None:
         """Queue the offsets in flight to be sent again, unless there are newer ones."""
         self._repeat_unanswered()
         if self._committing is not None:
@@ -578,7 +578,7 @@ class Member:
 
     def release(self, partitions: Iterable[Partition]) -> None:
         """Release revoked partitions, which the consumer has finished and committed."""
-        self._want_answer()
+        self._request_commit_answer()
         for partition in partitions:
             holding = self._held.get(partition)
             if holding is not None and holding.state is _State.REVOKED:
@@ -590,11 +590,13 @@ class Member:
         return self._committing is None and not self._pending and not self._unanswered
 
     def ask(self, partitions: Sequence[Partition], told: OffsetsTold) -> None:
-        """Ask for the committed offsets of these partitions. If the stream breaks, `told` is not called."""
+        """Request the committed offsets of these partitions, for the callback `told`. If the stream breaks,
+        the callback is not called.
+        """
         self._questions.append((partitions, told))
 
     def leave(self) -> None:
         """Leave the group once everything is committed."""
-        self._want_answer()
+        self._request_commit_answer()
         self._is_leaving = True
         self.has_left = self.has_left or not (self.is_joined or self._is_sent(Join))

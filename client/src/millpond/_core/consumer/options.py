@@ -19,8 +19,8 @@ SESSION_SECONDS_MAX: Final = 1800.0
 """The partitions of a dead member can go unread for this long."""
 
 
-def checked_times(session_timeout: Duration, commit_interval: Duration) -> tuple[float, float]:
-    """Check both durations and return them in seconds. Raises InvalidConfig."""
+def checked_group_durations(session_timeout: Duration, commit_interval: Duration) -> tuple[float, float]:
+    """Validate `session_timeout` and `commit_interval`, and return them in seconds. Raises InvalidConfig."""
     session_timeout, commit_interval = in_seconds(session_timeout), in_seconds(commit_interval)
     check_number(session_timeout, "session_timeout")
     check_number(commit_interval, "commit_interval")
@@ -81,7 +81,7 @@ def checked_start(start: Start) -> Start:
 
 
 def check_limits(buffer_bytes: int, trouble_timeout: float) -> None:
-    """Raises InvalidConfig."""
+    """Raise InvalidConfig unless `buffer_bytes` and `trouble_timeout` are positive numbers."""
     check_number(buffer_bytes, "buffer_bytes")
     check_number(trouble_timeout, "trouble_timeout")
     if buffer_bytes < 1:
@@ -91,7 +91,7 @@ def check_limits(buffer_bytes: int, trouble_timeout: float) -> None:
 
 
 def check_group(group: str, commit: str, assignor: str, partitions: Sequence[int] | None) -> None:
-    """Raises TypeError, ValueError, InvalidGroupName and InvalidConfig."""
+    """Validate the group options. Raises TypeError, ValueError, InvalidGroupName and InvalidConfig."""
     if not isinstance(group, str):
         raise TypeError(f"group must be a str, not {type(group).__name__}")
     check_group_name(group)

@@ -22,7 +22,9 @@ V = TypeVar("V")
 
 
 class RecordReader(Generic[K, V]):
-    """The next records are `records[at:]`. The caller increments `at` for each record that it takes."""
+    """Decodes fetched batches and tracks positions. The next records are `records[at:]`; the caller
+    increments `at` for each record that it takes.
+    """
 
     def __init__(
         self,
@@ -64,7 +66,9 @@ class RecordReader(Generic[K, V]):
         return self._cursor
 
     def handed_out_to(self, cursor: Cursor) -> int:
-        """The same as `position`, but before a record whose error is deferred until the next call."""
+        """Return the offset after the records delivered so far. Unlike `position`, it is not past a record
+        whose error is deferred until the next call.
+        """
         return self._failed_at if cursor is self._deferred_of else self.position(cursor)
 
     def load(self, now: float) -> bool:
@@ -89,7 +93,7 @@ class RecordReader(Generic[K, V]):
             self._batch = self._batch.slice(self.at, len(self.records))
             self.records, self.at = [], 0
             return self._batch
-        self._leave()
+        self._finish_batch()
         while not self._parts:
             if not self._unpack_next(now):
                 return None
@@ -125,13 +129,13 @@ class RecordReader(Generic[K, V]):
             self._batch = self._cursor = None
 
     def pause(self, cursor: Cursor) -> None:
-        """Hand out no more records of a partition. Those that the program has received stay in hand."""
+        """Deliver no more records of a partition. Records that the program has received are not affected."""
         self._fetcher.pause(cursor.key, self.position(cursor))
         if cursor is self._cursor:
             self._parts.clear()
             self.records, self._batch = self.records[: self.at], None
 
-    def _leave(self) -> None:
+    def _finish_batch(self) -> None:
         """Finish the current batch and update the partition's position."""
         if self._batch is not None and self._cursor is not None:
             self._cursor.next_offset = self._batch.next_offset

@@ -147,14 +147,16 @@ def open_batch(item: FetchedBatch, reading: Reading) -> list[RecordBatch[Any, An
             raise item.unreadable
         decoded = decode_batch(item.batch)
     except (CorruptBatch, UnsupportedFormat) as error:
-        return [_whole_batch_refused(item, error, reading)]
+        return [_undecodable_batch_result(item, error, reading)]
     batch = _trim_to_read_range(item, decoded)
     if not batch.offsets:
         return []
     return _deserialize_batch(batch, reading)
 
 
-def own_batch(key: TopicPartition, batch: Batch, base_offset: int, reading: Reading) -> RecordBatch[Any, Any]:
+def decode_own_batch(
+    key: TopicPartition, batch: Batch, base_offset: int, reading: Reading
+) -> RecordBatch[Any, Any]:
     """Decode a batch that this program has written at that offset. Bad records are delivered."""
     decoded = decode_batch(batch)
     offsets = range(base_offset, base_offset + len(decoded.values))
@@ -172,7 +174,7 @@ def own_batch(key: TopicPartition, batch: Batch, base_offset: int, reading: Read
     return made
 
 
-def _whole_batch_refused(
+def _undecodable_batch_result(
     item: FetchedBatch, error: MillpondError, reading: Reading
 ) -> RecordBatch[Any, Any] | Refused:
     header = item.batch.header
@@ -232,11 +234,15 @@ def _deserialize_batch(
     if not failed:
         return [made]
     raw = batch.records()
-    refusals = {index: _refusal(raw[index], *failed[index]) for index in sorted(failed)}
-    return _delivered(made, raw, refusals) if reading.deliver_bad else _split_at_refusals(made, refusals)
+    refusals = {index: _deserialization_error(raw[index], *failed[index]) for index in sorted(failed)}
+    return (
+        _with_raw_bad_records(made, raw, refusals)
+        if reading.deliver_bad
+        else _split_at_bad_records(made, refusals)
+    )
 
 
-def _refusal(raw: Record[Any, Any], field: str, error: Exception) -> DeserializationError:
+def _deserialization_error(raw: Record[Any, Any], field: str, error: Exception) -> DeserializationError:
     where = f"{raw.topic}-{raw.partition} offset {raw.offset}"
     refusal = DeserializationError(
         record=raw, reason=f"the {field} of {where}: {type(error).__name__}: {error}"
@@ -245,7 +251,7 @@ def _refusal(raw: Record[Any, Any], field: str, error: Exception) -> Deserializa
     return refusal
 
 
-def _delivered(
+def _with_raw_bad_records(
     made: RecordBatch[Any, Any], raw: Sequence[Record[Any, Any]], refusals: Mapping[int, DeserializationError]
 ) -> list[RecordBatch[Any, Any] | Refused]:
     values, keys = list(made.values), list(made.keys)
@@ -264,7 +270,7 @@ def _delivered(
     return [delivered]
 
 
-def _split_at_refusals(
+def _split_at_bad_records(
     made: RecordBatch[Any, Any], refusals: Mapping[int, DeserializationError]
 ) -> list[RecordBatch[Any, Any] | Refused]:
     pieces: list[RecordBatch[Any, Any] | Refused] = []

@@ -88,10 +88,10 @@ class Share:
         for partition in partitions:
             cursor = self.reading.get(partition)
             if cursor is not None:
-                self._stop(cursor)
+                self._stop_fetching(cursor)
             is_occupied = cursor is not None and self._is_in_hand(cursor)
             (self._occupied if is_occupied else self.free).append(partition)
-        self._drop_rest()
+        self._discard_rest_of_batch()
 
     def lose(self, partitions: Sequence[Partition], *, is_fenced: bool = False) -> list[TopicPartition]:
         """Forget partitions that other members read now, or whose topic was deleted. Returns those that were
@@ -106,17 +106,17 @@ class Share:
                     self._dropped[partition] = cursor, self._finished[partition]
                     if cursor in self._touched or partition in self._uncommitted:
                         self._missed.add(partition)
-                self._stop(cursor)
+                self._stop_fetching(cursor)
                 lost.append(cursor.key)
             self._forget(partition)
         self._occupied = [partition for partition in self._occupied if partition in self.reading]
         self.free = [partition for partition in self.free if partition in self.reading]
-        self._drop_rest()
+        self._discard_rest_of_batch()
         return lost
 
     @property
     def has_dropped(self) -> bool:
-        """Whether `take_dropped` has an offset to return for some partition."""
+        """Whether some partition was lost when the group dropped this member; see `take_dropped`."""
         return bool(self._dropped)
 
     @property
@@ -135,7 +135,7 @@ class Share:
         return bool(missed)
 
     def release(self, partitions: Sequence[Partition], told: Told | None = None) -> None:
-        """Release these partitions. With `told`, the finished records are committed first."""
+        """Release partitions to the group. With the callback `told`, first commit processed records."""
         if told is not None:
             self.commit_finished(told, may_wait=False)
         else:
@@ -153,12 +153,12 @@ class Share:
         self._floating.discard(partition)
         self._loaded.pop(partition, None)
 
-    def _stop(self, cursor: Cursor) -> None:
+    def _stop_fetching(self, cursor: Cursor) -> None:
         if self._fetcher.cursors.get(cursor.key) is cursor:
             self._fetcher.remove(cursor.key)
         self.interrupt()
 
-    def _drop_rest(self) -> None:
+    def _discard_rest_of_batch(self) -> None:
         """Discard the rest of a batch whose partition was taken away, once no record is in hand."""
         cursor = self._hand.cursor
         if cursor is None or self._in_hand is not InHand.NOTHING:
@@ -190,35 +190,35 @@ class Share:
         self._in_hand = what
 
     def asked(self) -> None:
-        """Count the records in hand as finished, because the program asks for more or ends."""
+        """Mark the delivered records as processed, because the program asks for more or ends."""
         self.finish_all()
-        self._empty_hand()
+        self._clear_in_hand()
 
     def put_back(self) -> None:
-        """Rewind to the records in hand, which the program will not finish, to hand them out again."""
+        """Rewind to the records that the program will not finish processing, to deliver them again."""
         if self._in_hand is InHand.NOTHING:
             return
         self.finish_others()
         for partition, cursor in self.reading.items():
             if self._is_in_hand(cursor):
                 self._rewind(partition, self._finished[partition])
-        self._empty_hand()
+        self._clear_in_hand()
 
-    def _empty_hand(self) -> None:
+    def _clear_in_hand(self) -> None:
         self._in_hand = InHand.NOTHING
         self._touched.clear()
         self.touch()
-        self._drop_rest()
+        self._discard_rest_of_batch()
         self.free += self._occupied
         self._occupied.clear()
 
     def finish_all(self) -> None:
-        """Count the records in hand as finished, too."""
+        """Mark all delivered records as processed, including those that the program is still working on."""
         for cursor in self._touched:
             self._finish(cursor, self._hand.handed_out_to(cursor))
 
     def finish_others(self) -> None:
-        """Count all records as finished except those in hand."""
+        """Mark delivered records as processed, except those that the program is still working on."""
         if self._in_hand is InHand.NOTHING:
             self.finish_all()
         elif self._in_hand is InHand.RECORD and (cursor := self._hand.cursor) is not None:
@@ -270,13 +270,13 @@ class Share:
         """Whether any partition has pending records, including a partition that was given up."""
         return self.has_forfeited or any(map(self.is_pending, self._loaded))
 
-    def overtaken(self) -> dict[Partition, Position]:
+    def rewind_offsets(self) -> dict[Partition, Position]:
         """The offset of the first pending record, in partitions where automatic commits may be past it."""
         passed = (partition for partition, offset in self._finished.items() if offset > self._kept[partition])
         return {partition: Position(self._kept[partition]) for partition in passed}
 
     def stage(self) -> dict[Partition, Position]:
-        """Return the offsets to commit in a transaction. Either `keep` or `go_back` follows."""
+        """Return the offsets to commit in a transaction. Either `keep` or `rewind_pending` follows."""
         self.finish_all()
         return self.finished()
 
@@ -294,7 +294,7 @@ class Share:
                 if self._uncommitted.get(partition) == position.next_offset:
                     del self._uncommitted[partition]
 
-    def go_back(self) -> None:
+    def rewind_pending(self) -> None:
         """Hand out all pending records again, here or at the member that gets their partition."""
         for partition in [*filter(self.is_pending, self._loaded)]:
             self._rewind(partition, self._kept[partition])
@@ -313,7 +313,7 @@ class Share:
         self._touched.pop(cursor, None)
         self.interrupt()
 
-    def chosen(self, offsets: Mapping[TopicPartition, int]) -> dict[Partition, Position]:
+    def explicit_offsets(self, offsets: Mapping[TopicPartition, int]) -> dict[Partition, Position]:
         """Return the offsets that the program chose to commit. Raises CommitFenced for partitions that are
         not read here, and for offsets that may be those of a former topic with the same name.
         """
@@ -334,18 +334,18 @@ class Share:
             found[partition] = Position(offset, cursor.read_epoch if is_read else None)
         return found
 
-    def through(self, record: Record[Any, Any]) -> dict[Partition, Position]:
-        """Return the offset after a record. Raises CommitFenced as `chosen` does, and also if the partition
-        was lost and then reassigned at a later offset: the commit would move the group back.
+    def offset_after(self, record: Record[Any, Any]) -> dict[Partition, Position]:
+        """Return the offset after a record. Raises CommitFenced as `explicit_offsets` does, and also if
+        the partition was lost and then reassigned at a later offset: the commit would move the group back.
         """
-        found = self.chosen({TopicPartition(record.topic, record.partition): record.offset + 1})
+        found = self.explicit_offsets({TopicPartition(record.topic, record.partition): record.offset + 1})
         (partition,) = found
         times = self.reading[partition].times
         if record.offset < self._begun[partition] or (times is not None and record.timestamp not in times):
             raise CommitFenced(group=self._member.group)
         return found
 
-    def unheard(self, offsets: Mapping[Cursor, int]) -> dict[TopicPartition, int]:
+    def offsets_past_known_end(self, offsets: Mapping[Cursor, int]) -> dict[TopicPartition, int]:
         """Return those offsets that may lie past the end of their logs, as far as this member knows."""
         return {
             cursor.key: offset
@@ -354,7 +354,7 @@ class Share:
         }
 
     def has_pending_in(self, cursor: Cursor) -> bool:
-        """The same as `is_pending`, for the partition of a cursor."""
+        """Whether the program has received records of the cursor's partition that it has not committed."""
         return self.is_pending(_partition_of(cursor))
 
     def moved(self, cursor: Cursor, *, keeps_pending: bool = False) -> None:

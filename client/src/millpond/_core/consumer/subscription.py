@@ -48,12 +48,12 @@ def assign(view: ClusterView, subscription: Subscription) -> Assignment:
     wanted = {
         TopicPartition(topic.name, partition): topic.topic_id
         for topic in found
-        for partition in _numbers(topic, subscription.partitions)
+        for partition in _partition_numbers(topic, subscription.partitions)
     }
     return Assignment(wanted, tuple(name for name in subscription.topics if name not in view.topics))
 
 
-def _numbers(topic: TopicView, wanted: Sequence[int] | None) -> Sequence[int]:
+def _partition_numbers(topic: TopicView, wanted: Sequence[int] | None) -> Sequence[int]:
     count = len(topic.partitions)
     if wanted is None:
         return range(count)

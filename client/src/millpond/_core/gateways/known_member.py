@@ -50,12 +50,12 @@ class KnownMember(Member):
         join = super()._join()
         return join._replace(is_returning=True) if self._is_returning else join
 
-    def _joined(self, join: Join, assignment: Assignment, sent_at: float, now: float) -> None:
+    def _on_joined(self, join: Join, assignment: Assignment, sent_at: float, now: float) -> None:
         if self._is_returning:
             self._is_returning = False
             for partition in assignment.revoked:  # the client must still release these
                 self._held[partition] = _Holding(_State.READING)
-        super()._joined(join, assignment, sent_at, now)
+        super()._on_joined(join, assignment, sent_at, now)
 
     def answered(self, request_id: int, answer: Answer, now: float) -> None:
         before = self.id

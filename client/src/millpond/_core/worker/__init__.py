@@ -1,1 +1,1 @@
-"""The worker's decisions: what it holds, what it may take, and which outcomes are to be sent."""
+"""The worker's logic, without I/O: its leases, how much to prefetch, and which outcomes to send."""

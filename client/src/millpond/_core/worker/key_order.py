@@ -14,7 +14,7 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 
-class _Row(Generic[T]):
+class _KeyQueue(Generic[T]):
     """The unsettled messages of one key."""
 
     __slots__ = ("at_work", "here", "offsets")
@@ -32,7 +32,7 @@ class KeyOrder(Generic[T]):
     """The unsettled messages of one partition, queued by key. Messages are identified by offset."""
 
     def __init__(self) -> None:
-        self._rows: dict[Hashable, _Row[T]] = {}
+        self._rows: dict[Hashable, _KeyQueue[T]] = {}
         self._keys: dict[int, Hashable] = {}
         """The keys of all unsettled messages, by offset."""
         self._changed: dict[Hashable, None] = {}
@@ -44,7 +44,7 @@ class KeyOrder(Generic[T]):
         """Add a delivered or redelivered message. It must not start before `begin_at`."""
         row = self._rows.get(key)
         if row is None:
-            row = self._rows[key] = _Row()
+            row = self._rows[key] = _KeyQueue()
         if offset not in self._keys:
             self._keys[offset] = key
             insort(row.offsets, offset)

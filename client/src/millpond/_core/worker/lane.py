@@ -256,12 +256,12 @@ class Lane:
             if stream is None:
                 stream = self.streams[leader.id] = Stream(self, leader.id, now)
                 opened.append(stream)
-            partition.broker, partition.handle = leader.id, self._number()
+            partition.broker, partition.handle = leader.id, self._next_number()
             stream.partitions[partition.handle] = partition
             stream.start.append(partition)
         return opened
 
-    def _number(self) -> int:
+    def _next_number(self) -> int:
         self._numbers += 1
         return self._numbers
 
@@ -302,9 +302,9 @@ class Lane:
                 partition.is_awaited = True  # a caller may be waiting, and the outcome is late already
         if partition.order is not None:
             for message in partition.order.reset():  # the broker redelivers what is not reclaimed
-                self._forget(message)
+                self._abandon_message(message)
 
-    def _forget(self, message: Message[Any, Any]) -> None:
+    def _abandon_message(self, message: Message[Any, Any]) -> None:
         lease = message.lease
         assert isinstance(lease, Lease), "it came from a broker"
         offset = message.offset + lease.shift
@@ -316,7 +316,7 @@ class Lane:
 
     @property
     def is_hungry(self) -> bool:
-        """Whether the broker that was asked has not answered yet, so that another one may be asked soon."""
+        """Whether brokers probably have a backlog but no message is ready, so another is asked soon."""
         return self.has_backlog and not self.ready.count
 
     @property
@@ -329,7 +329,12 @@ class Lane:
         start, stream.start = stream.start, []
         starts = [
             WorkStart(
-                each.handle, each.topic_id, each.key.partition, _held(each), each.begin, each.is_redriven
+                each.handle,
+                each.topic_id,
+                each.key.partition,
+                _held_ranges(each),
+                each.begin,
+                each.is_redriven,
             )
             for each in start
         ]
@@ -341,13 +346,13 @@ class Lane:
                 continue
             todo, partition.outcomes = partition.outcomes, []
             for outcome in todo:
-                number = self._number()
+                number = self._next_number()
                 stream.sent[number] = partition, outcome
                 outcomes.append((number, partition.handle, outcome))
         are_many = room >= MANY
         room = min(CREDIT_MAX, room // len(self.streams) if are_many else room)
         credit = room - stream.credit
-        if credit < max(1, room * REFILL) or not (are_many or self._may_ask(stream, now)):
+        if credit < max(1, room * REFILL) or not (are_many or self._may_grant_credit(stream, now)):
             credit = 0
         elif not stream.credit:
             self.asked, stream.asked_at = stream, now
@@ -355,7 +360,7 @@ class Lane:
         ping = 0
         unpinged_s = now - stream.pinged_at
         if unpinged_s >= IDLE_PING_SECONDS or (unpinged_s >= PING_SECONDS and stream.has_messages):
-            stream.pinged_at, ping = now, self._number()
+            stream.pinged_at, ping = now, self._next_number()
         revoke, stream.is_revoked = stream.is_revoked, False
         return Request(starts, credit, outcomes, ping, revoke, is_awaited)
 
@@ -364,7 +369,7 @@ class Lane:
         for stream in self.streams.values():
             stream.credit, stream.is_revoked = 0, True
 
-    def _may_ask(self, stream: Stream, now: float) -> bool:
+    def _may_grant_credit(self, stream: Stream, now: float) -> bool:
         """Whether a broker may get credit now. With a backlog, brokers that have used up their credit take
         turns. One that does not answer within HUNGRY_SECONDS is assumed to have no messages.
         """
@@ -459,9 +464,9 @@ class Lane:
             size = parse_header(view, at).size_bytes
             batch = parse_batch(view[at : at + size])
             at += size
-            batches += _readable(partition, batch, reading)
+            batches += _decode_batch(partition, batch, reading)
             if order == "key" and reading.decode_key is not None:
-                for raw in _readable(partition, batch, RAW):
+                for raw in _decode_batch(partition, batch, RAW):
                     partition.keys.update(zip(raw.offsets, raw.keys, strict=True))
         return batches
 
@@ -493,7 +498,7 @@ class Lane:
         return is_sent and not any(stream.sent for stream in self.streams.values())
 
 
-def _readable(partition: Partition, batch: Batch, reading: Reading) -> list[RecordBatch[Any, Any]]:
+def _decode_batch(partition: Partition, batch: Batch, reading: Reading) -> list[RecordBatch[Any, Any]]:
     made = []
     for part in open_batch(
         FetchedBatch(partition.cursor, 0, 0, batch, batch.header.base_offset, None), reading
@@ -526,7 +531,7 @@ def _first_offset(batch: RecordBatch[Any, Any]) -> int:
     return batch.offsets[0]
 
 
-def _held(partition: Partition) -> list[tuple[int, int, int]]:
+def _held_ranges(partition: Partition) -> list[tuple[int, int, int]]:
     return [
         (ticket, start, end)
         for ticket, lease in sorted(partition.leases.items())

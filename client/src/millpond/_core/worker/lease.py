@@ -19,7 +19,7 @@ _ACK: Final = Verdict.ACK
 
 
 class Loop(Protocol):
-    """The event loop, as leases need it."""
+    """The event loop operations that leases use: creating futures, and waiting from another thread."""
 
     def new_future(self) -> Any:
         """Create a future."""
@@ -122,7 +122,7 @@ class Lease:
         return list(self._durable.missing(self.start, self.end))
 
     def settle(self, message: Message[Any, Any]) -> None:
-        """Implements `Holder`."""
+        """Queue a message's outcome to be sent to the broker. May be called in any thread."""
         # Store the outcome before signalling, so that a concurrent `collect` cannot miss it.
         if message.outcome is _ACK:
             self._acknowledged.append(message[2])
@@ -143,12 +143,12 @@ class Lease:
         return [offset + self.shift for offset in offsets] if self.shift else offsets
 
     def receipt(self, message: Message[Any, Any]) -> Receipt:
-        """Implements `Holder`."""
+        """Return the receipt with which any client can settle the message."""
         key, offset = self.partition.key, message.offset + self.shift
         return Receipt(self._inbox.group, self.partition.topic_id, key.partition, offset, self.ticket)
 
     def settled(self, message: Message[Any, Any]) -> Awaitable[None]:
-        """Implements `Holder`."""
+        """Return an awaitable that completes when the message's outcome is durable, or raises LeaseLost."""
         offset = message.offset + self.shift
         waiting = None if self._waiting is None else self._waiting.get(offset)
         if waiting is None or waiting.cancelled():  # cancelled with the task that awaited it
@@ -167,7 +167,7 @@ class Lease:
         return done
 
     def wait(self, message: Message[Any, Any], timeout: float | None) -> None:
-        """Implements `Holder`."""
+        """Block this thread until the message's outcome is durable. Raises LeaseLost and TimeoutError."""
         self._inbox.loop.wait(lambda: self.settled(message), timeout)
 
     def answered(self, start: int, end: int, lost: Sequence[tuple[int, int]] = ()) -> None:

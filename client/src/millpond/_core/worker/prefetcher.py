@@ -88,7 +88,7 @@ class Prefetcher:
     def take(self, clock: Callable[[], float]) -> Message[Any, Any] | None:
         """Return a handler's next message, or None. `clock` is called only if the message can expire."""
         if self.has_suspects:
-            return self._take_carefully(clock)
+            return self._take_with_suspects(clock)
         while True:
             lane = self._only
             if lane is None or not lane.ready.count:
@@ -107,7 +107,7 @@ class Prefetcher:
                 return message
             message.expire()
 
-    def _take_carefully(self, clock: Callable[[], float]) -> Message[Any, Any] | None:
+    def _take_with_suspects(self, clock: Callable[[], float]) -> Message[Any, Any] | None:
         """Take a message while there are suspects. A suspect is handled alone, so that no other message is
         affected if it kills this worker too.
         """
@@ -173,7 +173,7 @@ class Prefetcher:
         """Release messages that have waited too long for a handler. Keep those that handlers will start soon
         at their current pace, since other workers would get them no earlier.
         """
-        self._measure(now)
+        self._update_pace(now)
         soon = self._pace * SOON_SECONDS
         for lane in self.lanes:
             is_late = not lane.is_ordered and now - lane.waits_since(now) >= AHEAD_SECONDS
@@ -253,7 +253,7 @@ class Prefetcher:
         return any(lane.is_ordered for lane in self.lanes)
 
     def begin(self, now: float) -> None:
-        """In ordered partitions, make the messages ready whose time or turn has come."""
+        """In ordered partitions, mark as ready the messages that are due and not blocked by earlier ones."""
         self._only = None
         for lane in self.lanes:
             for partition in lane.partitions.values():
@@ -277,7 +277,7 @@ class Prefetcher:
     def request(self, stream: Stream, now: float) -> Request:
         """Return the next request of a stream."""
         self.collect(now)
-        return stream.lane.request(stream, self._room(stream.lane, now), now)
+        return stream.lane.request(stream, self._prefetch_capacity(stream.lane, now), now)
 
     def hurry(self) -> None:
         """Have brokers store at once the outcomes that are not durable yet."""
@@ -286,13 +286,13 @@ class Prefetcher:
                 partition.is_awaited = bool(partition.leases)
         self.inbox.hurry()
 
-    def _room(self, lane: Lane, now: float) -> int:
+    def _prefetch_capacity(self, lane: Lane, now: float) -> int:
         """How many messages brokers may send for a lane: as many as handlers can start soon.
 
         Lanes that have messages share the prefetch by their weights. If a share is less than one message, the
         lanes with a backlog are asked in turn, and the other lanes may always receive one.
         """
-        self._measure(now)
+        self._update_pace(now)
         if self.waiting or self.asked:
             self._is_forgotten = False
         if self.is_paused or self._is_forgotten:
@@ -306,20 +306,20 @@ class Prefetcher:
             lane.hungry_since = now
         elif now - lane.hungry_since >= HUNGRY_SECONDS:
             lane.has_backlog = False
-        if ahead * share < 1 and lane.has_backlog and lane is not self._next_asked():
+        if ahead * share < 1 and lane.has_backlog and lane is not self._next_lane_to_ask():
             return 0
         is_unknown = free > 0 and not (lane.has_backlog or lane.ready.count)
         window = max(is_unknown, free - others) + ceil(ahead * share)
         room = window - lane.ready.count
         return room if room >= window * REFILL else 0
 
-    def _measure(self, now: float) -> None:
+    def _update_pace(self, now: float) -> None:
         if now - self._paced_at >= AHEAD_SECONDS:
             pace = (self._taken - self._paced) / (now - self._paced_at)
             self._pace = max(pace, self._pace / 2)  # a process may be without processor time for a moment
             self._paced, self._paced_at = self._taken, now
 
-    def _next_asked(self) -> Lane:
+    def _next_lane_to_ask(self) -> Lane:
         """Choose among the lanes with a backlog, by weighted round robin. There must be one."""
         if self._favourite is None or not self._favourite.has_backlog:
             lanes = [lane for lane in self.lanes if lane.has_backlog]
@@ -346,7 +346,7 @@ class Prefetcher:
 
     @property
     def is_connected(self) -> bool:
-        """Whether every partition has been asked for messages."""
+        """Whether every partition is subscribed at a broker."""
         return all(
             partition.broker is not None for lane in self.lanes for partition in lane.partitions.values()
         )

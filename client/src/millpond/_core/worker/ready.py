@@ -22,7 +22,7 @@ TOGETHER: Final = 250
 
 
 class Now(NamedTuple):
-    """Seconds of the event loop's clock, and the time of day in ms."""
+    """The current time on two clocks: `s`, seconds of the event loop's clock, and `ms`, ms since 1970."""
 
     s: float
     ms: float
@@ -41,9 +41,9 @@ class Part(NamedTuple):
 
     def messages(self) -> list[Message[Any, Any]]:
         """Create the messages of this part."""
-        made = _messages(self.batch, self.first, self.last, self.lease, self.now)
+        made = _create_messages(self.batch, self.first, self.last, self.lease, self.now)
         if self.ttl_ms:
-            _expire_after(made, self.ttl_ms, self.now)
+            _apply_queue_ttl(made, self.ttl_ms, self.now)
         return made
 
 
@@ -104,7 +104,7 @@ def lease_of(message: Message[Any, Any]) -> Lease:
     return lease
 
 
-def _messages(
+def _create_messages(
     batch: RecordBatch[Any, Any], first: int, last: int, lease: Lease, now: Now
 ) -> list[Message[Any, Any]]:
     """Some records of a batch as messages. They are created in C, like records."""
@@ -137,7 +137,7 @@ def _messages(
     return made
 
 
-def _expire_after(messages: Iterable[Message[Any, Any]], ttl_ms: int, now: Now) -> None:
+def _apply_queue_ttl(messages: Iterable[Message[Any, Any]], ttl_ms: int, now: Now) -> None:
     """Apply the queue's time to live, unless a message's own ends earlier."""
     for message in messages:
         expires_at = now.s + (message.timestamp + ttl_ms - now.ms) / 1000

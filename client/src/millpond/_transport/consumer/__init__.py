@@ -1,1 +1,1 @@
-"""The consumer's stream."""
+"""The consumer's network side: fetch streams, group membership, and rebalance callbacks."""

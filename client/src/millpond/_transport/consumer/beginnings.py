@@ -1,7 +1,7 @@
-"""Finds out where a member of a group begins to read the partitions that it was assigned.
+"""Finds the offsets at which a group member starts to read its newly assigned partitions.
 
-That is where the group has committed last. Only where it has committed nothing does the consumer's `start`
-count, and the leaders are asked what it means, so that it can be stored (rule G10).
+These are the group's committed offsets. Without one, the consumer's `start` applies: the partition's leader
+resolves it to an offset, so that it can be committed (rule G10).
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _log: Final = logging.getLogger("millpond")
 
 
 class Beginning(NamedTuple):
-    """Where to begin in one partition."""
+    """The position at which a group member starts to read one partition."""
 
     key: TopicPartition
     position: Position
@@ -45,7 +45,9 @@ class Beginning(NamedTuple):
 
 
 class Beginnings:
-    """`holds` says whether a partition is still this member's. `fail` is called with an error that has lasted
+    """Finds the start positions of newly assigned partitions.
+
+    `holds` says whether a partition is still this member's. `fail` is called with an error that has lasted
     for `trouble_timeout` seconds, and again after each further such time.
     """
 
@@ -67,9 +69,7 @@ class Beginnings:
         self._fail = fail
 
     async def find(self, committed: Mapping[Partition, Position | None]) -> dict[Partition, Beginning]:
-        """Where to begin in each of these partitions. Takes as long as the cluster needs to say so. Those of
-        deleted topics are left out.
-        """
+        """Return each partition's start position, except in deleted topics. Retries without a limit."""
         since, is_told = self._connection.loop.time(), False
         while True:
             try:
@@ -87,16 +87,16 @@ class Beginnings:
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def _find(self, committed: Mapping[Partition, Position | None]) -> dict[Partition, Beginning]:
-        keys = await self._keys_of(committed)
+        keys = await self._resolve_topic_names(committed)
         view = self._connection.view
         asked = {
             partition: key
             for partition, key in keys.items()
             if committed[partition] is None and partition[1] < self.partitions.get(partition[0], 0)
         }  # all records of a newer partition came while the group was there to read them
-        answers = await self._ask(view, asked)
+        answers = await self._list_start_offsets(view, asked)
         others = {key for partition, key in keys.items() if committed[partition] is None} - answers.keys()
-        answers |= await self._bounds(view, others)
+        answers |= await self._fetch_log_bounds(view, others)
         found = {}
         for partition, key in keys.items():
             position, is_floating, answer = committed[partition], False, answers.get(key)
@@ -110,10 +110,10 @@ class Beginnings:
             )
         return found
 
-    async def _bounds(
+    async def _fetch_log_bounds(
         self, view: ClusterView, keys: set[TopicPartition]
     ) -> dict[TopicPartition, OffsetAnswer]:
-        """Where logs begin and end, as far as their leaders answer soon."""
+        """Return the start and end offsets of the partitions whose leaders answer within BOUNDS_SECONDS."""
         connection, found = self._connection, dict[TopicPartition, OffsetAnswer]()
         deadline = connection.deadline(BOUNDS_SECONDS)
         while left := sorted(keys - found.keys()):
@@ -127,8 +127,10 @@ class Beginnings:
             await asyncio.sleep(AGAIN_SECONDS)
         return found
 
-    async def _keys_of(self, partitions: Mapping[Partition, object]) -> dict[Partition, TopicPartition]:
-        """Their names, once the client has heard of these topics. Those that are deleted have none."""
+    async def _resolve_topic_names(
+        self, partitions: Mapping[Partition, object]
+    ) -> dict[Partition, TopicPartition]:
+        """Map topic ids to names, waiting for metadata that has them. Deleted topics are left out."""
         while True:
             names = {topic.topic_id: name for name, topic in self._connection.view.topics.items()}
             if all(key[0] in names for key in partitions if self._holds(key)):
@@ -137,7 +139,7 @@ class Beginnings:
                 async with asyncio.timeout(PAUSE_SECONDS):
                     await self._connection.changed()
 
-    async def _ask(
+    async def _list_start_offsets(
         self, view: ClusterView, partitions: Mapping[Partition, TopicPartition]
     ) -> dict[TopicPartition, OffsetAnswer]:
         if self._start != "end" and not isinstance(self._start, datetime):
@@ -151,7 +153,7 @@ class Beginnings:
 
 
 def start_offset(start: Start, answer: OffsetAnswer | None) -> int:
-    """What `start` means in a partition. "end" and a time need the answer of its leader."""
+    """Resolve the `start` option to an offset. "end" and a time need the leader's `answer`."""
     if isinstance(start, int):
         return start
     if start == "beginning":

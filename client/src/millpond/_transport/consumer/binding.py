@@ -1,7 +1,7 @@
-"""How a consumer of a group takes part in the transactions of a producer (rule 23).
+"""Commits a group consumer's offsets in the transactions of a producer (rule 23).
 
-`producer=` binds it from the start. A consumer without that is bound by the first `commit_offsets`, which
-has to make up for what has happened before: automatic commits, aborts, and partitions that have gone.
+`producer=` binds the consumer from the start. Otherwise the first `commit_offsets` binds it, and has to
+account for earlier automatic commits, aborts, and lost partitions.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ _log: Final = logging.getLogger("millpond")
 
 
 def check_not_stranded(producer: Transactional, writes: TransactionWrites) -> None:
-    """Raise CommitFenced if the caller has records that a bound consumer gives up. The group reads them
-    again, so what was made of them must not count.
+    """Raise CommitFenced if the caller processes records that a bound consumer has given up uncommitted. The
+    group reads them again, so output derived from them must not be committed.
     """
     for _, group in stranded_hands(producer):
         writes.reason = f"its consumer was closed or gives up partitions, and group {group!r} reads again"
@@ -43,7 +43,7 @@ def check_not_stranded(producer: Transactional, writes: TransactionWrites) -> No
 
 
 def forget_stranded(producer: Transactional) -> None:
-    """Forget such records, because the caller's transaction has ended or it uses another consumer."""
+    """Clear the caller's stranded records, because its transaction has ended or it uses another consumer."""
     for hand, _ in stranded_hands(producer):
         hand.is_open = False
 
@@ -106,7 +106,7 @@ class Binding:
             self.producer.consumers.pop(self, None)
 
     def belongs_to(self, producer: Transactional) -> bool:
-        """Whether the caller's transaction of this producer is about the records of this consumer."""
+        """Whether this consumer is bound to the producer, and the caller processes its records."""
         return producer is self.producer and self._reader.is_caller
 
     # --- the program ------------------------------------------------------------------------------------
@@ -118,10 +118,10 @@ class Binding:
             aborted, self._aborted = self._aborted, {}
             self._passed_over |= aborted.keys()
             if any(aborted.values()):
-                self._go_back()
+                self._rewind_pending()
 
     def committed_by_program(self, offsets: dict[Partition, Position]) -> None:
-        """Note that the program has committed these offsets itself, which defines what is done."""
+        """Record offsets that the program has committed itself. Earlier aborts then cause no rewind."""
         self._share.keep(offsets)
         self._share.has_forfeited = False
         self._aborted.clear()
@@ -130,7 +130,7 @@ class Binding:
     # --- transactions -----------------------------------------------------------------------------------
 
     async def stage(self, producer: Transactional, writes: TransactionWrites, deadline: Deadline) -> None:
-        """Make everything that was handed out part of a transaction. Raises CommitFenced, TransactionAborted,
+        """Add the offsets of all delivered records to a transaction. Raises CommitFenced, TransactionAborted,
         and the errors of a commit.
         """
         self.bind(producer)
@@ -146,15 +146,17 @@ class Binding:
             raise CommitFenced(group=group)
         offsets = {each: at for each, at in self._share.stage().items() if self._staged.get(each) != at}
         self._staged |= offsets
-        await self._settle_commits(deadline)
+        await self._flush_earlier_commits(deadline)
         if offsets:
             await producer.commit_offsets(writes, group, self._member, offsets, deadline)
         if self._revoking is not None and self._revoking.has_caller:
             self._revoking.is_open = False
 
-    async def _settle_commits(self, deadline: Deadline) -> None:
-        """No other commit may come after that of the transaction, or lie beyond where its abort goes back."""
-        back = self._share.overtaken() if self._is_overtaken else {}
+    async def _flush_earlier_commits(self, deadline: Deadline) -> None:
+        """Wait for commits in flight, which must not follow the transaction's. Undo automatic commits that
+        are past the offsets to which an abort would rewind.
+        """
+        back = self._share.rewind_offsets() if self._is_overtaken else {}
         if back or not self._member.is_committed:
             await self._membership.commit(back, deadline)
         self._is_overtaken = False
@@ -172,7 +174,7 @@ class Binding:
         if is_staged or (self.is_declared and self.belongs_to(producer)):
             self._staged_in, self._staged = None, {}
             self._must_poll |= self._share.has_pending
-            self._go_back()
+            self._rewind_pending()
         elif self._share.has_pending and not self.is_declared:
             self._aborted[producer.id] = self._aborted.get(producer.id, False) or self.belongs_to(producer)
             self._share.interrupt()
@@ -184,8 +186,8 @@ class Binding:
             self._share.interrupt()
             self._changed()
 
-    def _go_back(self) -> None:
-        self._share.go_back()
+    def _rewind_pending(self) -> None:
+        self._share.rewind_pending()
         self._passed_over.clear()
         self._changed()
 
@@ -198,8 +200,8 @@ class Binding:
             for each in partitions
         )
 
-    async def until_free(self, partitions: Sequence[Partition]) -> None:
-        """Wait for that transaction; see HOLD_SECONDS."""
+    async def wait_for_transaction(self, partitions: Sequence[Partition]) -> None:
+        """Wait until no transaction holds these partitions, or HOLD_SECONDS have passed and none is open."""
         loop = asyncio.get_running_loop()
         until = loop.time() + HOLD_SECONDS
         while self.holds(partitions):
@@ -209,8 +211,8 @@ class Binding:
             await asyncio.sleep(HOLD_CHECK_SECONDS)
 
     def revoking(self, partitions: Sequence[Partition], *, is_closing: bool = False) -> None:
-        """The caller runs `on_revoke`, beside the reading task. Its transaction has no offsets unless it asks
-        for them, so without them it must not write what was made of pending records.
+        """Prepare for `on_revoke`, which runs outside the reading task. Unless its transaction adds the
+        offsets explicitly, it must not commit output derived from pending records.
         """
         if self.is_declared and self.holds(partitions) and not (is_closing and self._reader.is_caller):
             self._revoking = Hand()
@@ -229,7 +231,7 @@ class Binding:
                 self._share.keep(self._staged)
 
     def closed(self) -> None:
-        """Note that the consumer is closed. A transaction over its pending records is refused."""
+        """Note that the consumer is closed. Transactions based on its uncommitted records are refused."""
         if self._is_closed:
             return
         self._is_closed = True

@@ -1,7 +1,7 @@
-"""Tells the program which partitions its consumer gets, gives up and loses.
+"""The rebalance callbacks of a group consumer: `on_assign`, `on_revoke` and `on_lost`.
 
-`on_assign` and `on_lost` are called by the reader itself, before it gets more records: they never run beside
-its work, and what they raise is raised there. `on_revoke` cannot wait for that, since the group waits for it.
+The reading task calls `on_assign` and `on_lost` before it gets more records, so they never run concurrently
+with it, and their exceptions reach it. `on_revoke` cannot wait for that task, since the group waits for it.
 """
 
 from __future__ import annotations
@@ -62,12 +62,12 @@ class Callbacks:
 
     @property
     def are_due(self) -> bool:
-        """Whether the reader has to call back before it gets records."""
+        """Whether `on_assign` or `on_lost` has to be called before more records are delivered."""
         return bool(self._assigned or self._lost)
 
     @property
     def has_caller(self) -> bool:
-        """Whether the caller is `on_revoke`."""
+        """Whether the calling code runs inside `on_revoke`, or inside the final `on_lost`."""
         return self._scope.has_caller
 
     def assigned(self, key: TopicPartition) -> None:
@@ -90,7 +90,7 @@ class Callbacks:
         return known
 
     async def call_due(self, is_read: Callable[[TopicPartition], bool]) -> None:
-        """Call back once, in the reader's task. Raises CallbacksDue if the reader is a thread."""
+        """Call `on_lost` if it is due, or else `on_assign`. Raises CallbacksDue if the reader is a thread."""
         function, due = (self.on_lost, self._lost) if self._lost else (self.on_assign, self._assigned)
         assert function is not None, "only then are partitions noted"
         keys = sorted(due)
@@ -100,7 +100,7 @@ class Callbacks:
         if self._are_for_thread:
             raise CallbacksDue(function, keys, undo)
         try:
-            await _called(function, keys)
+            await _call_and_await(function, keys)
         except BaseException:  # re-raised to the reader
             undo()
             raise
@@ -129,7 +129,7 @@ class Callbacks:
         self._scope.enter()
         try:
             async with limit:
-                await _called(function, keys)
+                await _call_and_await(function, keys)
         except (Exception, asyncio.CancelledError):  # the program's own
             if task.cancelling() > cancelling:
                 raise
@@ -139,7 +139,7 @@ class Callbacks:
                 _log.exception("%s failed", name)
 
 
-async def _called(function: OnPartitions, keys: list[TopicPartition]) -> None:
+async def _call_and_await(function: OnPartitions, keys: list[TopicPartition]) -> None:
     result = function(keys)
     if inspect.isawaitable(result):
         await result

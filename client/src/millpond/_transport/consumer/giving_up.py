@@ -1,4 +1,4 @@
-"""Gives up the partitions that a group takes back: after their transaction, `on_revoke` and a last commit."""
+"""Releases revoked partitions: after their transaction, `on_revoke` and a last commit."""
 
 from __future__ import annotations
 
@@ -12,8 +12,11 @@ from millpond._transport.tasks import Tasks
 from millpond.wire.record import TopicPartition
 
 
-class GivingUp:
-    """`committed` hears of automatic commits. `changed` is called when partitions have gone."""
+class PartitionReleaser:
+    """Releases the partitions that the group has revoked.
+
+    `committed` receives the results of automatic commits. `changed` is called after partitions are released.
+    """
 
     def __init__(
         self,
@@ -36,7 +39,7 @@ class GivingUp:
         """Partitions for which `on_revoke` runs now."""
 
     def step(self) -> None:
-        """Release partitions that were taken back, once nothing of them is in hand."""
+        """Release the revoked partitions whose records the program is no longer processing."""
         if not self._share.free:
             return
         partitions, self._share.free = self._share.free, []
@@ -44,16 +47,16 @@ class GivingUp:
             self._callbacks.forget(self._keys_of(partitions))
             self._release(partitions)
         else:
-            self._tasks.start(self._later(partitions), "group-revoke")
+            self._tasks.start(self._release_after_callback(partitions), "group-revoke")
 
-    async def _later(self, partitions: list[Partition]) -> None:
+    async def _release_after_callback(self, partitions: list[Partition]) -> None:
         cursors = {each: self._share.reading.get(each) for each in partitions}
 
         def left() -> list[Partition]:
-            """Without those that were lost meanwhile, and may have come back."""
+            """Return the partitions, except those that were lost meanwhile, even if they were reassigned."""
             return [each for each in partitions if self._share.reading.get(each) is cursors[each]]
 
-        await self._binding.until_free(partitions)
+        await self._binding.wait_for_transaction(partitions)
         if self.is_closing:
             return
         keys = self._keys_of(left())
@@ -64,7 +67,7 @@ class GivingUp:
         self._release(left())
 
     async def close(self, timeout: float | None, *, is_fenced: bool) -> None:
-        """Tell the program that all partitions go. The consumer leaves its group after that."""
+        """Call `on_revoke` for all partitions, or `on_lost` if fenced, before leaving the group."""
         self.is_closing = True
         keys = [key for key in self._keys_of([*self._share.reading]) if key not in self._told]
         if is_fenced:

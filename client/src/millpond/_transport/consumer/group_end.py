@@ -1,4 +1,4 @@
-"""Finds out when a group has read everything up to where a member with `stop="end"` was to stop (rule 24)."""
+"""Detects when a group has read up to the end offsets of a member with `stop="end"` (rule 24)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ANSWER_SECONDS: Final = 1.0
 
 
 class GroupEnd:
-    """`find` the ends, then `look` until they are reached. `changed` wakes the consumer."""
+    """Tracks whether a group has reached the end offsets. `changed` wakes the consumer."""
 
     def __init__(
         self,
@@ -62,31 +62,31 @@ class GroupEnd:
     async def look(self) -> None:
         """Keep `is_reached` up to date."""
         while True:
-            await self._until_reached()
+            await self._wait_until_reached()
             self._is_void.clear()
             await self._is_void.wait()
 
     def void(self) -> None:
-        """Records that were handed out will never be committed, so the end has to be reached anew."""
+        """Reset `is_reached`, because delivered records will not be committed and have to be read again."""
         self.is_reached = False
         self._is_void.set()
 
-    async def _until_reached(self) -> None:
-        """Until this member has read all of its partitions, and others have committed the rest."""
+    async def _wait_until_reached(self) -> None:
+        """Wait until this member has read its partitions to the end, and others have committed the rest."""
         reading = self._share.reading
         while True:
             if self._hand.finished and self._member.is_joined:
                 others = [partition for partition in self.stops if partition not in reading]
-                done = await self._done(others) if others else set()
+                done = await self._fully_read_partitions(others) if others else set()
                 if self._hand.finished and all(each in reading or each in done for each in self.stops):
                     self.is_reached = True
                     self._changed()
                     return
             await asyncio.sleep(POLL_SECONDS)
 
-    async def _done(self, partitions: list[Partition]) -> set[Partition]:
+    async def _fully_read_partitions(self, partitions: list[Partition]) -> set[Partition]:
         """Return the partitions in which the group has no record left. Its offset may lie before markers."""
-        committed = await self._ask_group(partitions)
+        committed = await self._fetch_committed_offsets(partitions)
         if committed is None:
             return set()
         for partition in partitions:
@@ -110,8 +110,10 @@ class GroupEnd:
             self._empty[short[key]] = offset, max(empty_to, log.next_record or 0)
         return {each for each in partitions if self._empty[each][1] >= self.stops[each]}
 
-    async def _ask_group(self, partitions: list[Partition]) -> Mapping[Partition, Position] | None:
-        """What the group has committed; None: there is no answer yet."""
+    async def _fetch_committed_offsets(
+        self, partitions: list[Partition]
+    ) -> Mapping[Partition, Position] | None:
+        """Return the group's committed offsets, or None if the coordinator does not answer in time."""
         told = asyncio.Event()
 
         def take(committed: Mapping[Partition, Position]) -> None:

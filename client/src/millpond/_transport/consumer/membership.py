@@ -61,7 +61,9 @@ def coordinator_of(view: ClusterView, group: str) -> int | None:
 
 
 class Membership:
-    """The stream of one member. `progress` is called whenever the member may have events or a failure."""
+    """Keeps a group member's stream to its coordinator open. `progress` is called whenever the member may
+    have events or a failure.
+    """
 
     def __init__(
         self,
@@ -92,14 +94,16 @@ class Membership:
         self._tasks.keep(self._supervise, "group")
 
     def wake(self) -> None:
-        """Continue, because the member may have something to send or the cluster has changed."""
+        """Wake the stream's task, because the member may have a request or the cluster has changed."""
         self._wake.set()
 
     async def joined(self, deadline: Deadline) -> None:
         """Wait until the group has accepted the member. Raises the reason if it refuses, and
         OperationTimeout.
         """
-        await self._until(lambda: self._member.is_joined, deadline, f"joining group {self._member.group!r}")
+        await self._wait_until(
+            lambda: self._member.is_joined, deadline, f"joining group {self._member.group!r}"
+        )
 
     async def commit(self, offsets: dict[Partition, Position], deadline: Deadline) -> None:
         """Commit these offsets, and wait for the answer, and for that of earlier commits."""
@@ -111,11 +115,13 @@ class Membership:
 
         self._member.commit(offsets, told)
         self.wake()
-        await self._until(lambda: bool(outcome), deadline, f"committing for group {self._member.group!r}")
+        await self._wait_until(
+            lambda: bool(outcome), deadline, f"committing for group {self._member.group!r}"
+        )
         if outcome[0] is not None:
             raise outcome[0]
 
-    async def _until(self, holds: Callable[[], bool], deadline: Deadline, what: str) -> None:
+    async def _wait_until(self, holds: Callable[[], bool], deadline: Deadline, what: str) -> None:
         try:
             async with asyncio.timeout_at(deadline.at):
                 while not holds():
@@ -137,7 +143,7 @@ class Membership:
         self.wake()
         with suppress(MillpondError):
             deadline = Deadline.after(self._loop.time(), timeout)
-            await self._until(lambda: self._member.has_left, deadline, "leaving")
+            await self._wait_until(lambda: self._member.has_left, deadline, "leaving")
         return self._member.has_left
 
     async def close(self) -> None:
@@ -152,7 +158,7 @@ class Membership:
             await self._run()
         except Exception as error:  # a defect of this package, for which the program must not wait for ever
             self._member.failure = InternalError(reason=f"the consumer's own task failed: {error!r}")
-            self._tell()
+            self._notify_change()
             raise
 
     async def _run(self) -> None:
@@ -169,7 +175,7 @@ class Membership:
                 except MillpondError as failed:
                     error = failed
                 finally:
-                    member.disconnected(is_unheard=_is_unheard(error))
+                    member.disconnected(is_unheard=_no_request_was_executed(error))
             self.trouble = error or BrokerNotReady(reason="the coordinator ended the stream")
             pointed_to = error.leader if isinstance(error, NotLeader) else None
             refusals = refusals + 1 if isinstance(error, UnsupportedFormat) else 0
@@ -177,14 +183,14 @@ class Membership:
                 member.failure = error
             if refusals > REFUSALS_PER_BROKER * len(self._connection.view.brokers):
                 member.failure = error  # in a rolling upgrade some brokers may be older
-            self._tell()
+            self._notify_change()
             failures = 1 if was_in_touch else failures + 1
             self._wake.clear()
             with suppress(TimeoutError):  # a change of the cluster may bring another coordinator
                 async with asyncio.timeout(RETRY.delay_s(failures, random.random())):  # noqa: S311 - likewise
                     await self._wake.wait()
 
-    def _is_over(self, broker: int, now: float) -> bool:
+    def _should_end_stream(self, broker: int, now: float) -> bool:
         """Whether the stream can no longer be used."""
         member = self._member
         if member.has_left or member.needs_stream or member.failure is not None or member.is_stalled(now):
@@ -201,17 +207,17 @@ class Membership:
             self._member.connected()
             reading.add_done_callback(lambda _: self._wake.set())
             with suppress(*WRITE_ERRORS, TimeoutError):  # the reader says why
-                while not reading.done() and not self._is_over(broker, self._loop.time()):
+                while not reading.done() and not self._should_end_stream(broker, self._loop.time()):
                     self._wake.clear()
                     for request_id, request in self._member.take(self._loop.time()):
                         async with asyncio.timeout(core.HEARTBEAT_ANSWER_SECONDS):
-                            await call.write(self._message(request_id, request).SerializeToString())
-                    await self._until_due()
+                            await call.write(self._encode_request(request_id, request).SerializeToString())
+                    await self._sleep_until_request_due()
                 await call.done_writing()
             error = await pump.result()
             return self._member.is_joined, error
 
-    async def _until_due(self) -> None:
+    async def _sleep_until_request_due(self) -> None:
         now = self._loop.time()
         due_at = self._member.wake_at(now)
         with suppress(TimeoutError):
@@ -230,30 +236,30 @@ class Membership:
 
     def _receive(self, response: groups_pb2.MemberResponse) -> None:
         if response.request_id:
-            self._member.answered(response.request_id, _answer(response), self._loop.time())
+            self._member.answered(response.request_id, _decode_answer(response), self._loop.time())
         elif response.HasField("change"):
             change = response.change
             self._member.changed(
                 core.Change(
-                    change.epoch, *map(_partitions, (change.assigned, change.revoked, change.removed))
+                    change.epoch, *map(_decode_partitions, (change.assigned, change.revoked, change.removed))
                 )
             )
         if self._member.is_joined:
             self.trouble = None
-        self._tell()
+        self._notify_change()
 
-    def _tell(self) -> None:
+    def _notify_change(self) -> None:
         self._progress()
         self._changed.set()
         self._wake.set()
 
     # --- messages --------------------------------------------------------------------------------------
 
-    def _message(self, request_id: int, request: core.Request) -> groups_pb2.MemberRequest:
+    def _encode_request(self, request_id: int, request: core.Request) -> groups_pb2.MemberRequest:
         message = groups_pb2.MemberRequest(request_id=request_id)
         match request:
             case core.Join():
-                message.join.CopyFrom(self._join(request))
+                message.join.CopyFrom(self._encode_join(request))
             case core.Heartbeat():
                 message.heartbeat.SetInParent()
             case core.Commit(epoch=epoch, offsets=offsets, may_wait=may_wait):
@@ -262,14 +268,14 @@ class Membership:
                 message.commit.offsets.extend(group_offsets(offsets))
             case core.Confirm(epoch=epoch, partitions=partitions):
                 message.confirm.epoch = epoch
-                message.confirm.partitions.extend(_by_topic(partitions))
+                message.confirm.partitions.extend(_encode_partitions(partitions))
             case core.FetchOffsets(partitions=partitions):
-                message.fetch_offsets.partitions.extend(_by_topic(partitions))
+                message.fetch_offsets.partitions.extend(_encode_partitions(partitions))
             case core.Leave():
                 message.leave.SetInParent()
         return message
 
-    def _join(self, join: core.Join) -> groups_pb2.JoinGroup:
+    def _encode_join(self, join: core.Join) -> groups_pb2.JoinGroup:
         return groups_pb2.JoinGroup(
             group=self._member.group,
             member_id=join.member_id,
@@ -284,7 +290,7 @@ class Membership:
 
 
 def group_offsets(offsets: Mapping[Partition, Position]) -> list[groups_pb2.GroupOffset]:
-    """Offsets to commit, as messages."""
+    """Encode offsets to commit as protobuf messages."""
     return [
         groups_pb2.GroupOffset(
             topic_id=topic_id,
@@ -297,8 +303,8 @@ def group_offsets(offsets: Mapping[Partition, Position]) -> list[groups_pb2.Grou
     ]
 
 
-def _is_unheard(error: MillpondError | None) -> bool:
-    """Whether the broker certainly carried out no request of a stream that ended so."""
+def _no_request_was_executed(error: MillpondError | None) -> bool:
+    """Whether this error proves that the broker executed none of the stream's requests."""
     if isinstance(error, ClusterUnavailable):
         return Unreached.REFUSED in error.tried.values()
     if isinstance(error, BrokerNotReady | CoordinatorLoading | NotLeader):
@@ -306,35 +312,37 @@ def _is_unheard(error: MillpondError | None) -> bool:
     return False
 
 
-def _by_topic(partitions: Iterable[Partition]) -> list[groups_pb2.TopicPartitions]:
+def _encode_partitions(partitions: Iterable[Partition]) -> list[groups_pb2.TopicPartitions]:
     numbers: dict[bytes, list[int]] = {}
     for topic_id, partition in partitions:
         numbers.setdefault(topic_id, []).append(partition)
     return [groups_pb2.TopicPartitions(topic_id=key, partitions=of) for key, of in numbers.items()]
 
 
-def _partitions(topics: Iterable[groups_pb2.TopicPartitions]) -> list[Partition]:
+def _decode_partitions(topics: Iterable[groups_pb2.TopicPartitions]) -> list[Partition]:
     return [(topic.topic_id, partition) for topic in topics for partition in topic.partitions]
 
 
-def _answer(response: groups_pb2.MemberResponse) -> core.Answer:
+def _decode_answer(response: groups_pb2.MemberResponse) -> core.Answer:
     if response.HasField("error"):
         return error_of(response.error)
     match response.WhichOneof("response"):
         case "assignment":
             assignment = response.assignment
             return core.Assignment(
-                assignment.epoch, _partitions(assignment.assigned), _partitions(assignment.revoked)
+                assignment.epoch,
+                _decode_partitions(assignment.assigned),
+                _decode_partitions(assignment.revoked),
             )
         case "commit":
-            return core.Fenced(_partitions(response.commit.fenced), response.commit.is_renewed)
+            return core.Fenced(_decode_partitions(response.commit.fenced), response.commit.is_renewed)
         case "offsets":
             return positions_of(response.offsets.offsets)
     return None
 
 
 def positions_of(offsets: Iterable[groups_pb2.GroupOffset]) -> dict[Partition, Position]:
-    """Offsets that a group has committed, from messages."""
+    """Decode a group's committed offsets from protobuf messages."""
     return {
         (offset.topic_id, offset.partition): Position(
             offset.next_offset,

@@ -1,4 +1,4 @@
-"""Which task reads from a consumer of a group, and so has its records in hand."""
+"""Tracks which task reads from a group consumer, and so is processing the delivered records."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ _log: Final = logging.getLogger("millpond")
 
 
 class Hand(Scope):
-    """Who has the records that a consumer has handed out last."""
+    """The scope of the task or thread that processes the records which a consumer delivered last."""
 
     stranded: tuple[object, str] | None = None
     """Producer and group of a bound consumer that gives those records up before they were committed."""
 
 
 def stranded_hands(producer: object) -> list[tuple[Hand, str]]:
-    """Where the caller has records that no transaction of this producer can commit, and their groups."""
+    """Return (scope, group) for the caller's records that no transaction of `producer` can commit."""
     return [
         (each, each.stranded[1])
         for each in entered()
@@ -29,7 +29,10 @@ def stranded_hands(producer: object) -> list[tuple[Hand, str]]:
 
 
 class ReadingTask:
-    """`put_back` is called if the task is cancelled or fails, and `interrupt` whenever it ends."""
+    """Watches the task that reads from a group consumer.
+
+    `put_back` is called if the task is cancelled or fails, and `interrupt` whenever it ends.
+    """
 
     def __init__(self, group: str, put_back: Callable[[], None], interrupt: Callable[[], None]) -> None:
         self._group = group
@@ -43,21 +46,21 @@ class ReadingTask:
         self._is_claimed = False
 
     def stay_with_thread(self) -> None:
-        """The caller's thread does all reading, through tasks that mean nothing."""
+        """Track the calling thread instead of tasks, because the consumer is synchronous."""
         self._is_thread = True
         self._scope.enter()
 
     def claims(self) -> None:
-        """As `asks`, by a caller that always says so itself, and may then ask through a go-between."""
+        """Register the caller as the reader, like `asks`, even if it then reads through a helper task."""
         self._is_claimed = True
         self.asks()
 
     def asks(self) -> None:
-        """The caller asks for records. It works on them, and so do the tasks that it starts meanwhile."""
+        """Register the calling task as the reader. Tasks that it starts share its records."""
         if self._is_thread or self._has_left:
             return
         self.look()
-        task = _caller()
+        task = _calling_task()
         if task is None and self._is_claimed and self._task is not None and self._scope.has_caller:
             return  # a go-between of the task that reads
         self._is_known = task is not None
@@ -65,13 +68,13 @@ class ReadingTask:
             self.forget()
             self._task = task
             if task is not None:
-                task.add_done_callback(self._ended)
+                task.add_done_callback(self._on_task_done)
         self._scope.is_open = False
         self._scope = Hand()
         self._scope.enter()
 
     def look(self) -> None:
-        """Put back what a task had in hand that has not ended in order."""
+        """Handle the end of the reading task. If it failed or was cancelled, its records are redelivered."""
         task = self._task
         if task is None or not task.done():
             return
@@ -84,37 +87,37 @@ class ReadingTask:
             self._put_back()
         self._interrupt()
 
-    def _ended(self, _task: object) -> None:
+    def _on_task_done(self, _task: object) -> None:
         self.look()
 
     def forget(self) -> None:
-        """Watch the task no longer."""
+        """Stop watching the reading task."""
         if self._task is not None:
-            self._task.remove_done_callback(self._ended)
+            self._task.remove_done_callback(self._on_task_done)
             self._task = None
 
     def leave(self, stranded: tuple[object, str] | None) -> None:
-        """The consumer is closed; see `Hand.stranded`."""
+        """Stop tracking, because the consumer is closed. For `stranded`, see `Hand.stranded`."""
         self.forget()
         self._has_left = True
         self._scope.stranded, self._scope.is_open = stranded, stranded is not None
 
     @property
     def is_caller(self) -> bool:
-        """Whether the records in hand are the caller's, or nobody else's."""
+        """Whether the caller is processing the delivered records, or no reading task or thread is known."""
         self.look()
         return self._scope.has_caller or not (self._is_thread or self._task is not None)
 
     @property
     def has_finished(self) -> bool:
-        """Whether the records in hand are finished, if the caller has come to its end without an error."""
+        """Whether the delivered records count as processed if the caller ends without an error."""
         self.look()
         return self._is_known and self._task in (None, asyncio.current_task())
 
 
-def _caller() -> asyncio.Task[Any] | None:
-    """The task that asks. None if that is not known: `wait_for(anext(consumer))` makes one that does nothing
-    else, and passes the record on.
+def _calling_task() -> asyncio.Task[Any] | None:
+    """Return the task that asks for records. None if it is unknown: `wait_for(anext(consumer))` creates a
+    helper task that only passes the record on.
     """
     try:
         task = asyncio.current_task()

@@ -63,7 +63,7 @@ class FetchStreams:
         self._tasks.keep(self._supervise, "fetch")
 
     def moved(self) -> None:
-        """Process cursors that were added or moved."""
+        """Wake the supervisor to update the subscriptions, after cursors were added or moved."""
         self._wake.set()
 
     def handed_out(self) -> None:
@@ -108,12 +108,12 @@ class FetchStreams:
             for session in self._fetcher.plan(view, self._loop.time()):
                 self._streams[session.id] = Outbox(self._requests(session))
                 running = self._tasks.start(self._run(session), f"fetch-{session.broker}")
-                running.add_done_callback(partial(self._lost, session))
+                running.add_done_callback(partial(self._on_stream_ended, session))
             self._wake_writers()  # they send the changed subscriptions
             self._progress()
-            await self._until_something()
+            await self._wait_for_change_or_retry()
 
-    async def _until_something(self) -> None:
+    async def _wait_for_change_or_retry(self) -> None:
         retry_at = self._fetcher.retry_at()
         changed = self._connection.changed()
         woken = self._tasks.start(self._wake.wait(), "fetch-wake")
@@ -136,7 +136,7 @@ class FetchStreams:
         except MillpondError as failed:
             return failed
 
-    def _lost(self, session: Session, task: asyncio.Task[MillpondError | None]) -> None:
+    def _on_stream_ended(self, session: Session, task: asyncio.Task[MillpondError | None]) -> None:
         # A callback, because the `finally` of a task does not run if the task is cancelled before it starts.
         error = None if task.cancelled() or task.exception() is not None else task.result()
         del self._streams[session.id]
@@ -182,11 +182,11 @@ class FetchStreams:
             yield (
                 None
                 if ask is None
-                else _request(ask, is_uncommitted=self._is_uncommitted).SerializeToString()
+                else _encode_request(ask, is_uncommitted=self._is_uncommitted).SerializeToString()
             )
 
 
-def _request(ask: FetchAsk, *, is_uncommitted: bool) -> fetch_pb2.FetchRequest:
+def _encode_request(ask: FetchAsk, *, is_uncommitted: bool) -> fetch_pb2.FetchRequest:
     return fetch_pb2.FetchRequest(
         credit_bytes=ask.credit_bytes,
         start=[

@@ -1,5 +1,5 @@
-"""Runs handlers for the workers of a cluster and of an embedded queue, and keeps them from harming either.
+"""Runs message handlers, for the workers of a cluster and of an embedded queue, and contains their failures.
 
 `running` chooses where: `tasks`, `threads`, or a `pool` of processes, each of which runs `child`. `handlers`
-has what they share, and `job` the call of a handler. Nothing here uses grpc.
+has their base class, and `job` the call of a handler. Nothing here uses grpc.
 """

@@ -1,4 +1,4 @@
-"""A process of a pool. It runs handlers as its worker would, and tells the worker their outcomes."""
+"""The main program of a pool's child process: runs handlers, and reports their outcomes to the worker."""
 
 from __future__ import annotations
 
@@ -38,15 +38,15 @@ class _Message(Message[Any, Any]):
     """A copy of the worker's message."""
 
     own_id = ""
-    lease: _Holder
+    lease: _RemoteLease
 
     @property
     def id(self) -> str:
         return self.own_id
 
 
-class _Holder:
-    """The worker's lease of one message."""
+class _RemoteLease:
+    """A proxy for a message's lease, which the worker's process holds."""
 
     def __init__(
         self, child: _Child, number: int, failures: int, is_last: bool, receipt: Receipt | None
@@ -73,7 +73,7 @@ class _Holder:
 
 
 class _Unpickler(pickle.Unpickler):
-    """Imports the program's main module, but only if something of it is needed."""
+    """An unpickler that imports the program's main module only when a pickled object refers to it."""
 
     def __init__(self, data: bytes, main: dict[str, Any]) -> None:
         super().__init__(io.BytesIO(data))
@@ -91,7 +91,7 @@ class _Unpickler(pickle.Unpickler):
 
 
 class _Child:
-    """A `Source` of messages for handlers."""
+    """The child's end of the connection to the worker: the `Source` of messages for its handlers."""
 
     is_shared = False
 
@@ -114,12 +114,12 @@ class _Child:
             setup.concurrency,
             setup.limit_s if is_asynchronous(handler) else None,  # a thread is ended with its process
             self._reply if setup.has_requests else None,
-            (self._tell_the_end, *arounds),
+            (self._report_job_end, *arounds),
             on_start,
-            tell=self._tell_failure,
+            tell=self._report_failure,
         )
         handlers = await running.made(self, work)
-        loop.add_reader(self._connection, self._read, handlers)
+        loop.add_reader(self._connection, self._read_from_worker, handlers)
         handlers.start()
         self.send("ready", is_asynchronous(handler))
         await self._ended.wait()
@@ -148,13 +148,13 @@ class _Child:
         self._ended.set()
 
     @contextmanager
-    def _tell_the_end(self, message: Any) -> Iterator[None]:
+    def _report_job_end(self, message: Any) -> Iterator[None]:
         try:
             yield
         finally:
             self.send("ended", message.lease.number, _memory_bytes() if self._setup.tells_memory else 0)
 
-    def _tell_failure(self, message: Any, error: BaseException) -> None:
+    def _report_failure(self, message: Any, error: BaseException) -> None:
         self.send("failed", message.id, message.attempt, described(error))
 
     async def _reply(self, message: Any, result: object, error: BaseException | None) -> None:
@@ -163,15 +163,15 @@ class _Child:
     # --- the connection ---------------------------------------------------------------------------------
 
     def send(self, *items: object) -> None:
-        """Tell the worker something, from any thread."""
+        """Send a message to the worker's process. May be called in any thread."""
         data = frame(*items)
         if forks.is_forked():
             return
-        with self._sending, suppress(OSError):  # the worker has gone, which `_read` notices
+        with self._sending, suppress(OSError):  # the worker has gone, which `_read_from_worker` notices
             self._connection.sendall(data)
 
     def ask(self, what: str, *items: object) -> Future[None]:
-        """Ask the worker to do something, from any thread."""
+        """Send a request to the worker's process, from any thread. Return a future for the answer."""
         answer: Future[None] = Future()
         with self._sending:
             self._asked += 1
@@ -180,7 +180,7 @@ class _Child:
         self.send(what, question, *items)
         return answer
 
-    def _read(self, handlers: Handlers) -> None:
+    def _read_from_worker(self, handlers: Handlers) -> None:
         try:
             data = self._connection.recv(READ_BYTES)
         except OSError:
@@ -189,7 +189,7 @@ class _Child:
             self.failed()
         for what, *items in self._frames.add(data):
             if what == "job":
-                self._add(*items)
+                self._add_job(*items)
             elif what == "ping":
                 self.send("pong", *items)
             elif (answer := self._questions.pop(items[0])).set_running_or_notify_cancel():
@@ -197,7 +197,7 @@ class _Child:
         self._waiters.wake(len(self._ready))
         handlers.progress()
 
-    def _add(self, number: int, data: bytes) -> None:
+    def _add_job(self, number: int, data: bytes) -> None:
         try:
             record, headers, facts, holder = _Unpickler(data, self._setup.main).load()
         except Exception as error:  # the program's own value
@@ -206,12 +206,12 @@ class _Child:
             return
         message = tuple.__new__(_Message, (*record, headers or NO_HEADERS))
         vars(message).update(facts)
-        message.lease = _Holder(self, number, *holder)
+        message.lease = _RemoteLease(self, number, *holder)
         self._ready.append(message)
 
 
 def _memory_bytes() -> int:
-    """The resident memory of this process. Without /proc: the most that it has had."""
+    """Return the resident memory of this process, or its peak where there is no /proc."""
     try:
         return int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1]) * resource.getpagesize()
     except OSError:
@@ -219,12 +219,12 @@ def _memory_bytes() -> int:
 
 
 def _ignore_stop_signal(_number: int, _frame: object) -> None:
-    """A supervisor may signal all processes of a service. The worker ends this one, after its jobs."""
+    """Do nothing: a supervisor may signal all processes, but the worker ends this one after its jobs."""
 
 
 def main(descriptor: int, lifeline: int) -> None:
-    """Serve the worker at the other end of the first socket. While this process has the second one, the
-    worker's death kills it, with what its jobs have started.
+    """Run jobs for the worker at the other end of socket `descriptor`. The socket `lifeline` makes the
+    worker's death kill this process, and the processes that its jobs have started.
     """
     signal.signal(signal.SIGTERM, _ignore_stop_signal)
     signal.signal(signal.SIGINT, _ignore_stop_signal)

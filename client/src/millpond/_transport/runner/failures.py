@@ -20,19 +20,19 @@ Place = tuple[str, str, int]
 """The type of an exception, and the file and line that raised it."""
 
 
-class Described(NamedTuple):
+class DescribedError(NamedTuple):
     """An exception from another process, as text."""
 
     place: Place
     traceback: str
 
 
-def described(error: BaseException) -> Described:
-    """Return what another process needs to log an exception."""
+def described(error: BaseException) -> DescribedError:
+    """Convert an exception to its location and traceback text, so that another process can log it."""
     text = type(error).__name__
     with suppress(BaseException):  # the program's own
         text = safe_text("".join(traceback.format_exception(error))).rstrip()
-    return Described(_place(error), text)
+    return DescribedError(_raise_location(error), text)
 
 
 class Failures:
@@ -44,13 +44,13 @@ class Failures:
 
     def tell(self, message: Message[Any, Any], error: BaseException) -> None:
         """Log that a handler has failed on a message."""
-        self._tell(message.id, message.attempt, _place(error), error, "")
+        self._log_rate_limited(message.id, message.attempt, _raise_location(error), error, "")
 
-    def tell_described(self, message_id: str, attempt: int, failure: Described) -> None:
+    def log_remote_failure(self, message_id: str, attempt: int, failure: DescribedError) -> None:
         """Log that a handler in another process has failed on a message."""
-        self._tell(message_id, attempt, failure.place, None, f"\n{failure.traceback}")
+        self._log_rate_limited(message_id, attempt, failure.place, None, f"\n{failure.traceback}")
 
-    def _tell(
+    def _log_rate_limited(
         self, message_id: str, attempt: int, place: Place, error: BaseException | None, text: str
     ) -> None:
         now = time.monotonic()
@@ -69,7 +69,7 @@ class Failures:
             _log.warning(what, message_id, attempt, since, text, exc_info=error)
 
 
-def _place(error: BaseException) -> Place:
+def _raise_location(error: BaseException) -> Place:
     trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next

@@ -27,7 +27,7 @@ _is_forked = False
 
 @contextmanager
 def guarded() -> Iterator[None]:
-    """A worker runs in this block."""
+    """Within this block, forked children drop the worker's signal handlers and broker connections."""
     _guards[key := object()] = None
     try:
         yield
@@ -51,7 +51,7 @@ def is_forked() -> bool:
 
 
 @lru_cache(maxsize=1000)
-def _peers_of(address: str) -> frozenset[tuple[str, int]]:
+def _resolve_address(address: str) -> frozenset[tuple[str, int]]:
     host, _, port = address.rpartition(":")
     try:
         found = socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)
@@ -60,20 +60,20 @@ def _peers_of(address: str) -> frozenset[tuple[str, int]]:
     return frozenset((str(peer[0]), int(peer[1])) for *_, peer in found)
 
 
-def _before() -> None:
+def _before_fork() -> None:
     _forking.mask = None
     if _guards:
         addresses = [address for each in list(process.connections) for address in list(each.links)]
-        _forking.brokers = frozenset().union(*map(_peers_of, addresses))
+        _forking.brokers = frozenset().union(*map(_resolve_address, addresses))
         _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)  # until the child has its own ways
 
 
-def _in_parent() -> None:
+def _restore_signal_mask() -> None:
     if getattr(_forking, "mask", None) is not None:
         signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask)
 
 
-def _in_child() -> None:
+def _after_fork_in_child() -> None:
     global _is_forked  # noqa: PLW0603 - one per process, like the fork itself
     if getattr(_forking, "mask", None) is None:
         return
@@ -81,25 +81,27 @@ def _in_child() -> None:
     _guards.clear()
     try:
         signal.set_wakeup_fd(-1)
-        if _is_ours(signal.getsignal(signal.SIGTERM)):
+        if _is_library_signal_handler(signal.getsignal(signal.SIGTERM)):
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        if _is_ours(signal.getsignal(signal.SIGINT)):
+        if _is_library_signal_handler(signal.getsignal(signal.SIGINT)):
             signal.signal(signal.SIGINT, signal.default_int_handler)
-        _disconnect([*(each.fileno() for each in _private), *_connected_to(_forking.brokers)])
+        _redirect_to_devnull(
+            [*(each.fileno() for each in _private), *_sockets_connected_to(_forking.brokers)]
+        )
         _private.clear()
     finally:
-        _in_parent()
+        _restore_signal_mask()
 
 
-def _is_ours(handler: Callable[..., Any] | int | None) -> bool:
+def _is_library_signal_handler(handler: Callable[..., Any] | int | None) -> bool:
     """Whether a signal handler belongs to a worker or an event loop, and not to the program."""
     while isinstance(handler, partial):
         handler = handler.func
     return str(getattr(handler, "__module__", "")).partition(".")[0] in ("millpond", "asyncio", "uvloop")
 
 
-def _connected_to(peers: frozenset[tuple[str, int]]) -> list[int]:
-    """The descriptors of such sockets. gRPC does not say which ones it has."""
+def _sockets_connected_to(peers: frozenset[tuple[str, int]]) -> list[int]:
+    """Return the descriptors of all sockets connected to these peers. gRPC does not expose its own."""
     found = []
     for descriptor in map(int, os.listdir("/dev/fd") if peers else ()):  # noqa: PTH208 - only the names
         with suppress(OSError):
@@ -113,8 +115,8 @@ def _connected_to(peers: frozenset[tuple[str, int]]) -> list[int]:
     return found
 
 
-def _disconnect(descriptors: Iterable[int]) -> None:
-    """The numbers stay taken, since objects that have them may still close them."""
+def _redirect_to_devnull(descriptors: Iterable[int]) -> None:
+    """Point the descriptors at /dev/null. Closing them would free numbers that owners may still close."""
     nothing = os.open(os.devnull, os.O_RDWR)
     for descriptor in descriptors:
         with suppress(OSError):
@@ -122,4 +124,6 @@ def _disconnect(descriptors: Iterable[int]) -> None:
     os.close(nothing)
 
 
-os.register_at_fork(before=_before, after_in_parent=_in_parent, after_in_child=_in_child)
+os.register_at_fork(
+    before=_before_fork, after_in_parent=_restore_signal_mask, after_in_child=_after_fork_in_child
+)

@@ -30,7 +30,7 @@ class Setup(NamedTuple):
 
 
 def frame(*items: object) -> bytes:
-    """One message."""
+    """Pickle the items as one message with a length prefix."""
     data = pickle.dumps(items, pickle.HIGHEST_PROTOCOL)
     return _LENGTH.pack(len(data)) + data
 
@@ -42,7 +42,7 @@ class Frames:
         self._data = bytearray()
 
     def add(self, data: bytes) -> Iterator[tuple[Any, ...]]:
-        """The messages that are complete with these bytes."""
+        """Add received bytes, and yield the messages that they complete."""
         self._data += data
         while len(self._data) >= _LENGTH.size:
             end = _LENGTH.size + _LENGTH.unpack_from(self._data)[0]

@@ -135,16 +135,16 @@ class Handlers:
     def start(self) -> None:
         """Begin to handle messages."""
         if (limit_s := self._work.limit_s) is not None:
-            self._tasks.keep(lambda: self._watch(limit_s), "time-limit")
+            self._tasks.keep(lambda: self._enforce_time_limit(limit_s), "time-limit")
 
     def progress(self) -> None:
-        """Continue, because there may be new messages or free slots."""
+        """Start more handlers if possible. Called when there may be new messages or free slots."""
 
     async def finish(self, grace: float) -> None:
         """Start no more messages, wait this many seconds for handlers, then release their messages."""
         raise NotImplementedError
 
-    def is_from_here(self, task: object, thread: int | None) -> bool:
+    def runs_handler_in(self, task: object, thread: int | None) -> bool:
         """Whether a handler runs in this task or thread."""
         return any(
             (slot.task is not None and slot.task is task)
@@ -160,7 +160,7 @@ class Handlers:
 
     # --- time limits ------------------------------------------------------------------------------------
 
-    async def _watch(self, limit_s: float) -> None:
+    async def _enforce_time_limit(self, limit_s: float) -> None:
         """Stop handlers that exceed their time limit."""
         while True:
             now = self._loop.time()
@@ -179,12 +179,12 @@ class Handlers:
     def _stop(self, slot: Slot, message: Message[Any, Any]) -> None:
         raise NotImplementedError
 
-    def _overtime(self) -> TimeoutError:
+    def _time_limit_error(self) -> TimeoutError:
         return TimeoutError(f"the handler took longer than its time limit of {self._work.limit_s:g} s")
 
     def _abandon(self, slot: Slot, message: Message[Any, Any]) -> None:
         """Give up on a handler that cannot be stopped: fail its message and free its slot."""
-        self._fail_soon(message, self._overtime())
+        self._fail_soon(message, self._time_limit_error())
         _log.warning(
             "%s has been at message %s for more than %g s; another takes its place",
             slot.name,
@@ -197,17 +197,19 @@ class Handlers:
             what = f"each of {len(self._abandoned)} handlers that cannot be stopped"
             failure = OperationTimeout(what=what, timeout=self._work.limit_s or 0.0)
         self.slots.pop(slot, None)
-        self._has_left(failure)
+        self._on_slot_ended(failure)
 
     # --- outcomes ---------------------------------------------------------------------------------------
 
-    def _asks(self, message: Message[Any, Any]) -> bool:
+    def _expects_reply(self, message: Message[Any, Any]) -> bool:
         """Whether a requester waits for a reply to this message, which is settled once the reply is sent."""
         if message[6] is NO_HEADERS or REPLY_TO not in message[6] or self._work.reply is None:
             return False
         return message.outcome not in (Verdict.NACK, Verdict.RELEASE)
 
-    async def _answer(self, message: Message[Any, Any], result: object, error: BaseException | None) -> None:
+    async def _reply_and_ack(
+        self, message: Message[Any, Any], result: object, error: BaseException | None
+    ) -> None:
         assert self._work.reply is not None, "it asks"
         if error is not None:
             self._work.tell(message, error)
@@ -229,9 +231,9 @@ class Handlers:
         self._work.tell(message, error)
 
     def _fail_soon(self, message: Message[Any, Any], error: BaseException) -> None:
-        """As `_fail`, for any message, on the event loop."""
-        if self._asks(message):
-            self._tasks.start(self._answer(message, None, error), "reply")
+        """Fail a message from the event loop. For a request, a task sends the error as the reply."""
+        if self._expects_reply(message):
+            self._tasks.start(self._reply_and_ack(message, None, error), "reply")
         else:
             self._fail(message, error)
 
@@ -241,9 +243,9 @@ class Handlers:
         """Remove a slot that has ended."""
         self.slots.pop(slot, None)
         self._abandoned.pop(slot, None)
-        self._has_left(failure)
+        self._on_slot_ended(failure)
 
-    def _has_left(self, failure: BaseException | None) -> None:
+    def _on_slot_ended(self, failure: BaseException | None) -> None:
         self._left.set()
         if failure is not None and self.failure is None:
             self.failure = failure
@@ -254,7 +256,7 @@ class Handlers:
         self._deadline = min(self._deadline, self._loop.time() + seconds)
         self._left.set()
 
-    async def _until_left(self, seconds: float) -> None:
+    async def _wait_for_slots(self, seconds: float) -> None:
         """Wait until all slots have ended."""
         self._deadline = min(self._deadline, self._loop.time() + seconds)
         with suppress(TimeoutError):
@@ -263,8 +265,8 @@ class Handlers:
                 async with asyncio.timeout_at(self._deadline):
                     await self._left.wait()
 
-    def _give_up(self) -> None:
-        """Give up on the handlers that are still running when the grace period ends."""
+    def _release_unfinished_messages(self) -> None:
+        """Release the messages of handlers that are still running when the grace period ends."""
         for slot in self.slots:
             if (message := slot.message) is not None and message.outcome is None:
                 message.release()

@@ -1,4 +1,4 @@
-"""One call of a handler: what counts as its end, what surrounds it, and whose an exception is."""
+"""One call of a handler: awaiting its result, running its hooks, and classifying its exceptions."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ JOBS_LOG: Final = logging.getLogger("millpond.jobs")
 
 
 def check_handler(handler: Callable[..., Any]) -> None:
-    """Raise TypeError for what evidently cannot handle a message."""
+    """Raise TypeError if the handler is not callable, or is a generator function."""
     if not callable(handler):
         raise TypeError(f"the handler must be a function, not {type(handler).__name__}")
     if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
@@ -36,15 +36,15 @@ def check_handler(handler: Callable[..., Any]) -> None:
 
 
 def is_asynchronous(function: Callable[..., Any]) -> bool:
-    """Whether a handler is `async def`, or an object with such a call."""
+    """Whether a function is `async def`, or an object whose `__call__` is."""
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
         getattr(function, "__call__", None)  # noqa: B004 - an object with an asynchronous call
     )
 
 
-def is_unfinished(result: object) -> bool:
-    """Whether a call has returned work that is still to be awaited, as a decorator of an `async def` does.
-    Raises TypeError for work that never runs.
+def needs_awaiting(result: object) -> bool:
+    """Whether a handler's result still has to be awaited, as that of a decorated `async def` may. Raises
+    TypeError for a generator, whose code would never run.
     """
     if inspect.isasyncgen(result) or (inspect.isgenerator(result) and not inspect.isawaitable(result)):
         raise TypeError(_NEVER_RUNS)
@@ -52,14 +52,14 @@ def is_unfinished(result: object) -> bool:
 
 
 async def finished(result: Any) -> Any:
-    """The outcome of a handler that returned this value."""
-    while is_unfinished(result):
+    """Await a handler's result until it is a plain value, and return that. A `Settlement` counts as None."""
+    while needs_awaiting(result):
         result = await result
     return None if isinstance(result, Settlement) else result
 
 
 def surrounded(handler: Handler, arounds: Sequence[Around]) -> Callable[[Message[Any, Any]], Awaitable[Any]]:
-    """An asynchronous handler within its hooks. They see its exception, and cannot suppress it."""
+    """Wrap an asynchronous handler in its `around` hooks. They see its exception, and cannot suppress it."""
 
     async def call(message: Message[Any, Any]) -> Any:
         failure: BaseException | None = None
@@ -80,8 +80,8 @@ def surrounded(handler: Handler, arounds: Sequence[Around]) -> Callable[[Message
     return call
 
 
-def call_surrounded(call: Handler, arounds: Sequence[Around], message: Message[Any, Any]) -> Any:
-    """As `surrounded`, in a thread."""
+def call_with_hooks(call: Handler, arounds: Sequence[Around], message: Message[Any, Any]) -> Any:
+    """Call a synchronous handler in its `around` hooks. They see its exception, and cannot suppress it."""
     failure: BaseException | None = None
     with ExitStack() as stack:
         for around in arounds:
@@ -107,7 +107,7 @@ def logged(message: Message[Any, Any]) -> Iterator[None]:
 
 
 def log_job(message: Message[Any, Any], seconds: float, *, has_failed: bool) -> None:
-    """The line of a job that has ended."""
+    """Log the outcome and duration of a job that has ended."""
     said = {Verdict.NACK: "has failed", Verdict.REJECT: "was rejected", Verdict.RELEASE: "was released"}
     what = said.get(message.outcome or Verdict.ACK, "has failed" if has_failed else "is done")
     JOBS_LOG.info("message %s %s after %.3f s, at attempt %d", message.id, what, seconds, message.attempt)
@@ -136,7 +136,7 @@ def _code_of(function: object) -> object:
 
 
 def end_forked_child(error: BaseException | None) -> NoReturn:
-    """A handler has forked, and its child has come back into the worker, of which there must be only one."""
+    """Exit a process that a handler has forked and that returned from it, so that no second worker runs."""
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError, ValueError, AttributeError):
             stream.flush()

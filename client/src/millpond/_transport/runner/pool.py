@@ -17,7 +17,7 @@ from itertools import count
 from typing import Any, Final
 
 from millpond._core.worker.messages import Message, RemoteFailure, Verdict
-from millpond._transport.runner.failures import Described, Failures
+from millpond._transport.runner.failures import DescribedError, Failures
 from millpond._transport.runner.handlers import Handlers, Slot, Source, Work
 from millpond._transport.runner.job import log_job
 from millpond._transport.runner.spawning import Process, setup_of
@@ -123,11 +123,11 @@ class ProcessHandlers(Handlers):
             how = f"could not be started: {error}"
         finally:
             del self._children[child]
-        self._has_died(child, how)
+        self._on_child_exit(child, how)
 
-    def _has_died(self, child: _Child, how: str) -> None:
+    def _on_child_exit(self, child: _Child, how: str) -> None:
         if not child.is_ready:
-            self._could_not_start(child.unable or f"it {how}")
+            self._on_start_failure(child.unable or f"it {how}")
         jobs = list(child.jobs.values())
         for job in jobs:
             message = job.message
@@ -138,7 +138,7 @@ class ProcessHandlers(Handlers):
                     self._suspects.append(message)
                     continue
             elif job.overdue is not None:
-                self._fail_soon(message, self._overtime())
+                self._fail_soon(message, self._time_limit_error())
             else:
                 self._fail_soon(message, ChildProcessError(f"the handler's process {how}"))
             self._log_job(job)
@@ -148,14 +148,14 @@ class ProcessHandlers(Handlers):
             self._start_child()
         self.progress()
 
-    def _could_not_start(self, why: str) -> None:
+    def _on_start_failure(self, why: str) -> None:
         self._failed_starts, self._unable = self._failed_starts + 1, why.strip().splitlines()[-1]
         if self._is_finishing:
             return
         if self._has_started:  # the program's files may be changing just now
             _log.warning("a process of the pool could not start; trying again\n%s", why)
         else:
-            self._has_left(InvalidConfig(key="handler", reason=f"its process could not start: {why}"))
+            self._on_slot_ended(InvalidConfig(key="handler", reason=f"its process could not start: {why}"))
 
     def _retire(self, child: _Child) -> None:
         if not child.is_retired:
@@ -185,11 +185,11 @@ class ProcessHandlers(Handlers):
             message = self._suspects.popleft() if child.is_alone else self._source.take()
             if message is None:
                 return
-            self._give(child, message)
+            self._send_job(child, message)
 
-    def _give(self, child: _Child, message: Message[Any, Any]) -> None:
+    def _send_job(self, child: _Child, message: Message[Any, Any]) -> None:
         try:
-            data = b"" if message.bad is not None else _pickled(message)
+            data = b"" if message.bad is not None else _pickle_message(message)
         except Exception as error:  # the program's own value
             self._fail_soon(message, error)
             return
@@ -210,18 +210,18 @@ class ProcessHandlers(Handlers):
             case "settle", (number, verdict, delay, reason):
                 if (job := child.jobs.get(number)) is not None and job.message is not None:
                     _settle(job.message, Verdict(verdict), delay, reason)
-                    self._end_if_over(child, job)
+                    self._end_job_if_settled(child, job)
             case "ended", (number, memory_bytes):
                 child.strays.discard(number)
                 if (job := child.jobs.get(number)) is not None:
                     job.has_ended = True
                     if memory_bytes > (self._pool.memory_bytes_max or math.inf):
                         self._retire(child)
-                    self._end_if_over(child, job)
-            case "failed", (message_id, attempt, Described() as failure):
-                self._failures.tell_described(message_id, attempt, failure)
+                    self._end_job_if_settled(child, job)
+            case "failed", (message_id, attempt, DescribedError() as failure):
+                self._failures.log_remote_failure(message_id, attempt, failure)
             case (("durable" | "reply"), (question, number, *reply)):
-                self._tasks.start(self._serve(child, question, number, reply), what)
+                self._tasks.start(self._answer_child_request(child, question, number, reply), what)
             case "ready", (cancels,):
                 child.cancels = cancels
                 child.is_ready, self._has_started, self._failed_starts = True, True, 0
@@ -231,11 +231,11 @@ class ProcessHandlers(Handlers):
             case "pong", (number,):
                 child.pongs.pop(number).set()
 
-    def _end_if_over(self, child: _Child, job: _Job) -> None:
+    def _end_job_if_settled(self, child: _Child, job: _Job) -> None:
         if job.has_ended and job.message is not None and job.message.outcome is not None:
-            self._end(child, job)
+            self._end_job(child, job)
 
-    def _end(self, child: _Child, job: _Job) -> None:
+    def _end_job(self, child: _Child, job: _Job) -> None:
         assert job.message is not None, "a job has one"
         del child.jobs[job.number]
         child.earlier[job.number] = job.message
@@ -252,7 +252,9 @@ class ProcessHandlers(Handlers):
             has_failed = job.has_failed or message.outcome is None
             log_job(message, self._loop.time() - job.began, has_failed=has_failed)
 
-    async def _serve(self, child: _Child, question: int, number: int, reply: list[Any]) -> None:
+    async def _answer_child_request(
+        self, child: _Child, question: int, number: int, reply: list[Any]
+    ) -> None:
         """Send a reply on behalf of a process, or wait until an outcome is durable."""
         job, error = child.jobs.get(number), None
         message = child.earlier.get(number) if job is None else job.message
@@ -292,18 +294,18 @@ class ProcessHandlers(Handlers):
         child.has_hung_jobs = True
         self._retire(child)
         if pong.is_set():
-            self._fail_soon(message, self._overtime())
+            self._fail_soon(message, self._time_limit_error())
             child.strays.add(job.number)
-            self._end(child, job)
+            self._end_job(child, job)
         else:
             self._kill(child)
 
     async def finish(self, grace: float) -> None:
         self._is_finishing = True
         try:
-            await self._until_left(grace)
+            await self._wait_for_slots(grace)
         finally:
-            self._give_up()
+            self._release_unfinished_messages()
             while self._suspects:
                 self._suspects.pop().release()
             for child, living in self._children.items():
@@ -316,7 +318,7 @@ class ProcessHandlers(Handlers):
                 await self._tasks.stop()
 
 
-def _pickled(message: Message[Any, Any]) -> bytes:
+def _pickle_message(message: Message[Any, Any]) -> bytes:
     """Return the data from which a process builds its copy of a message."""
     try:
         receipt = message.lease.receipt(message)

@@ -1,4 +1,4 @@
-"""From the arguments of `worker.run` to handlers that run, for both kinds of workers."""
+"""Validates the arguments of `worker.run` and creates its handlers, for cluster and embedded workers."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class RunOptions(TypedDict, total=False):
     log_jobs: bool
 
 
-def work_of(
+def validate_run_arguments(
     handler: Handler,
     concurrency: int,
     limit_s: float | None,
@@ -70,14 +70,14 @@ def work_of(
 
 
 async def made(source: Source, work: Work) -> Handlers:
-    """The handlers that fit the work. If they run in this process, `on_start` has been called."""
+    """Create the task, thread or process handlers for `work`. Without a pool, call `on_start` first."""
     if work.pool is not None:
         from millpond._transport.runner.pool import ProcessHandlers  # noqa: PLC0415 - it loads multiprocessing
 
         return ProcessHandlers(source, work)
     if work.on_start is not None and may_block(work.handler, work.on_start):
         context, on_start = copy_context(), work.on_start
-        await finished(await _in_thread(lambda: context.run(on_start)))
+        await finished(await _call_in_daemon_thread(lambda: context.run(on_start)))
         return context.run(ThreadHandlers, source, work)  # jobs begin with the variables that it has set
     if work.on_start is not None:
         await finished(work.on_start())
@@ -85,14 +85,14 @@ async def made(source: Source, work: Work) -> Handlers:
 
 
 def may_block(handler: Handler, on_start: Callable[[], object]) -> bool:
-    """Whether `on_start` belongs to a program without asyncio, and so is not called on an event loop. It may
-    use a synchronous client or `asyncio.run` then, and take its time.
+    """Whether `on_start` and the handler are both synchronous, so that `on_start` runs outside the event
+    loop. It may then block, use a synchronous client, or call `asyncio.run`.
     """
     return not (is_asynchronous(handler) or is_asynchronous(on_start))
 
 
-async def _in_thread(function: Callable[[], object]) -> object:
-    """Unlike that of `asyncio.to_thread`, this thread does not keep an interrupted program from ending."""
+async def _call_in_daemon_thread(function: Callable[[], object]) -> object:
+    """Call a function in a daemon thread. Unlike `asyncio.to_thread`, it lets the program exit."""
     ended: Future[tuple[object, BaseException | None]] = Future()
     ended.set_running_or_notify_cancel()
 

@@ -96,7 +96,7 @@ class Process:
                 if writer is not None:
                     writer.transport.abort()
                 if process.poll() is None:
-                    _kill(process)
+                    _kill_process_group(process)
                     with suppress(subprocess.TimeoutExpired):
                         process.wait(END_SECONDS)
 
@@ -115,7 +115,7 @@ class Process:
     def kill(self) -> None:
         """Kill the process, and the processes that its jobs have started."""
         if self._process.returncode is None:
-            _kill(self._process)
+            _kill_process_group(self._process)
 
     async def listen(self, hear: Callable[[tuple[Any, ...]], None]) -> str:
         """Pass on the process's messages until it has ended. Return how, as in "was killed by SIGSEGV"."""
@@ -143,7 +143,7 @@ class Process:
         finally:
             looking.cancel()
         if not was_told_to_end:  # what its jobs have started would go on beside their next attempts
-            _kill(self._process)
+            _kill_process_group(self._process)
         if status >= 0:
             return f"ended with status {status}"
         names = {each.value: each.name for each in signal.Signals}
@@ -160,7 +160,7 @@ def _kill_at_close(lifeline: socket.socket, group: int) -> None:
         fcntl.fcntl(lifeline, fcntl.F_SETFL, fcntl.fcntl(lifeline, fcntl.F_GETFL) | os.O_ASYNC)
 
 
-def _kill(process: subprocess.Popen[bytes]) -> None:
+def _kill_process_group(process: subprocess.Popen[bytes]) -> None:
     with suppress(OSError):
         os.killpg(process.pid, signal.SIGKILL)
     process.kill()  # a job may have moved it to another group

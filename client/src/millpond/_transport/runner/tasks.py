@@ -45,9 +45,9 @@ class TaskHandlers(Handlers):
         slot = Slot(name)
         self.slots[slot] = None
         slot.task = self._context.run(self._jobs.start, self._run(slot), name.replace("handler ", "worker-"))
-        slot.task.add_done_callback(lambda _task: self._replace(slot))
+        slot.task.add_done_callback(lambda _task: self._on_slot_task_done(slot))
 
-    def _replace(self, slot: Slot) -> None:
+    def _on_slot_task_done(self, slot: Slot) -> None:
         """Clean up after a task that has ended, and replace it if the worker continues."""
         has_place = slot in self.slots
         self._leave(slot)
@@ -94,7 +94,7 @@ class TaskHandlers(Handlers):
         except (asyncio.CancelledError, GeneratorExit):
             raise
         except BaseException as failure:  # of the source, or a signal: `Worker.run` raises it
-            self._has_left(failure)
+            self._on_slot_ended(failure)
 
     async def _on_handler_ended(
         self, slot: Slot, message: Message[Any, Any], result: object, error: BaseException | None
@@ -107,14 +107,14 @@ class TaskHandlers(Handlers):
             return
         is_cancelled = isinstance(error, asyncio.CancelledError)
         if is_cancelled and slot.overdue is not None:
-            error = self._overtime()
+            error = self._time_limit_error()
         elif error is not None and (
             (is_cancelled and self._is_ending) or not self._loop.is_running() or is_from_signal(error)
         ):
             message.release()
             raise error
-        if self._asks(message):
-            await self._answer(message, result, error)
+        if self._expects_reply(message):
+            await self._reply_and_ack(message, result, error)
         elif error is not None:
             self._fail(message, error)
         else:
@@ -123,9 +123,9 @@ class TaskHandlers(Handlers):
     def _stop(self, slot: Slot, message: Message[Any, Any]) -> None:
         assert slot.task is not None, "handlers are tasks"
         slot.task.cancel()
-        self._tasks.start(self._replace_if_stubborn(slot, message), "stubborn")
+        self._tasks.start(self._replace_if_cancel_ignored(slot, message), "stubborn")
 
-    async def _replace_if_stubborn(self, slot: Slot, message: Message[Any, Any]) -> None:
+    async def _replace_if_cancel_ignored(self, slot: Slot, message: Message[Any, Any]) -> None:
         assert slot.task is not None, "handlers are tasks"
         await asyncio.wait([slot.task], timeout=STUBBORN_SECONDS)
         if slot.message is message and not self._is_finishing:
@@ -136,14 +136,14 @@ class TaskHandlers(Handlers):
         self._is_finishing = True
         self._source.wake_all()
         try:
-            await self._until_left(grace)
+            await self._wait_for_slots(grace)
         finally:
             for slot in (*self.slots, *self._abandoned):
                 if slot.task is not None:
                     slot.task.cancel()
             self._deadline = math.inf
-            await self._until_left(STUBBORN_SECONDS)
-            self._give_up()
+            await self._wait_for_slots(STUBBORN_SECONDS)
+            self._release_unfinished_messages()
             await self._tasks.stop()
 
 

@@ -1,7 +1,7 @@
-"""SIGTERM, which supervisors and containers send, ends workers like a call of `close`.
+"""Makes SIGTERM, which supervisors and containers send, end workers as `close` does.
 
-That is so only while a worker runs in the main thread, and unless the program handles the signal itself. A
-program that goes on after its workers have ended, because it does more than that, ends a little later.
+This applies only while a worker runs in the main thread, and unless the program handles the signal itself. A
+program that keeps running after its workers have ended is terminated END_SECONDS later.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _ends: Final[dict[object, Callable[[], None]]] = {}
 _has_come = threading.Event()
 
 
-def _end_all() -> None:
+def _end_all_workers() -> None:
     _has_come.set()
     for end in list(_ends.values()):
         end()
@@ -43,9 +43,9 @@ def on_sigterm(end: Callable[[], None], loop: asyncio.AbstractEventLoop | None =
         return
     if not _ends:
         if loop is None:
-            signal.signal(signal.SIGTERM, lambda *_: _end_all())
+            signal.signal(signal.SIGTERM, lambda *_: _end_all_workers())
         else:
-            loop.add_signal_handler(signal.SIGTERM, _end_all)
+            loop.add_signal_handler(signal.SIGTERM, _end_all_workers)
     key = object()
     _ends[key] = end
     try:

@@ -20,7 +20,7 @@ from millpond._core.worker.prefetcher import AHEAD_SECONDS as GIVE_BACK_SECONDS
 from millpond._core.worker.prefetcher import SOON_SECONDS
 from millpond._transport import process
 from millpond._transport.runner.handlers import Handlers, Slot, Source, Work
-from millpond._transport.runner.job import call_surrounded, end_forked_child, finished, is_unfinished
+from millpond._transport.runner.job import call_with_hooks, end_forked_child, finished, needs_awaiting
 from millpond.wire.record import NO_HEADERS
 
 AHEAD_SECONDS: Final = 0.05
@@ -124,9 +124,9 @@ class ThreadHandlers(Handlers):
         for _ in self.slots:
             self._inbox.put(None)
         try:
-            await self._until_left(grace)
+            await self._wait_for_slots(grace)
         finally:
-            self._give_up()
+            self._release_unfinished_messages()
             for awaited in list(self._awaited.values()):
                 awaited.cancel()
             await self._tasks.stop()
@@ -136,10 +136,10 @@ class ThreadHandlers(Handlers):
     def _run(self, slot: Slot) -> None:
         slot.thread = threading.get_ident()
         work, fresh, claims, forks = self._work, self._context.copy, slot.claims, process.forks
-        call = partial(call_surrounded, self._call, work.arounds) if work.arounds else self._call
+        call = partial(call_with_hooks, self._call, work.arounds) if work.arounds else self._call
         failure: BaseException | None = None
         try:
-            while (message := self._next()) is not None:
+            while (message := self._next_message()) is not None:
                 claims[claim := id(message)] = True
                 slot.began = self._loop.time()
                 slot.message = message
@@ -157,7 +157,7 @@ class ThreadHandlers(Handlers):
                 if error is None and message[6] is NO_HEADERS:
                     message.ack()
                 else:
-                    self._conclude(message, result, error)
+                    self._settle_or_reply(message, result, error)
                 slot.message = None
                 slot.done += 1
         except BaseException as failed:  # a defect of ours: `Worker.run` raises it
@@ -165,7 +165,7 @@ class ThreadHandlers(Handlers):
         with suppress(RuntimeError):  # the loop has not waited for this thread
             self._loop.call_soon_threadsafe(self._leave, slot, failure)
 
-    def _next(self) -> Message[Any, Any] | None:
+    def _next_message(self) -> Message[Any, Any] | None:
         try:
             return self._inbox.get_nowait()
         except Empty:
@@ -178,18 +178,20 @@ class ThreadHandlers(Handlers):
         result = self._work.handler(message)
         if result is None or isinstance(result, Settlement):
             return None
-        return self._await(finished(result)) if is_unfinished(result) else result
+        return self._run_on_loop(finished(result)) if needs_awaiting(result) else result
 
-    def _conclude(self, message: Message[Any, Any], result: object, error: BaseException | None) -> None:
-        if self._asks(message):
+    def _settle_or_reply(
+        self, message: Message[Any, Any], result: object, error: BaseException | None
+    ) -> None:
+        if self._expects_reply(message):
             with suppress(RuntimeError, CancelledError):  # the worker has ended
-                self._await(self._answer(message, result, error))
+                self._run_on_loop(self._reply_and_ack(message, result, error))
         elif error is None:
             message.ack()
         else:
             self._fail(message, error)
 
-    def _await(self, work: Coroutine[Any, Any, Any]) -> Any:
+    def _run_on_loop(self, work: Coroutine[Any, Any, Any]) -> Any:
         thread = threading.get_ident()
         self._awaited[thread] = awaited = asyncio.run_coroutine_threadsafe(
             _result_or_exception(work), self._loop

@@ -7,7 +7,7 @@ from collections import deque
 
 
 class Waiters:
-    """Tasks in the order in which they came."""
+    """A first-in, first-out queue of waiting tasks."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop

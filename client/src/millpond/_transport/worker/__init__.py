@@ -1,1 +1,1 @@
-"""The worker's streams."""
+"""The worker's network side: streams to brokers, replies to requests, and health checks."""

@@ -67,8 +67,8 @@ class MessageSource:
             concurrency,
             reading,
             loop=_Loop(self._loop),
-            wake=lambda: self._on_loop(self._working.wake),
-            hurry=lambda: self._on_loop(self._working.hurry),
+            wake=lambda: self._call_on_loop(self._working.wake),
+            hurry=lambda: self._call_on_loop(self._working.hurry),
             weights=weights,
             order=options.order,
             keyless_order=options.keyless_order,
@@ -88,7 +88,7 @@ class MessageSource:
         self.is_over = False
 
     async def open(self, *, begins_at_end: bool, stops_at_end: bool) -> None:
-        """Begin to take messages."""
+        """Start the streams to brokers, after finding the end offsets if the worker starts or stops there."""
         if begins_at_end or stops_at_end:
             end = await queue_end(
                 self._connection, self._group, self._topics, self._prefetcher, stops=stops_at_end
@@ -96,11 +96,11 @@ class MessageSource:
             if begins_at_end:
                 self._working.begin = end.offsets
             if stops_at_end:
-                self._tasks.start(self._until_reached(end.reached()), "queue-end")
+                self._tasks.start(self._end_when_reached(end.reached()), "queue-end")
         self._pulse = self._working.pulse = watch(f"a worker of group {self._group!r}")
         self._working.start()
 
-    async def _until_reached(self, reached: Awaitable[None]) -> None:
+    async def _end_when_reached(self, reached: Awaitable[None]) -> None:
         await reached
         self.end()
 
@@ -108,12 +108,12 @@ class MessageSource:
 
     @property
     def is_shared(self) -> bool:
-        """See `Source`. With an order, what is given back holds up the messages behind it."""
+        """Whether another worker can start a released message. With ordering, it blocks later ones."""
         return not self._prefetcher.is_ordered
 
     @property
     def has_ready(self) -> bool:
-        """See `Source`."""
+        """Whether a prefetched message is ready to start."""
         return self._prefetcher.ready > 0
 
     async def wait(self) -> None:
@@ -172,7 +172,7 @@ class MessageSource:
 
     # --- news -----------------------------------------------------------------------------------------
 
-    def _on_loop(self, function: Callable[[], None]) -> None:
+    def _call_on_loop(self, function: Callable[[], None]) -> None:
         """Call a function in the event loop's thread. Called in any thread."""
         if threading.get_ident() == self._thread:
             function()
@@ -180,7 +180,7 @@ class MessageSource:
             self._loop.call_soon_threadsafe(function)
 
     def _progress(self) -> None:
-        """Continue, because messages have arrived, or outcomes were sent or became durable."""
+        """Wake waiters and handlers, after messages arrived, or outcomes were sent or became durable."""
         self._changed.set()
         if self._working.refusal is not None:
             self._over.set()
@@ -230,7 +230,7 @@ class MessageSource:
     def is_from_handler(self, thread: int | None) -> bool:
         """Whether this is called by a handler. `thread`: that of the caller, if it is not the loop's."""
         task = asyncio.current_task()
-        return any(handlers.is_from_here(task, thread) for handlers in self._running)
+        return any(handlers.runs_handler_in(task, thread) for handlers in self._running)
 
     # --- end ------------------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""Where the topics of a worker end when it starts: there a new group begins, or the worker stops."""
+"""Finds the end offsets of a worker's topics, for `start="end"` and `stop="end"`."""
 
 from __future__ import annotations
 
@@ -30,17 +30,18 @@ the topic of the dead letters (rule Q10).
 """
 
 
-class _Open(NamedTuple):
+class _UnsettledCounts(NamedTuple):
     ready: int
     leased: int
 
 
-_NOTHING: Final = _Open(0, 0)
+_NOTHING: Final = _UnsettledCounts(0, 0)
 
 
 class QueueEnd:
-    """The ends of all partitions that have something. `offsets` are by topic id and partition, and so are
-    `letters`, where redriven messages are.
+    """The end offsets of a worker's partitions when it started, by topic id and partition.
+
+    `letters`: the dead-letter partitions, which may have redriven messages.
     """
 
     def __init__(
@@ -56,34 +57,36 @@ class QueueEnd:
         self._group = group
 
     async def reached(self) -> None:
-        """Until all messages before the end, and redriven ones, are settled or wait for a retry."""
+        """Wait until all messages before the end, and all redriven ones, are settled or await a retry."""
         left = {partition: end for partition, end in self.offsets.items() if end}
         pause = POLL_SECONDS
         while left:
             count = len(left)
             for partition, end in list(left.items()):
-                if await self._count_open(*partition, end) == _NOTHING:
+                if await self._count_unsettled(*partition, end) == _NOTHING:
                     del left[partition]
             pause = POLL_SECONDS if len(left) < count else min(POLL_SECONDS_MAX, 1.5 * pause)
             if left:
                 await asyncio.sleep(pause)
         with suppress(Forbidden):  # dead letters with rights of their own, from which it gets nothing
-            await self._redriven_are_done()
+            await self._wait_for_redriven()
 
-    async def _redriven_are_done(self) -> None:
+    async def _wait_for_redriven(self) -> None:
         clock = self._connection.loop.time
-        left: dict[tuple[bytes, int], _Open | None] = dict.fromkeys(self._letters)
+        left: dict[tuple[bytes, int], _UnsettledCounts | None] = dict.fromkeys(self._letters)
         pause, moved_at = POLL_SECONDS, clock()
         while left and clock() < moved_at + REDRIVEN_SECONDS:
-            counts = {partition: await self._count_open(*partition, None) for partition in left}
+            counts = {partition: await self._count_unsettled(*partition, None) for partition in left}
             if counts != left or any(count is None or count.leased for count in counts.values()):
                 moved_at = clock()
             if left := {partition: count for partition, count in counts.items() if count != _NOTHING}:
                 await asyncio.sleep(pause)
                 pause = min(POLL_SECONDS_MAX, 1.5 * pause)
 
-    async def _count_open(self, topic_id: bytes, partition: int, end: int | None) -> _Open | None:
-        """None: no leader answers."""
+    async def _count_unsettled(
+        self, topic_id: bytes, partition: int, end: int | None
+    ) -> _UnsettledCounts | None:
+        """Return the numbers of ready and leased messages before `end`, or None if no leader answers."""
         connection = self._connection
         topic = next((topic for topic in connection.view.topics.values() if topic.topic_id == topic_id), None)
         if topic is None:
@@ -98,7 +101,7 @@ class QueueEnd:
             if error.retriable or error.refresh_metadata:
                 return None
             raise
-        return _Open(answer.ready, answer.leased)
+        return _UnsettledCounts(answer.ready, answer.leased)
 
 
 async def queue_end(
@@ -110,7 +113,7 @@ async def queue_end(
     known = connection.view.topics
     found = [known[name] for lane in prefetcher.lanes for name in topics_of(topics, lane.priority, known)]
     answers = await (find_ends if stops else list_offsets)(
-        connection, _questions(found), connection.deadline(None)
+        connection, _offset_questions(found), connection.deadline(None)
     )
     offsets = {
         (known[key.topic].topic_id, key.partition): each.high_watermark for key, each in answers.items()
@@ -122,8 +125,8 @@ async def queue_end(
 
 
 async def begin_at_end(connection: Connection, group: str, topics: Sequence[str]) -> bool:
-    """Let the group begin at the end of those topics that it has never been on, with all priorities (rule
-    Q11). False: some brokers are too old for that, and have to be told where to begin when the worker comes.
+    """Make the group start at the end of each topic that is new to it, in all priorities (rule Q11). Return
+    False if some brokers are too old for that: the worker must then send the offsets when it subscribes.
     """
     deadline, is_done = connection.deadline(None), True
     await catch_up(connection, deadline)
@@ -131,7 +134,7 @@ async def begin_at_end(connection: Connection, group: str, topics: Sequence[str]
         known = connection.view.topics
         found = [known[lane] for lane in lanes(name, known) if lane in known]
         # The ends come first: they then lie before all that is sent after another worker has begun.
-        answers = await list_offsets(connection, _questions(found), deadline)
+        answers = await list_offsets(connection, _offset_questions(found), deadline)
         ends = {key: answer.high_watermark for key, answer in answers.items()}
         states = (await work.describe(connection, group, dict.fromkeys(ends, 0), deadline)).values()
         if not any(state.begun for state in states):
@@ -140,5 +143,5 @@ async def begin_at_end(connection: Connection, group: str, topics: Sequence[str]
     return is_done
 
 
-def _questions(topics: Sequence[TopicView]) -> list[OffsetQuestion]:
+def _offset_questions(topics: Sequence[TopicView]) -> list[OffsetQuestion]:
     return [OffsetQuestion(topic, number) for topic in topics for number in range(len(topic.partitions))]

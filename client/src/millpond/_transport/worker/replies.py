@@ -1,4 +1,4 @@
-"""Sends what handlers make of requests to those who wait for it."""
+"""Sends the results of handlers as replies to the requesters."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _log: Final = logging.getLogger("millpond")
 
 
 class Sender(Protocol):
-    """A producer, as replies need it."""
+    """The producer methods that are needed to send replies."""
 
     async def send(
         self,
@@ -39,7 +39,7 @@ class Sender(Protocol):
 
 
 class Replies:
-    """Replies of one worker. Its producer is opened for the first one."""
+    """Sends a worker's replies. The producer is opened for the first reply."""
 
     def __init__(self, open_sender: Callable[[], Awaitable[Sender]]) -> None:
         self._open_sender = open_sender

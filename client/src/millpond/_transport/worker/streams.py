@@ -133,7 +133,7 @@ class WorkerStreams:
     def start(self) -> None:
         """Begin to take messages."""
         self._tasks.keep(self._supervise, "work")
-        self._tasks.keep(self._follow, "work-metadata")
+        self._tasks.keep(self._watch_metadata, "work-metadata")
 
     def wake(self) -> None:
         """Wake the writers, because handlers have room or there are outcomes to send."""
@@ -142,7 +142,7 @@ class WorkerStreams:
                 self._outboxes[stream].wake()
 
     def hurry(self) -> None:
-        """As `wake`, for something that must wait no longer than the shorter of GATHER_SECONDS."""
+        """Wake the writers for an urgent request, which waits only the shorter of GATHER_SECONDS."""
         for stream in self._outboxes:
             self._hurry(stream)
 
@@ -162,8 +162,8 @@ class WorkerStreams:
         await until_ended(self._outboxes, self._wake, 2 * HALF_CLOSE_SECONDS)
         await self._tasks.stop()
 
-    async def _follow(self) -> None:
-        """Notice new partitions and companions at once."""
+    async def _watch_metadata(self) -> None:
+        """Wake the supervisor whenever the metadata change, so that new partitions are subscribed at once."""
         while not self._closing:
             await self._connection.changed()
             self._wake.set()
@@ -178,13 +178,13 @@ class WorkerStreams:
             if self.pulse is not None:
                 self.pulse.beat()
             for lane in prefetcher.lanes:
-                for stream in lane.plan(self._connection.view, self._names(lane), now, self.begin):
+                for stream in lane.plan(self._connection.view, self._topics_of_lane(lane), now, self.begin):
                     self._outboxes[stream] = Outbox(self._requests(stream))
                     running = self._tasks.start(self._run(stream), f"work-{stream.broker}")
-                    running.add_done_callback(partial(self._lost, stream))
+                    running.add_done_callback(partial(self._on_stream_ended, stream))
                 if any(stream.start for stream in lane.streams.values()):
                     self.hurry()
-            look_at = now + self._until_look(now)
+            look_at = now + self._seconds_until_next_check(now)
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(look_at):
                     await self._wake.wait()
@@ -197,16 +197,16 @@ class WorkerStreams:
                 prefetcher.begin(now)
             if prefetcher.ready:
                 self._progress()
-            self._warn(now)
+            self._update_health_and_warn(now)
 
-    def _until_look(self, now: float) -> float:
+    def _seconds_until_next_check(self, now: float) -> float:
         if self._prefetcher.ready or not self._prefetcher.is_connected:
             return POLL_SECONDS
         begins_at = self._prefetcher.begins_at()
         return IDLE_POLL_SECONDS if begins_at is None else max(0.001, min(IDLE_POLL_SECONDS, begins_at - now))
 
-    def _names(self, lane: Lane) -> dict[str, bool]:
-        """The topics of a priority. Those with dead letters that are to be tried again have a mark."""
+    def _topics_of_lane(self, lane: Lane) -> dict[str, bool]:
+        """Return a lane's topic names, each with whether only its redriven dead letters are wanted."""
         known = self._connection.view.topics
         names = topics_of(self._topics, lane.priority, known)
         if self._wants_dead_letters:
@@ -214,8 +214,8 @@ class WorkerStreams:
         redriven = dead_letters_of((name for name in names if name in self._redriven), known)
         return dict.fromkeys(names, False) | dict.fromkeys(redriven, True)
 
-    def _warn(self, now: float) -> None:
-        """Log why nothing comes, since a worker waits for a cluster that is away."""
+    def _update_health_and_warn(self, now: float) -> None:
+        """Update the health timestamps, and warn of deleted topics and unreachable leaders."""
         missing = [name for name in self._topics if name not in self._connection.view.topics]
         for name in set(missing).difference(self.missing):
             _log.warning("topic %r was deleted; a worker of group %r waits for it", name, self._group)
@@ -231,7 +231,7 @@ class WorkerStreams:
 
     # --- streams --------------------------------------------------------------------------------------
 
-    def _lost(self, stream: Stream, _task: asyncio.Task[None]) -> None:
+    def _on_stream_ended(self, stream: Stream, _task: asyncio.Task[None]) -> None:
         del self._outboxes[stream]
         self._gathering.pop(stream, None)
         stream.lane.lost(stream, self._loop.time() + random.uniform(0, 0.1))  # noqa: S311 - spreads attempts
@@ -270,8 +270,8 @@ class WorkerStreams:
             if request.outcomes or prefetcher.ready > ready:  # in order, outcomes and time make others ready
                 self._progress()
             if request:
-                yield _message(request).SerializeToString()
-                yield from self._gather(stream)
+                yield _encode_request(request).SerializeToString()
+                yield from self._pause_between_requests(stream)
             elif prefetcher.is_hungry:
                 hungry_until = now() + HUNGRY_SECONDS
                 yield hungry_until
@@ -281,7 +281,7 @@ class WorkerStreams:
                 yield None
         yield pb.WorkRequest(done=True).SerializeToString()
 
-    def _gather(self, stream: Stream) -> Generator[float, None, None]:
+    def _pause_between_requests(self, stream: Stream) -> Generator[float, None, None]:
         """Pause after a request, so that the next one carries more."""
         now, pace = self._loop.time, self._prefetcher.pace
         _, short_s, long_s = next(row for row in GATHER_SECONDS if pace >= row[0])
@@ -298,10 +298,10 @@ class WorkerStreams:
         if response.settled:
             self.settled_at = now.s
         for settled in response.settled:  # first, because a message that was given back may come again
-            lost = _ranges(settled.lost) if settled.lost else ()
+            lost = _decode_ranges(settled.lost) if settled.lost else ()
             if lost and (sent := stream.sent.get(settled.number)) and sent[1].verdict not in _UNDONE:
-                _tell_lost(sent[0], lost)
-            dead = _ranges(settled.dead) if settled.dead else ()
+                _log_lost_leases(sent[0], lost)
+            dead = _decode_ranges(settled.dead) if settled.dead else ()
             lane.answered(stream, Settled(settled.number, lost, dead), now.s)
         ready = prefetcher.ready
         for each in response.leased:
@@ -317,7 +317,9 @@ class WorkerStreams:
             if each.deaths and (partition := stream.partitions.get(each.handle)) is not None:
                 # Now, since the next attempt may hold up the answer to the last outcome.
                 held = (part for lease in partition.leases.values() for part in lease.held)
-                _tell_lost(partition, [(max(start, each.start), min(end_, each.end)) for start, end_ in held])
+                _log_lost_leases(
+                    partition, [(max(start, each.start), min(end_, each.end)) for start, end_ in held]
+                )
             prefetcher.leased(stream, leased, now)
             if wait_s:
                 self._wake.set()
@@ -347,9 +349,9 @@ class WorkerStreams:
         if response.leased or response.settled:
             self._progress()
             if self._looking is None:
-                self._looking = self._loop.call_later(AHEAD_SECONDS, self._look)
+                self._looking = self._loop.call_later(AHEAD_SECONDS, self._check_prefetched)
 
-    def _look(self) -> None:
+    def _check_prefetched(self) -> None:
         """Wake the supervisor if prefetched messages may have waited too long."""
         self._looking = None
         if self._prefetcher.ready:
@@ -361,7 +363,7 @@ def _holds_up_messages(stream: Stream) -> bool:
     return not stream.credit or stream.lane.is_ordered or bool(stream.lane.suspects)
 
 
-def _tell_lost(partition: Partition, ranges: Sequence[tuple[int, int]]) -> None:
+def _log_lost_leases(partition: Partition, ranges: Sequence[tuple[int, int]]) -> None:
     """Log that brokers have taken these messages from the worker."""
     if offsets := [offset for each in ranges for offset in range(*each)]:
         _log.warning(
@@ -371,11 +373,11 @@ def _tell_lost(partition: Partition, ranges: Sequence[tuple[int, int]]) -> None:
         )
 
 
-def _ranges(ranges: Iterable[pb.OffsetRange]) -> list[tuple[int, int]]:
+def _decode_ranges(ranges: Iterable[pb.OffsetRange]) -> list[tuple[int, int]]:
     return [(each.start, each.end) for each in ranges]
 
 
-def _message(request: Request) -> pb.WorkRequest:
+def _encode_request(request: Request) -> pb.WorkRequest:
     return pb.WorkRequest(
         start=[
             pb.WorkStart(

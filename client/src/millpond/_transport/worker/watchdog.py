@@ -1,8 +1,8 @@
-"""Names what blocks an event loop in which workers run.
+"""Logs which function blocks an event loop in which workers run.
 
-Workers say from their loops that these run. A thread of its own, one in each process, notices a loop that
-does not, and looks at where its thread is. A worker whose loop is blocked gets and settles nothing; it loses
-its messages to others after two minutes.
+Workers send heartbeats from their loops. One watchdog thread per process notices missing heartbeats, and
+inspects the stack of the loop's thread. A worker whose loop is blocked gets and settles nothing; it loses its
+messages to other workers after two minutes.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _OURS: Final = tuple(
 
 @dataclass(slots=True, eq=False)
 class Pulse:
-    """The sign of life of one worker's loop."""
+    """The heartbeat of one worker's event loop."""
 
     what: str
     thread: int
@@ -43,19 +43,19 @@ class Pulse:
     is_told: bool = False
 
     def beat(self) -> None:
-        """The loop runs."""
+        """Record that the event loop is running."""
         self.at = time.monotonic()
         self.is_told = False
 
     @property
     def blocked_s(self) -> float:
-        """For how long the loop has not run; 0: it does."""
+        """The seconds for which the event loop has been blocked; 0 if less than BLOCKED_SECONDS."""
         late_s = time.monotonic() - self.at - BEAT_SECONDS
         return late_s if late_s >= BLOCKED_SECONDS else 0.0
 
 
 class _Watchdog:
-    """The thread. It runs while there are pulses."""
+    """The thread that detects blocked event loops. It runs while any `Pulse` is registered."""
 
     def __init__(self) -> None:
         self.pulses: dict[Pulse, None] = {}
@@ -91,14 +91,18 @@ class _Watchdog:
                     pulse.at = max(pulse.at, now)
             looked_at = now
             for pulse in list(self.pulses):
-                if not pulse.is_told and (blocked_s := pulse.blocked_s) and _tell(pulse, blocked_s):
+                if (
+                    not pulse.is_told
+                    and (blocked_s := pulse.blocked_s)
+                    and _warn_if_program_blocks(pulse, blocked_s)
+                ):
                     for other in list(self.pulses):  # one line is enough for all workers of the loop
                         other.is_told = other.is_told or other.thread == pulse.thread
 
 
-def _tell(pulse: Pulse, blocked_s: float) -> bool:
-    """Returns whether it was the program."""
-    place = _place(sys._current_frames().get(pulse.thread))  # noqa: SLF001 - how the standard library offers it
+def _warn_if_program_blocks(pulse: Pulse, blocked_s: float) -> bool:
+    """Log a warning if the program's code blocks the event loop, and return whether it does."""
+    place = _blocking_location(sys._current_frames().get(pulse.thread))  # noqa: SLF001 - how the standard library offers it
     if place is not None:
         _log.warning(
             "the event loop has been blocked for %.0f s by %s, and %s can neither get nor settle messages; "
@@ -110,9 +114,9 @@ def _tell(pulse: Pulse, blocked_s: float) -> bool:
     return place is not None
 
 
-def _place(frame: FrameType | None) -> str | None:
-    """The function of the program that was called by the event loop or by us, and the line where it is. None:
-    the program does nothing, and it is the machine that is slow.
+def _blocking_location(frame: FrameType | None) -> str | None:
+    """Describe the program's function that asyncio or millpond has called, with its current line. None if no
+    such function runs: then the machine is slow.
     """
     found = None
     while frame is not None and not frame.f_code.co_filename.startswith(_OURS):
@@ -141,5 +145,5 @@ def watch(what: str) -> Pulse:
 
 
 def unwatch(pulse: Pulse) -> None:
-    """Watch it no longer."""
+    """Stop watching the event loop of this pulse."""
     _watchdog.remove(pulse)
