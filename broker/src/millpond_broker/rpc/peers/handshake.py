@@ -217,7 +217,7 @@ class Server:
             raise LinkRefused(Reason.SECRET, "its proof is wrong: it has another cluster secret")
         if answer.proof.direct_mac:
             if not hmac.compare_digest(answer.proof.direct_mac, self._mac(_WANTS_DIRECT)):
-                raise LinkRefused(Reason.SECRET, "its wish for a direct connection was altered")
+                raise LinkRefused(Reason.SECRET, "the direct-connection request failed authentication")
             self.wants_direct = True
         return _authenticated_peer(self._hello.opener, self._role, self._mac)
 

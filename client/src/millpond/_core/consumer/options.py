@@ -46,7 +46,7 @@ def subscription_of(
 ) -> Subscription:
     """Build a subscription from a consumer's arguments. Raises TypeError, ValueError and InvalidConfig."""
     if isinstance(pattern, bytes) or (isinstance(pattern, re.Pattern) and isinstance(pattern.pattern, bytes)):
-        raise TypeError("pattern must be a str, or made of one, not bytes")
+        raise TypeError("pattern must be a str or a compiled str pattern, not bytes")
     if not topics and pattern is None:
         raise TypeError("a consumer takes topics, or pattern=")
     for topic in topics:
