@@ -13,7 +13,7 @@ import millpond
 from millpond._streams.frame_socket import FrameSocket, connect, framed
 from millpond._streams.notices import TICKET_BYTES
 from millpond._transport import channel, stream_pump
-from millpond.errors import InvalidConfig
+from millpond.errors import Forbidden, InvalidConfig
 from millpond.testing import LocalCluster
 from millpond_broker.rpc.streams import OFFER_AFTER_MESSAGES
 from tests.support.served_broker import serving
@@ -198,3 +198,23 @@ async def test_streams_with_tls_and_a_token_move_too():
                 await producer.send("t", value)
                 assert (await anext(consumer)).value == value
             await until(lambda: count() == 2)
+
+
+async def test_errors_lack_the_prefix_of_a_tenant_whoever_has_started_the_sync():
+    async with LocalCluster(config={"security.required": True}) as cluster, cluster.client() as client:
+        await client.admin.add_members("tenant:acme", "bob")
+        for topic in ("acme.open", "acme.closed", "other"):
+            await client.admin.create_topic(topic, partitions=1)
+        await client.admin.add_rule("bob", "write", "topic:acme.open")
+        await client.admin.add_rule("bob", "read", "topic:acme.closed")
+        async with (
+            cluster.client(token=await client.admin.create_token("bob")) as bob,
+            bob.producer() as producer,
+            client.producer() as other,
+        ):
+            for _ in range(4 * ENOUGH):
+                written = other.send_nowait("other", b"x"), producer.send_nowait("open", b"x")
+                with pytest.raises(Forbidden, match="topic:closed"):
+                    await producer.send_nowait("closed", b"x")
+                for delivery in written:
+                    await delivery

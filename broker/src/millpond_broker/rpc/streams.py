@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
 from typing import Final, Generic, Protocol
 
 import grpc
@@ -71,8 +73,8 @@ class Stream(Generic[M]):
         self._direct = direct
         self._bytes_max = bytes_max
         self._outbox = Outbox(responses)
-        self.flush: Final = self._outbox.flush
-        """Writes the responses within the call if possible, in the context of its caller."""
+        self.flush: Final = partial(copy_context().run, self._outbox.flush)
+        """Writes the responses within the call if possible, with the context variables of this stream."""
         self._messages = 0
         self._offer: Offer | None = None
         self._socket: FrameSocket | None = None
