@@ -103,3 +103,12 @@ async def test_with_too_many_connections_a_client_cannot_connect(cluster: Secure
         await millpond.connect(cluster.served.address, token=cluster.tokens["alice"], timeout=1)
     await cluster.admin.admin.set_quota("alice", connections=2)
     await cluster.client("alice")
+
+
+async def test_closing_waits_until_the_broker_has_read_what_was_sent_without_acks(cluster: Secured) -> None:
+    await cluster.admin.admin.set_quota("alice", write_rate=SIZE // 4)
+    alice = await cluster.client("alice")
+    async with alice.producer(acks="none", compression=None) as producer:
+        for _ in range(100):
+            await producer.send("orders", bytes(SIZE // 100))
+    assert sum((await cluster.admin.admin.list_offsets("orders", at="end")).values()) == 100

@@ -39,10 +39,11 @@ ACKS: Final = {
 _log: Final = logging.getLogger("millpond")
 
 HALF_CLOSE_SECONDS: Final = 2.0
-"""How long a broker may take to end a half-closed stream before it is cancelled. With acks="none" it may
-still have megabytes to read.
+"""How long a broker may take to end a half-closed stream before it is cancelled."""
+UNREAD_SECONDS: Final = 15.0
+"""The same when a producer with acks="none" closes. Megabytes may still be in the buffers of both kernels,
+a quota may slow their reading, and cancelling the stream drops them.
 """
-
 
 REPAIR_SECONDS: Final = 1.0
 """The interval of repairs, and so the longest time that an interrupt can hold up a producer."""
@@ -86,6 +87,7 @@ class ProduceStreams:
         self._defect: InternalError | None = None
         """The error that ended the supervisor, if any."""
         self._closing = False
+        self._end_seconds = HALF_CLOSE_SECONDS
         self._ended = asyncio.Event()
         """Set whenever a stream has ended."""
 
@@ -112,7 +114,9 @@ class ProduceStreams:
         """End every stream, then every task, within `seconds` if given. Unsettled batches are left as they
         are.
         """
-        patience = HALF_CLOSE_SECONDS + 1.0
+        if self._acks == produce_pb2.ACKS_NONE:
+            self._end_seconds = UNREAD_SECONDS
+        patience = self._end_seconds + 1.0
         self._closing = True
         self._wake.set()
         for stream in self._streams.values():
@@ -203,7 +207,7 @@ class ProduceStreams:
             if await self._wait_for_connection(pump.call, stream):
                 pump.start_writer(stream.outbox)
                 await pump.wait(stream.stalled)
-            return await pump.result(stream.stalled, timeout=HALF_CLOSE_SECONDS)
+            return await pump.result(stream.stalled, timeout=self._end_seconds)
 
     def _on_response(self, stream: _Stream, response: produce_pb2.ProduceResponse) -> None:
         answers = [
