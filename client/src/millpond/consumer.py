@@ -177,6 +177,8 @@ class Consumer(Openable, Generic[K, V]):
         self._ready = asyncio.Event()
         """Set when there may be new records."""
         self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = math.inf
+        """When the timer is due. Not every handle of uvloop has `when`."""
         self._until = 0
         """The index in `_hand.records` up to which iteration need not let other tasks run."""
         self._since_yield = 0
@@ -560,14 +562,13 @@ class Consumer(Openable, Generic[K, V]):
         """End the wait at this time or earlier. A timer outlasts its wait: waking in vain costs less than a
         new timer for each record.
         """
-        if self._timer is not None:
-            if self._timer.when() <= at:
-                return
-            self._timer.cancel()
-        self._timer = loop.call_at(at, self._on_timer)
+        if at < self._timer_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer, self._timer_at = loop.call_at(at, self._on_timer), at
 
     def _on_timer(self) -> None:
-        self._timer = None
+        self._timer, self._timer_at = None, math.inf
         self._ready.set()
 
     def _report_lasting_errors(self, now: float) -> None:

@@ -255,3 +255,15 @@ async def test_a_consumer_of_brokers_that_are_gone_is_closed_without_a_word(
             async with client.consumer("t", start=0) as consumer:
                 assert await consumer.poll(timeout=attempt * 0.002) == []
     assert [record.getMessage() for record in caplog.records] == []
+
+
+async def test_a_consumer_only_cancels_its_timers(
+    client: Client, millpond_topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With uvloop, a timer that is due within half a millisecond has no `when`."""
+    await client.admin.create_topic(millpond_topic, partitions=1)
+    async with client.consumer(millpond_topic) as consumer:
+        monkeypatch.delattr(asyncio.TimerHandle, "when")
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(consumer.poll(timeout=30), 0.05)
+        assert not await consumer.poll(timeout=0.01)
