@@ -44,6 +44,8 @@ class FrameBuffer:
             begin = start + LENGTH_BYTES
             if end - begin < length:
                 needed = LENGTH_BYTES + length
+                if end - start < BUFFER_KEPT_BYTES_MAX < needed:  # a mere length reserves no more than this
+                    needed = BUFFER_KEPT_BYTES_MAX
                 break
             start = begin + length
             frames += (buffer[begin:start],)

@@ -71,6 +71,12 @@ def test_large_and_small_parcels_share_a_connection_and_its_buffer_stays_small()
     assert len(fresh.room()) == BUFFER_BYTES_MIN
 
 
+def test_a_length_without_its_frame_reserves_little_memory() -> None:
+    unpacker = Unpacker(KEY)
+    assert taken(unpacker, FRAME_BYTES_MAX.to_bytes(4, "big")) == []
+    assert len(unpacker.room()) <= BUFFER_KEPT_BYTES_MAX
+
+
 def test_frames_that_were_altered_repeated_dropped_or_mirrored_are_refused() -> None:
     one, two = packed([(b"one", b"body")], [(b"two", b"")])
     for at in range(4, len(one)):
