@@ -205,6 +205,24 @@ def test_a_start_whose_place_was_taken_ends() -> None:
     play(story)
 
 
+def test_a_start_registers_again_if_the_late_registration_of_a_dead_one_replaces_it() -> None:
+    async def story(cluster: Cluster) -> None:
+        await cluster.kill(3)
+        new = await cluster.start(3, start=2)
+
+        async def hang(_beat: object) -> None:
+            return None
+
+        asking, new.heartbeats._ask = new.heartbeats._ask, hang  # so that it stays fenced
+        await until(lambda: new.state is BrokerState.FENCED, seconds=10.0)
+        await cluster.nodes[2].metadata.propose(registration(3, start=1))
+        new.heartbeats._ask = asking
+        await cluster.running()
+        assert new.failure is None
+
+    play(story)
+
+
 def test_a_broker_with_other_metadata_than_the_controller_ends() -> None:
     """Of the same version, and with another digest."""
 

@@ -166,7 +166,8 @@ class Heartbeats:
         """Whether this broker's own answers as the controller count: it has not been paused since it was last
         confirmed in that role.
         """
-        self._epoch = 0
+        self._was_unfenced = False
+        """Whether this start has been let in. Before that, it registers again if it is replaced."""
         self._reported: object = None
         self._wake = asyncio.Event()
 
@@ -214,6 +215,8 @@ class Heartbeats:
     def _follow(self, image: MetadataImage) -> None:
         """Send a heartbeat at once if there is news for the controller, or a new controller."""
         log, broker = self._metadata.log, image.brokers.get(self._broker_id)
+        if broker is not None and broker.incarnation == self._incarnation:
+            self._was_unfenced |= broker.state is not BrokerState.FENCED
         known = None if broker is None else (broker.epoch, broker.state, broker.since)
         situation = (log.leader, log.term, image.controller_epoch, known, image.feature_level)
         if situation != self._reported:
@@ -228,9 +231,8 @@ class Heartbeats:
         if broker is None:
             return None
         if broker.incarnation == self._incarnation:
-            self._epoch = broker.epoch
             return broker
-        if self._epoch:
+        if self._was_unfenced:
             raise BrokerReplaced(f"broker {self._broker_id} was started again and has replaced this process")
         return None
 

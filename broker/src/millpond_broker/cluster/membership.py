@@ -78,9 +78,7 @@ class Membership:
         seconds = JOIN_ALONE_SECONDS_MAX if self.is_alone else JOIN_SECONDS_MAX
         try:
             async with asyncio.timeout(seconds):
-                await self._register(registration)
-                await self.partitions.remove_orphans()
-                image = await self.metadata.wait(self._has_joined)
+                image = await self._register_until_unfenced(registration)
                 await self.partitions.reached(image.version)
         except TimeoutError:
             raise OperationTimeout(what="joining the cluster", timeout=seconds) from None
@@ -90,6 +88,17 @@ class Membership:
                 await self.partitions.reached(image.version)
         except TimeoutError:
             event(_log, logging.WARNING, "not_all_led", broker=self.broker_id)
+
+    async def _register_until_unfenced(self, registration: RegisterBroker) -> MetadataImage:
+        """Register again as often as the delayed registration of an earlier start replaces this one."""
+        while True:
+            await self._register(registration)
+            await self.partitions.remove_orphans()
+            image = await self.metadata.wait(
+                lambda image: self._has_joined(image) or self._registration_in(image) is None
+            )
+            if self._has_joined(image):
+                return image
 
     async def _register(self, registration: RegisterBroker) -> None:
         told, is_plain = "", False
