@@ -145,7 +145,10 @@ class Program(SdkProcess):
         return None if view is None else self.model.topics.get(view.topic_id)
 
     def given(self, record: Record[Any, Any], by: Consumer[Any, Any] | None = None) -> Entry:
-        """It was given this record of a consumer, or this message. Raises Anomaly."""
+        """It was given this record of a consumer, or this message. Raises Anomaly.
+
+        Call it as soon as the consumer returns the record: later its cursor may belong to a recreated topic.
+        """
         if isinstance(record, Message):
             return self.model.entry(self.name, lease_of(record).partition.topic_id, record)
         assert by is not None, "a record comes from a consumer"

@@ -24,7 +24,7 @@ from millpond.wire.record import Record
 from millpond.worker import Message, Worker
 from tests.sim.cluster.world import Anomaly
 from tests.sim.mixed.judge import judge_table
-from tests.sim.mixed.model import Act, Team, Told, Topic
+from tests.sim.mixed.model import Act, Entry, Team, Told, Topic
 from tests.sim.mixed.readers import RETRIES
 from tests.sim.mixed.stage import POLL_SECONDS, SESSION_SECONDS, Phase, Stage
 from tests.sim.mixed.writers import Writing
@@ -273,13 +273,14 @@ class Transactor(Writing):
         """The program is not told how these transactions end. Each has a record, whose marker says it."""
         assert team is not None, "it is a member"
         acts: dict[Transaction, Act] = {}
+        given = self.given if team.is_queue else self._watch_polls(source)
 
         async def handle(record: Record[Any, Any], transaction: Transaction) -> None:
             if transaction not in acts:
                 acts[transaction] = self.model.act(self.name, is_transaction=True)
                 await self._send(tools, transaction, acts[transaction])
                 self.world.count("transactions of process")
-            self.model.did(team, self.given(record, source), acts[transaction])
+            self.model.did(team, given(record), acts[transaction])
             await asyncio.sleep(self.random.uniform(0.0, 1.0 if team.is_queue else 0.1))
 
         processing = asyncio.create_task(tools.producer.process(source, handle))
@@ -292,6 +293,22 @@ class Transactor(Writing):
             finally:
                 for act in acts.values():
                     self.model.tell(act, Told.UNKNOWN)
+
+    def _watch_polls(self, consumer: Any) -> Callable[[Record[Any, Any]], Entry]:
+        """Judge records as the consumer's polls return them. The result looks up a record of the last poll.
+
+        By the time a record reaches its handler, the consumer may be reading a new topic of the same name.
+        """
+        poll, entries = consumer.poll, dict[int, Entry]()
+
+        async def watched_poll(max_records: int) -> list[Record[Any, Any]]:
+            nonlocal entries
+            records: list[Record[Any, Any]] = await poll(max_records)
+            entries = {id(record): self.given(record, consumer) for record in records}
+            return records
+
+        consumer.poll = watched_poll
+        return lambda record: entries[id(record)]
 
 
 Step = Callable[[Transactor, Tools, Transaction, Act], Awaitable[None]]

@@ -42,6 +42,15 @@ def test_features_meet_by_what_happens_and_not_by_being_drawn() -> None:
     assert int(rows[-1][2]) == report.met[Meeting("transaction", "groups", "queues")]
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_a_record_that_is_handled_after_its_topic_was_recreated_is_no_phantom(seed: int) -> None:
+    """Writers outpace the handler, so the records of one poll outlive their topic (rule G9)."""
+    habits = {"style": "process", "writer_rests": 0.02, "deletion_every": 0.5, "remakes_after": 0.0}
+    report = run(story("transactions", "groups", "deletion", seconds=3, **habits)(seed))
+    assert report.anomaly is None, f"{report.anomaly}: {report.detail}"
+    assert report.counts["transactions of process"] > 0
+
+
 def test_a_seed_is_a_run() -> None:
     """The same events in two processes, whose memory lies elsewhere."""
     replay = [sys.executable, "-m", "tests.sim.mixed", "--seconds", "3", "--replay", "21"]
