@@ -434,7 +434,7 @@ COMPACTION: Final = (
     Mutant(
         "a table takes the keys of a topic that has grown in any order",
         ("stale-table",),
-        ((TableValues, "counts", lambda *_: True),),
+        ((TableValues, "track_newest", lambda *_: True),),
         story("compaction", "growth", seconds=3, compacted_at_once=False, growth_every=1.0, writer_rests=0.1),
     ),
     Mutant(
