@@ -28,7 +28,8 @@ Readers, tables, backups and replicas:
     phantom-read, phantom-write, restore-differs
                         nor what was not written there (`model`, `watch`)
     short-read, backup-lacks, stale-table
-                        who begins after an acknowledgement gets that record, or a later one of its key
+                        who begins after an acknowledgement gets that record, or a later one of its key,
+                        unless a fenced leader tells the end during the rest of its lease
     torn-backup         a snapshot has all of a transaction, or nothing
     compacted-lost, compacted-returned
                         each replica has the latest value of each key, and none of a deleted one
@@ -230,6 +231,15 @@ def acknowledged(topic: Topic, before: float) -> list[Entry]:
         if entry.write.act.told is Told.DONE
         and entry.write.act.told_at < before
         and not entry.write.is_scheduled
+    ]
+
+
+def owed(promised: Iterable[Entry], began_at: float) -> list[Entry]:
+    """Leave out the records behind an end that a fenced leader has told since the reader began (rule 39)."""
+    return [
+        entry
+        for entry in promised
+        if not any(at >= began_at and end <= entry.offset for at, end in entry.log.outdated_ends)
     ]
 
 

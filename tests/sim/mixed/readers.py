@@ -14,7 +14,7 @@ from millpond.wire.errors import CommitFenced, MillpondError, OffsetOutOfRange
 from millpond.wire.record import TopicPartition
 from millpond.worker import Message
 from tests.sim.cluster.world import Anomaly
-from tests.sim.mixed.judge import acknowledged, judge_gap, judge_read, judge_table
+from tests.sim.mixed.judge import acknowledged, judge_gap, judge_read, judge_table, owed
 from tests.sim.mixed.model import Entry, Team, Told, Topic
 from tests.sim.mixed.stage import POLL_SECONDS, SESSION_SECONDS, Phase, Program, Stage
 from tests.sim.mixed.writers import Writing
@@ -139,7 +139,8 @@ class Hand(Teammate):
 
 async def report(program: Program, client: Client, topic: Topic) -> None:
     """Read a topic up to its end, as `millpond consume` does. Raises Anomaly."""
-    promised, got = acknowledged(topic, program.model.now()), set[Entry]()
+    began_at = program.model.now()
+    promised, got = acknowledged(topic, began_at), set[Entry]()
     async with client.consumer(
         topic.name, stop="end", buffer_bytes=program.habit("buffer", 2000, 1 << 20)
     ) as made:
@@ -151,7 +152,7 @@ async def report(program: Program, client: Client, topic: Topic) -> None:
             if program.stage.phase is Phase.BUSY and program.chance("dawdles", 0.03):
                 await asyncio.sleep(0.5)
     if not topic.is_deleted:
-        judge_read("short-read", program.name, promised, got)
+        judge_read("short-read", program.name, owed(promised, began_at), got)
         program.world.count("reports")
 
 
@@ -173,8 +174,10 @@ class Tabler(Writing):
         topic = self.known(client, self.random.choice(self.stage.compacted))
         if topic is None or not topic.is_compacted:
             return
-        promised = acknowledged(topic, self.model.now())
+        began_at = self.model.now()
+        promised = acknowledged(topic, began_at)
         async with client.table(topic.name) as table:
+            promised = owed(promised, began_at)
             while not topic.is_deleted:
                 judge_table(self.name, topic, promised, table)
                 if table:
@@ -185,8 +188,10 @@ class Tabler(Writing):
                 if self.chance("tabler sets", 0.5):
                     promised = await self._change(table)
                 else:
-                    promised = acknowledged(topic, self.model.now())
+                    began_at = self.model.now()
+                    promised = acknowledged(topic, began_at)
                     await table.catch_up()
+                    promised = owed(promised, began_at)
 
     async def _change(self, table: Any) -> list[Entry]:
         act = self.model.act(self.name)
