@@ -110,7 +110,7 @@ class Oneof:
     """
 
     def __init__(self, parent: type[Message], fields: Mapping[type, str], mapper: Mapper) -> None:
-        self._message_conversion: Final = fields
+        self._fields: Final = fields
         self._conversions: Final = {
             name: mapper.conversion(kind, parent.DESCRIPTOR.fields_by_name[name].message_type)
             for kind, name in fields.items()
@@ -118,7 +118,7 @@ class Oneof:
 
     def encode(self, value: object) -> dict[str, Any]:
         """Return `{field name: encoded value}`, to pass to the parent message's constructor."""
-        name = self._message_conversion[type(value)]
+        name = self._fields[type(value)]
         return {name: self._conversions[name].encode(value)}
 
     def decode(self, parent: Message, name: str) -> Any:

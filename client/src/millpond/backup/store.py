@@ -157,14 +157,14 @@ class DirectoryStore:
 
     def __init__(self, root: Path) -> None:
         self.where = str(root)
-        self._prepare_root = root
+        self._root = root
 
     async def names(self, folder: str) -> list[str]:
         return await asyncio.to_thread(self._names, folder)
 
     def _names(self, folder: str) -> list[str]:
         with suppress(FileNotFoundError):
-            names = sorted(entry.name for entry in (self._prepare_root / folder).iterdir())
+            names = sorted(entry.name for entry in (self._root / folder).iterdir())
             return [f"{folder}/{name}" for name in names if not name.endswith(BESIDE)]
         return []
 
@@ -175,19 +175,19 @@ class DirectoryStore:
         found = {}
         for name in self._names(folder):
             with suppress(FileNotFoundError):
-                found[name] = (self._prepare_root / name).stat().st_size
+                found[name] = (self._root / name).stat().st_size
         return found
 
     async def read(self, name: str, at: int = 0, size: int | None = None) -> bytes:
         return await asyncio.to_thread(self._read, name, at, size)
 
     def _read(self, name: str, at: int, size: int | None) -> bytes:
-        with (self._prepare_root / name).open("rb") as file:
+        with (self._root / name).open("rb") as file:
             file.seek(at)
             return file.read(-1 if size is None else size)
 
     async def write(self, name: str, data: bytes) -> None:
-        await asyncio.to_thread(self._write, self._prepare_root / name, data)
+        await asyncio.to_thread(self._write, self._root / name, data)
 
     def _write(self, path: Path, data: bytes) -> None:
         path.parent.mkdir(mode=0o700, exist_ok=True)
@@ -206,7 +206,7 @@ class DirectoryStore:
             raise type(error)(error.errno, error.strerror, str(path)) from None
 
     async def remove(self, name: str) -> None:
-        await asyncio.to_thread((self._prepare_root / name).unlink, missing_ok=True)
+        await asyncio.to_thread((self._root / name).unlink, missing_ok=True)
 
 
 def _sync_directory(directory: Path) -> None:

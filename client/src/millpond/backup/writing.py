@@ -260,7 +260,7 @@ class _BackupRun:
         self._writer = _PieceWriter(store, new_name(self._id), self._save_progress_if_due)
         self._copies: dict[TopicPartition, PartitionCopy] = {}
         self._topics: Mapping[str, calls.StoredTopic] = {}
-        self._sorted_topic_names: tuple[str, ...] = ()
+        self._topic_names: tuple[str, ...] = ()
         self._notes: list[str] = []
         self._noted_at = time.monotonic()
         self._earlier: list[Snapshot] = []
@@ -274,7 +274,7 @@ class _BackupRun:
         """Descriptions of missing things other than records."""
 
     async def run(self, topics: Sequence[str], *, is_dry: bool) -> Saved:
-        self._sorted_topic_names = _sorted_topic_names(topics)
+        self._topic_names = _sorted_topic_names(topics)
         await self._read_earlier_snapshots()
         connection = self._connection
         stored = await calls.read_metadata(connection, connection.deadline(None))
@@ -385,7 +385,7 @@ class _BackupRun:
             except CorruptBatch as error:
                 self._notes.append(f"{error.reason}; this one does not rely on it")
                 continue
-            if found[-1].choice in ((), self._sorted_topic_names):
+            if found[-1].choice in ((), self._topic_names):
                 break  # the newer snapshots covered only some of the topics
         with suppress(FileNotFoundError, CorruptBatch):
             found.append(decode(await self._store.read(UNFINISHED)))
@@ -419,8 +419,8 @@ class _BackupRun:
         """
         now = await calls.read_metadata(self._connection, self._connection.deadline(None))
         self._leave_out_deleted()
-        names = [name for name in self._sorted_topic_names if name in self._topics and name in now.topics]
-        chosen = self._select_topics(now.topics, names) if names or not self._sorted_topic_names else {}
+        names = [name for name in self._topic_names if name in self._topics and name in now.topics]
+        chosen = self._select_topics(now.topics, names) if names or not self._topic_names else {}
         if not (new := {name: topic for name, topic in chosen.items() if name not in self._topics}):
             return None
         self._copies = {key: copy for key, copy in self._copies.items() if key.topic not in new}
@@ -695,7 +695,7 @@ class _BackupRun:
         return Snapshot(
             id=self._id,
             created_ms=time.time_ns() // 1_000_000,
-            choice=self._sorted_topic_names,
+            choice=self._topic_names,
             cluster=cluster.hex(),
             topics={
                 name: TopicCopy(id=topic.id.hex(), request=topic.request, partitions=tuple(by_topic[name]))
