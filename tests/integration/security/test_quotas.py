@@ -13,7 +13,9 @@ import millpond
 from millpond._core.producer import sender
 from millpond._core.retry import Backoff
 from millpond.errors import ClusterUnavailable, DeliveryTimeout, QuotaExceeded
+from millpond.gateways import batch_writer, view_of
 from tests.integration.security.secured import Secured, secured
+from tests.support.raw_client import batch
 
 SIZE = 300_000
 
@@ -111,4 +113,26 @@ async def test_closing_waits_until_the_broker_has_read_what_was_sent_without_ack
     async with alice.producer(acks="none", compression=None) as producer:
         for _ in range(100):
             await producer.send("orders", bytes(SIZE // 100))
+    assert sum((await cluster.admin.admin.list_offsets("orders", at="end")).values()) == 100
+
+
+async def test_the_end_of_a_program_waits_for_what_was_sent_without_acks(cluster: Secured) -> None:
+    await cluster.admin.admin.set_quota("alice", write_rate=SIZE // 2)
+    alice = await cluster.client("alice")
+    async with alice.producer(acks="none", compression=None) as producer:
+        for _ in range(100):
+            await producer.send("orders", bytes(SIZE // 100))
+        await alice.connection.deliver(30)
+        assert sum((await cluster.admin.admin.list_offsets("orders", at="end")).values()) == 100
+        await producer.send("orders", b"from a later exit handler")
+    assert sum((await cluster.admin.admin.list_offsets("orders", at="end")).values()) == 101
+
+
+async def test_closing_a_gateways_writer_waits_for_what_was_sent_without_acks(cluster: Secured) -> None:
+    await cluster.admin.admin.set_quota("alice", write_rate=SIZE // 4)
+    alice = await cluster.client("alice")
+    writer, topic = batch_writer(alice), view_of(alice).topics["orders"]
+    for _ in range(100):
+        await writer.write(topic, 0, batch([bytes(SIZE // 100)]), "none")
+    await alice.close()
     assert sum((await cluster.admin.admin.list_offsets("orders", at="end")).values()) == 100

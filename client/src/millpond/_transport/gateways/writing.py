@@ -16,7 +16,7 @@ from millpond._streams.outbox import Messages, Outbox
 from millpond._transport.channel import Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
-from millpond._transport.producer.stream import ACKS, HALF_CLOSE_SECONDS, PRODUCE
+from millpond._transport.producer.stream import ACKS, HALF_CLOSE_SECONDS, PRODUCE, UNREAD_SECONDS
 from millpond._transport.stream_pump import StreamPump, until_ended
 from millpond._transport.tasks import Tasks
 from millpond.v1 import produce_pb2 as pb
@@ -61,6 +61,8 @@ class _Stream:
         self.waiting_bytes = 0
         self.unanswered: dict[int, _PendingWrite] = {}
         self.is_closing = False
+        self.close_seconds = HALF_CLOSE_SECONDS
+        """How long the broker may take to end the stream when the writer closes."""
         self.outbox = Outbox(_serialized_requests(self))
 
     def fail(self, error: MillpondError) -> None:
@@ -107,6 +109,8 @@ class BatchWriter:
         if stream.waiting_bytes >= WAITING_BYTES_MAX:
             raise BrokerNotReady(reason=f"broker {leader.id} has not taken what was sent before")
         stream.waiting_bytes += len(batch)
+        if acks == "none":
+            stream.close_seconds = UNREAD_SECONDS
         self._last_id += 1
         request = pb.ProduceBatch(id=self._last_id, topic_id=topic.topic_id, partition=partition, batch=batch)
         answer: asyncio.Future[Written] = self._loop.create_future()
@@ -120,7 +124,9 @@ class BatchWriter:
         for stream in self._streams.values():
             stream.is_closing = True
             stream.outbox.wake()
-        await until_ended(self._streams, self._ended, HALF_CLOSE_SECONDS if timeout is None else timeout)
+        if timeout is None:
+            timeout = max((stream.close_seconds for stream in self._streams.values()), default=0.0)
+        await until_ended(self._streams, self._ended, timeout)
         self._connection.release(self)
         await self._tasks.stop()
 
@@ -139,7 +145,9 @@ class BatchWriter:
         async with StreamPump(self._tasks, link, PRODUCE, "Produce", partial(_on_response, stream)) as pump:
             pump.start_writer(stream.outbox)
             await pump.wait()
-            return await pump.result(timeout=HALF_CLOSE_SECONDS)
+            return await pump.result(
+                timeout=stream.close_seconds if stream.is_closing else HALF_CLOSE_SECONDS
+            )
 
 
 def _serialized_requests(stream: _Stream) -> Messages:

@@ -258,11 +258,16 @@ class Pipeline:
 
         The producer stays open unless the time runs out. Raises DeliveryFailed.
         """
+        ends_at = self._now() + timeout
         try:
             await self.flush(timeout)
         except OperationTimeout:
             self.closed = True
             await self.stop(0.0)
+        else:
+            if self._acks == "none" and self._producing is not None:
+                # The exit cancels the streams, which drops what the brokers have not read yet.
+                await self._producing.end_streams(max(0.0, ends_at - self._now()))
         self.raise_unawaited()
 
     @property

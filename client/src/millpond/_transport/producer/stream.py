@@ -41,8 +41,8 @@ _log: Final = logging.getLogger("millpond")
 HALF_CLOSE_SECONDS: Final = 2.0
 """How long a broker may take to end a half-closed stream before it is cancelled."""
 UNREAD_SECONDS: Final = 15.0
-"""The same when a producer with acks="none" closes. Megabytes may still be in the buffers of both kernels,
-a quota may slow their reading, and cancelling the stream drops them.
+"""The same when a client ends a stream with acks="none". Megabytes may still be in the buffers of both
+kernels, a quota may slow their reading, and cancelling the stream drops them.
 """
 
 REPAIR_SECONDS: Final = 1.0
@@ -87,6 +87,8 @@ class ProduceStreams:
         self._defect: InternalError | None = None
         """The error that ended the supervisor, if any."""
         self._closing = False
+        self._ending: set[int] = set()
+        """The sessions whose streams take no more batches."""
         self._end_seconds = HALF_CLOSE_SECONDS
         self._ended = asyncio.Event()
         """Set whenever a stream has ended."""
@@ -114,19 +116,24 @@ class ProduceStreams:
         """End every stream, then every task, within `seconds` if given. Unsettled batches are left as they
         are.
         """
+        self._closing = True
+        self._wake.set()
+        try:
+            await self.end_streams(seconds)
+        finally:
+            await self._tasks.stop()
+
+    async def end_streams(self, seconds: float | None) -> None:
+        """Half-close the open streams, and wait until the brokers have read and ended them, within `seconds`
+        if given. Later batches get new streams.
+        """
         if self._acks == produce_pb2.ACKS_NONE:
             self._end_seconds = UNREAD_SECONDS
         patience = self._end_seconds + 1.0
-        self._closing = True
-        self._wake.set()
+        self._ending.update(self._streams)
         for stream in self._streams.values():
             stream.outbox.wake()
-        try:
-            await until_ended(
-                self._streams, self._ended, patience if seconds is None else min(patience, seconds)
-            )
-        finally:
-            await self._tasks.stop()
+        await until_ended(self._ending, self._ended, patience if seconds is None else min(patience, seconds))
 
     # --- the supervisor ---------------------------------------------------------------------------------
 
@@ -190,6 +197,7 @@ class ProduceStreams:
         # A callback, because the `finally` of a task does not run if the task is cancelled before it starts.
         error = None if task.cancelled() or task.exception() is not None else task.result()
         del self._streams[session.number]
+        self._ending.discard(session.number)
         with self._lock:
             self._sender.lost(session, session.failed or error, self._now())
             if isinstance(error, Unauthenticated):
@@ -221,8 +229,8 @@ class ProduceStreams:
             stream.outbox.flush()  # before tasks that waited for room go on
 
     def _serialized_requests(self, session: Session) -> Messages:
-        """Yield the sender's messages until the producer closes."""
-        while not self._closing:
+        """Yield the sender's messages until the stream is to end."""
+        while session.number not in self._ending:
             with self._lock:
                 attempts = self._sender.take(session, self._now())
             if not attempts:
