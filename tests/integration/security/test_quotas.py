@@ -16,6 +16,7 @@ from millpond.errors import ClusterUnavailable, DeliveryTimeout, QuotaExceeded
 from millpond.gateways import batch_writer, view_of
 from tests.integration.security.secured import Secured, secured
 from tests.support.raw_client import batch
+from tests.support.waiting import until
 
 SIZE = 300_000
 
@@ -136,3 +137,17 @@ async def test_closing_a_gateways_writer_waits_for_what_was_sent_without_acks(cl
         await writer.write(topic, 0, batch([bytes(SIZE // 100)]), "none")
     await alice.close()
     assert sum((await cluster.admin.admin.list_offsets("orders", at="end")).values()) == 100
+
+
+async def test_a_slowed_stream_without_acks_does_not_count_as_hung(cluster: Secured) -> None:
+    await cluster.admin.admin.set_quota("alice", write_rate=SIZE)
+    alice = await cluster.client("alice")
+    async with alice.producer(acks="none", compression=None, delivery_timeout=9) as producer:
+        for _ in range(40):
+            await producer.send("orders", b"x")
+        await until(lambda: cluster.served.broker.metrics.direct_streams)
+        count, ends_at = 40, time.monotonic() + 1
+        while time.monotonic() < ends_at:
+            await producer.send("orders", bytes(10_000))
+            count += 1
+    assert sum((await cluster.admin.admin.list_offsets("orders", at="end")).values()) == count

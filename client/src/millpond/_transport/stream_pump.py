@@ -50,7 +50,11 @@ class StreamPump:
         service: ServiceDescriptor,
         method: str,
         receive: Callable[[Any], None],
+        *,
+        is_answered: bool = True,
     ) -> None:
+        """`is_answered`: False if only the progress of writes shows that the broker reads the requests."""
+        self._is_answered = is_answered
         self.call: Final = link.raw_stream(service, method)
         self._parse: Any = GetMessageClass(service.methods_by_name[method].output_type).FromString
         self._receive = receive
@@ -148,6 +152,8 @@ class StreamPump:
             return
         assert self._outbox is not None, "the broker offers it only after requests"
         self._socket, socket.on_frame, socket.on_closed = socket, self._receive_frame, self._direct_closed
+        if not self._is_answered:
+            socket.limit_unsent()
         self._outbox.move(socket)
         try:
             with forks.private(socket.connection):
