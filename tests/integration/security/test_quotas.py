@@ -16,7 +16,6 @@ from millpond.errors import ClusterUnavailable, DeliveryTimeout, QuotaExceeded
 from millpond.gateways import batch_writer, view_of
 from tests.integration.security.secured import Secured, secured
 from tests.support.raw_client import batch
-from tests.support.waiting import until
 
 SIZE = 300_000
 
@@ -145,7 +144,7 @@ async def test_a_slowed_stream_without_acks_does_not_count_as_hung(cluster: Secu
     async with alice.producer(acks="none", compression=None, delivery_timeout=9) as producer:
         for _ in range(40):
             await producer.send("orders", b"x")
-        await until(lambda: cluster.served.broker.metrics.direct_streams)
+        assert not cluster.served.broker.metrics.direct_streams
         count, ends_at = 40, time.monotonic() + 1
         while time.monotonic() < ends_at:
             await producer.send("orders", bytes(10_000))

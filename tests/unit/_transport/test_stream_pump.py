@@ -23,7 +23,7 @@ class Stream:
         self.script, self._code = list(script), code
         self.has_ended = self.is_cancelled = False
 
-    def raw_stream(self, _service, _method):
+    def raw_stream(self, _service, _method, **_):
         return self
 
     def error_of(self, error, method):

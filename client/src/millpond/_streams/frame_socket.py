@@ -23,8 +23,6 @@ TLS_RECORD_BYTES: Final = 16 << 10
 """The most that one read or write with TLS moves."""
 TLS_RECORDS_MAX: Final = 32
 """How many records are read before other callbacks get a turn."""
-UNSENT_BYTES_MAX: Final = 128 << 10
-"""How many bytes may wait in the kernel after `limit_unsent`."""
 KEEPALIVE_SECONDS: Final = 30
 """How often an idle connection is probed, so that firewalls do not forget it."""
 
@@ -89,14 +87,6 @@ class FrameSocket:
             self._unsent.append(rest)
             self.is_writable = False
             self._loop.add_writer(self._descriptor, self._write)
-
-    def limit_unsent(self) -> None:
-        """Let the kernel take little more than the peer has room for, where the system can do that.
-
-        Otherwise it takes megabytes, and then nothing until the peer has read a third of them.
-        """
-        with suppress(AttributeError, OSError):
-            self.connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
 
     def _write(self) -> None:
         unsent = self._unsent

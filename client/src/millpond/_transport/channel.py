@@ -167,12 +167,12 @@ class Link:
         self._check()
         return self._start_call(self._callable(service, method, "stream_stream"))
 
-    def raw_stream(self, service: ServiceDescriptor, method: str) -> Any:
+    def raw_stream(self, service: ServiceDescriptor, method: str, *, may_move: bool) -> Any:
         """Open a stream of serialized messages, which the broker may offer a direct connection."""
         self._check()
         multicallable = self._callable(service, method, "stream_stream", is_raw=True)
         # A write to a broken socket raises SIGPIPE, which Python ignores unless the program has changed that.
-        if not self._is_direct or signal.getsignal(signal.SIGPIPE) is not signal.SIG_IGN:
+        if not (may_move and self._is_direct) or signal.getsignal(signal.SIGPIPE) is not signal.SIG_IGN:
             return self._start_call(multicallable)
         wished = wish(self.address.rpartition(":")[2], is_encrypted=self._tls is not None)
         return self._start_call(multicallable, more=((WISH_KEY, wished),))

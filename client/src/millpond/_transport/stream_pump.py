@@ -51,11 +51,10 @@ class StreamPump:
         method: str,
         receive: Callable[[Any], None],
         *,
-        is_answered: bool = True,
+        may_move: bool = True,
     ) -> None:
-        """`is_answered`: False if only the progress of writes shows that the broker reads the requests."""
-        self._is_answered = is_answered
-        self.call: Final = link.raw_stream(service, method)
+        """Without `may_move`, the stream stays on gRPC."""
+        self.call: Final = link.raw_stream(service, method, may_move=may_move)
         self._parse: Any = GetMessageClass(service.methods_by_name[method].output_type).FromString
         self._receive = receive
         self._link = link
@@ -152,8 +151,6 @@ class StreamPump:
             return
         assert self._outbox is not None, "the broker offers it only after requests"
         self._socket, socket.on_frame, socket.on_closed = socket, self._receive_frame, self._direct_closed
-        if not self._is_answered:
-            socket.limit_unsent()
         self._outbox.move(socket)
         try:
             with forks.private(socket.connection):

@@ -209,10 +209,9 @@ class ProduceStreams:
         self._wake.set()
 
     async def _pump_stream(self, link: Link, stream: _Stream) -> MillpondError | None:
-        receive, is_answered = partial(self._on_response, stream), self._sender.options.answered
-        async with StreamPump(
-            self._tasks, link, PRODUCE, "Produce", receive, is_answered=is_answered
-        ) as pump:
+        # Without answers, whatever the kernels buffer counts as sent, and is lost if the stream is cancelled.
+        receive, may_move = partial(self._on_response, stream), self._sender.options.answered
+        async with StreamPump(self._tasks, link, PRODUCE, "Produce", receive, may_move=may_move) as pump:
             if await self._wait_for_connection(pump.call, stream):
                 pump.start_writer(stream.outbox)
                 await pump.wait(stream.stalled)
