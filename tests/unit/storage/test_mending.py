@@ -263,3 +263,50 @@ def test_no_deleted_key_and_no_aborted_record_comes_back_from_a_replica_that_is_
             compact(disks[0], log, settled_below=log.log_end, now_ms=now_ms)
         assert table(log) == wanted, seed
     assert sum(outcomes) > len(outcomes) / 2
+
+
+def test_a_lender_that_is_one_pass_behind_fills_a_hole_and_the_old_value_goes_again() -> None:
+    """Without a leader the lender never catches up, so the last replica in sync cannot wait for that."""
+    options = replace(tiny(segment_bytes=600), compaction=CompactionOptions(delete_retention_ms=1))
+    disks = disk(), disk()
+    logs = [open_log(files, options) for files in disks]
+    for files, log in zip(disks, logs, strict=True):
+        log.append([encode_batch([b"old", b"kept"], 1000, keys=[b"a", b"b"])], EPOCH)
+        sync(log)
+        compact(files, log, settled_below=2, now_ms=2000)
+        log.append([encode_batch([None], 1000, keys=[b"a"])], EPOCH)
+        sync(log)
+    compact(disks[0], logs[0], settled_below=2, now_ms=2010)
+    disks[0].flip_bit(segment_path(0), 8 * (FRAME_BYTES + 30))
+    log = mended(disks[0], logs[0], disks[1])
+    assert table(log) == {b"b": b"kept"}
+    for now_ms in (9000, 9010):
+        compact(disks[0], log, settled_below=3, now_ms=now_ms)
+    assert table(log) == {b"b": b"kept"}
+
+
+def test_an_aborted_batch_that_is_borrowed_after_its_abort_was_forgotten_stays_aborted(monkeypatch) -> None:
+    """The first mending sets compaction back, so the second one takes a range that was never compacted."""
+    monkeypatch.setattr("millpond_broker.core.transactions.log.GONE_RANGES_MAX", 0)
+    options = replace(tiny(segment_bytes=100), compaction=CompactionOptions(delete_retention_ms=1))
+    disks = disk(), disk()
+    logs = [open_log(files, options) for files in disks]
+    aborted = encode_batch([b"no"], 1000, keys=[b"b"], producer=Producer(7, 0, 0), is_transactional=True)
+    for files, log in zip(disks, logs, strict=True):
+        log.append([encode_batch([b"old"], 1000, keys=[b"a"])], EPOCH)
+        sync(log)
+        compact(files, log, settled_below=1, now_ms=2000)
+        log.append([aborted], EPOCH)
+        log.append([marker(Transaction(7, 0), is_committed=False)], EPOCH)
+        log.append([encode_batch([b"new"], 1000, keys=[b"a"])], EPOCH)
+        sync(log)
+    files, log = disks[0], logs[0]
+    compact(files, log, settled_below=1, now_ms=2010)
+    log.append([encode_batch([b"last"], 1000, keys=[b"c"])], EPOCH)
+    sync(log)
+    log.close(1)
+    log = open_log(files, options)
+    for base_offset in (0, 1):
+        files.flip_bit(segment_path(base_offset), 8 * (FRAME_BYTES + 30))
+        log = mended(files, log, disks[1])
+    assert table(log) == {b"a": b"new", b"c": b"last"}

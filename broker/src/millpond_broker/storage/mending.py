@@ -14,6 +14,7 @@ from dataclasses import replace
 from millpond.wire.batch import Batch
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.frame import FRAME_BYTES
+from millpond.wire.header import Attributes
 from millpond_broker.core.storage.compaction import batch_without_records
 from millpond_broker.core.storage.mending import Borrower, Filling, Hole, Loan
 from millpond_broker.storage import replacing
@@ -25,7 +26,7 @@ from millpond_broker.storage.replica import parse_push
 from millpond_broker.storage.salvage import marks_of, walk
 from millpond_broker.storage.scan import StoredBatch
 from millpond_broker.storage.segment import RELATIVE_OFFSET_MAX, Segment, segment_bases, segment_path
-from millpond_broker.storage.sidecars import stored_epochs
+from millpond_broker.storage.sidecars import forget_producers_from, stored_epochs
 
 
 class Unmendable(Exception):
@@ -66,6 +67,7 @@ class Mending:
         # The offset up to which the new segment is complete, and the offset at which its last batch ends.
         self._offset = self._written_to = self._base_offset
         self._filled_bytes = self._size_bytes = 0
+        self._has_borrowed_transactions = False
         self.borrowed_batches = 0
 
     def begin(self) -> None:
@@ -152,11 +154,18 @@ class Mending:
             return False
         self._add_filling(filling)
         self.borrowed_batches += len(filling.batches)
+        self._has_borrowed_transactions |= any(
+            batch.header.attributes & Attributes.TRANSACTIONAL for batch in filling.batches
+        )
         if any(loan.marks):  # this log is now compacted as far as these batches are (rule 43)
             compacted = self._checkpoint.compacted
             settled_below = max(compacted.settled_below, min(loan.marks.settled_below, filling.next_offset))
             compacted = compacted._replace(settled_below=settled_below)
             self._checkpoint = replace(self._checkpoint, may_have_gaps=True, compacted=compacted)
+        if filling.dirty_from is not None:
+            compacted = self._checkpoint.compacted._replace(cleaned_to=filling.dirty_from)
+            self._checkpoint = replace(self._checkpoint, compacted=compacted)
+            self._borrower = replace(self._borrower, marks=marks_of(self._checkpoint))
         return True
 
     def _add_filling(self, filling: Filling) -> None:
@@ -209,6 +218,9 @@ class Mending:
         files, directory = self._files, self._directory
         checkpoint = replace(self._checkpoint, clean=None, corrupt_at=self._damaged_at)
         checkpoint.write(files, directory)
+        if self._has_borrowed_transactions and any(self._borrower.marks):
+            # Compaction may have removed these batches, and forgotten their abort. The markers still tell.
+            forget_producers_from(files, directory, self._base_offset + 1)
         replacing.begin(files, self._segment.path, directory, self._offset)
         replacing.complete(files, directory)
         with suppress(OSError):  # an index is a cache and can be rebuilt later

@@ -106,7 +106,8 @@ def lend(files: Files, directory: Path, offset: int, near: IndexEntry | None = N
         # A pass may have ended meanwhile. It records `settled_below` first, and `cleaned_to` last.
         after = Checkpoint.read(files, directory)
         if framed and after is not None:
-            return Loan(CompactionMarks(before.compacted.cleaned_to, after.compacted.settled_below), framed)
+            cleaned_to = min(before.compacted.cleaned_to, after.compacted.cleaned_to)  # mending may lower it
+            return Loan(CompactionMarks(cleaned_to, after.compacted.settled_below), framed)
     for aside in _list_asides(files, directory):
         is_within = aside.first_offset <= offset and (offset < aside.next_offset or aside.is_last)
         if is_within and (framed := _read_intact_batches(files, aside.path, offset, None)):

@@ -119,8 +119,14 @@ def load_producers(files: Files, directory: Path, segments: list[Segment], log_s
 def forget_all(files: Files, directory: Path) -> None:
     """Delete all epochs and producer state after the batches were deleted. Durable when it returns."""
     save_epochs(files, directory, LeaderEpochs())
+    forget_producers_from(files, directory, 0)
+
+
+def forget_producers_from(files: Files, directory: Path, first_offset: int) -> None:
+    """Delete the snapshots of the producer state from this offset on. Durable when it returns."""
     for offset in _producer_snapshots(files, directory):
-        files.unlink(directory / (segment_name(offset) + _PRODUCERS_SUFFIX))
+        if offset >= first_offset:
+            files.unlink(directory / (segment_name(offset) + _PRODUCERS_SUFFIX))
     files.sync_directory(directory)
 
 

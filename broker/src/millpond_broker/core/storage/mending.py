@@ -74,6 +74,8 @@ class Filling(NamedTuple):
 
     batches: list[Batch]
     next_offset: int
+    dirty_from: int | None = None
+    """Records from this offset on may supersede some in `batches`, so compaction must compare them again."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,7 +101,10 @@ class Borrower:
 
         Raises CorruptBatch and UnsupportedFormat if a batch has to be divided, and cannot be decoded.
         """
-        if not lent or not (self._is_compacted_alike(hole, marks) or _is_the_lost_batch(hole, lent[0])):
+        if not lent:
+            return None
+        is_alike = self._is_compacted_alike(hole, marks) or _is_the_lost_batch(hole, lent[0])
+        if not (is_alike or self._can_compact_again(hole, marks)):
             return None
         batches: list[Batch] = []
         end, needed_from = offset, max(offset, self.log_start)
@@ -122,7 +127,7 @@ class Borrower:
             end = min(header.next_offset, hole.next_offset)
             if end == hole.next_offset:
                 break
-        return Filling(batches, end) if end > offset else None
+        return Filling(batches, end, None if is_alike else marks.cleaned_to) if end > offset else None
 
     def _is_compacted_alike(self, hole: Hole, lender: CompactionMarks) -> bool:
         """Whether no deleted key and no aborted record can reappear through the lender's batches."""
@@ -130,6 +135,12 @@ class Borrower:
         brings_back = hole.first_offset < forgotten_to and lender.cleaned_to < forgotten_to
         lacks_deletions = max(hole.first_offset, own.cleaned_to) < min(hole.next_offset, lender.settled_below)
         return not brings_back and not lacks_deletions
+
+    def _can_compact_again(self, hole: Hole, lender: CompactionMarks) -> bool:
+        """Whether a lender that is behind has compacted the hole, and this log still has every tombstone that
+        the lender has yet to apply. The next pass then removes the older values that come back.
+        """
+        return max(hole.next_offset, self.marks.settled_below) <= lender.cleaned_to < self.marks.cleaned_to
 
 
 def _is_the_lost_batch(hole: Hole, batch: Batch) -> bool:
