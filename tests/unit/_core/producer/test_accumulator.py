@@ -325,3 +325,12 @@ def test_failures_are_counted_until_they_are_awaited() -> None:
     assert isinstance(tally.first(), DeliveryTimeout)
     assert tally.first() is not batch.error, "each is raised by itself"
     assert queue.partition == 0
+
+
+def test_room_for_a_waiter_that_is_gone_comes_back_at_the_next_recount() -> None:
+    """A second interrupt can keep a thread from abandoning its waiter."""
+    accumulator = intake(Clock()).accumulator
+    accumulator.wait_for_room(29, lambda: None)
+    assert accumulator.free_bytes == 10_000 - 29
+    accumulator.recount()
+    assert accumulator.free_bytes == 10_000

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
+from weakref import WeakSet
 
 from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.producer.batch import BatchState, Columns, PendingBatch, UnawaitedFailures
@@ -112,8 +113,10 @@ class Accumulator:
         self._keyed = 0
         self._waiters: deque[RoomWaiter] = deque()
         """Waiters for buffer space, in order of arrival. Bounded by the number of tasks that send."""
-        self._granted: set[RoomWaiter] = set()
-        """Waiters that were granted room and have not used it yet."""
+        self._granted: WeakSet[RoomWaiter] = WeakSet()
+        """Waiters that were granted room and have not used it yet. Weak, because a second interrupt can keep
+        a thread from abandoning its waiter, whose room `recount` must find again.
+        """
         self._refused_bytes = 1
         """Size of the last record that did not fit into the buffer."""
 
