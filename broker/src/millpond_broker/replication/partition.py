@@ -317,6 +317,8 @@ class Partition:
 
     def fail(self, error: MillpondError) -> None:
         """Take the partition out of service until its log is opened again."""
+        if self.state is State.CLOSED:  # work on its log may fail after the partition was removed
+            return
         error = self._with_broker_id(error)
         self._enter(State.OFFLINE, error)
         self._step_down(error)
