@@ -79,6 +79,17 @@ class Transactor(Writing):
         has_work = self.stage.phase is Phase.BUSY or (self._group or self._queue) is not None
         return has_work and self.may_work(self._group) and self.may_work(self._queue)
 
+    @property
+    def _wants_worker(self) -> bool:
+        """A queue on a topic that was compacted first is refused, which aborts every transaction that polls
+        it. In the end the program goes on without that queue, since its group's records are still owed.
+        """
+        queue = self._queue
+        if queue is None or self._group is None or self.stage.phase is Phase.BUSY:
+            return queue is not None
+        topics = [topic for name in queue.topics for topic in self.model.living(name)]
+        return not any(topic.is_compacted and queue.name not in topic.image.queues for topic in topics)
+
     async def once(self, client: Client) -> None:
         if not self._may_work:
             await self.rest(POLL_SECONDS)
@@ -104,7 +115,7 @@ class Transactor(Writing):
             topic = tools.table_topic = self.known(client, self.random.choice(self.stage.compacted))
             if topic is not None and topic.is_compacted:
                 tools.table = await enter(client.table(topic.name))
-        if self._queue is not None:
+        if self._queue is not None and self._wants_worker:
             worker = client.worker(
                 *self._queue.topics,
                 group=self._queue.name,
@@ -145,7 +156,7 @@ class Transactor(Writing):
         return await self._loop(tools, 1)
 
     async def _loop(self, tools: Tools, tasks: int) -> None:
-        while self._may_work:
+        while self._may_work and (tools.worker is not None or not self._wants_worker):
             await self._transact(tools)
             if self.stage.phase is Phase.BUSY:
                 await self.rest(tasks * self.habit("transactor rests", 0.3))
