@@ -12,7 +12,7 @@ from typing import Final
 
 ID_BYTES: Final = 16
 """Length of the ids of clusters, topics, incarnations and proposers."""
-FEATURE_LEVEL: Final = 8
+FEATURE_LEVEL: Final = 9
 """The latest feature level whose commands this version supports.
 
 Commands above the cluster's replicated level are refused. That level is raised once all brokers support the
@@ -27,6 +27,7 @@ next one. What each level adds:
 - 7: guards for compaction; transactions can schedule messages.
 - 8: brokers can leave, be forgotten, and return with an empty disk; they compare clocks and lend each other
   batches; scheduled messages have owners; a principal's rights end when it leaves its tenant.
+- 9: topics choose the hash of their keys.
 """
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
