@@ -81,6 +81,7 @@ def cluster_metadata(
         topics=[topic_message(topic) for topic in topics],
         batch_bytes_max=batch_bytes_max,
         told_by=told_by,
+        feature_level=image.feature_level,
     )
 
 

@@ -93,6 +93,7 @@ class ClusterUpdate(NamedTuple):
     removed_topic_ids: tuple[bytes, ...]
     batch_bytes_max: int
     tenant: str = ""
+    feature_level: int = 0
 
 
 class ClusterView(NamedTuple):
@@ -106,6 +107,8 @@ class ClusterView(NamedTuple):
     batch_bytes_max: int = BATCH_BYTES_MAX_DEFAULT
     tenant: str = ""
     """The tenant of this client. Brokers prefix the names of its topics and groups: see `full_name`."""
+    feature_level: int = 0
+    """What all brokers support. It is 0 if the broker that was asked is too old to report it."""
 
     def updated(self, update: ClusterUpdate) -> ClusterView:
         """Return the view after `update`. An update with an older version of the same cluster is ignored.
@@ -130,6 +133,7 @@ class ClusterView(NamedTuple):
             topics=MappingProxyType(topics),
             batch_bytes_max=update.batch_bytes_max or BATCH_BYTES_MAX_DEFAULT,
             tenant=update.tenant,
+            feature_level=update.feature_level,
         )
 
     def full_name(self, name: str) -> str:
