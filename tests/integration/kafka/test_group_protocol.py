@@ -8,6 +8,7 @@ from kio.schema.errors import ErrorCode
 
 import millpond
 from millpond_gateway.kafka.apis import APIS
+from millpond_gateway.kafka.groups.protocol import encode_assignment
 from tests.integration.kafka.raw import RawClient, part
 
 COMMIT, FETCH, FIND, JOIN, HEARTBEAT, LEAVE, SYNC, DESCRIBE, LIST, DELETE = (
@@ -66,9 +67,9 @@ class Member:
             self.id, self.generation = answer.member_id, answer.generation_id
         return answer
 
-    def sync(self):
+    def sync(self, assignment=b"mine"):
         mine = part(
-            SYNC, self.version(SYNC), "SyncGroupRequestAssignment", member_id=self.id, assignment=b"mine"
+            SYNC, self.version(SYNC), "SyncGroupRequestAssignment", member_id=self.id, assignment=assignment
         )
         return self.ask(
             SYNC, "SyncGroup", protocol_type="consumer", protocol_name="range", assignments=(mine,)
@@ -267,3 +268,17 @@ def test_a_consumer_without_a_group_commits_where_nobody_is_a_member(client, top
 def test_only_groups_and_transactions_have_coordinators(client):
     found = client.ask(FIND, 4, "FindCoordinator", key_type=7, coordinator_keys=("a", "b"))
     assert [each.error_code for each in found.coordinators] == [ErrorCode.invalid_request] * 2
+
+
+@pytest.mark.parametrize("said", ["a later version than its fields", "a format of its own"])
+def test_a_member_gets_the_bytes_that_its_leader_assigned_whatever_its_subscription(gateways, topic, said):
+    metadata = struct.pack(">hih", 1, 1, len(topic)) + topic.encode() + struct.pack(">i", 0)
+    assignment = encode_assignment([millpond.TopicPartition(topic, 0)], b"theirs", 4) + b"and more"
+    with RawClient(coordinator_of(gateways, topic)) as client:
+        member = Member(client, topic)
+        for _ in range(2):  # the next generation keeps the partition
+            joined = member.join(metadata=metadata if "version" in said else b'{"topics": "all"}')
+            assert joined.error_code is OK
+            assert member.sync(assignment).assignment == assignment
+            assert member.commit(topic) is OK
+        assert member.leave() is OK

@@ -17,6 +17,7 @@ members commit what they have read, and join again.
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import uuid
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
@@ -48,6 +49,9 @@ RETURN_SECONDS: Final = 12.0
 """How long returning members wait for their former gateway to leave the group: ten seconds if it died."""
 GUEST_SECONDS: Final = 2.0
 """How long the delegate stays in the group after a commit by a client that is not a member."""
+LOGGED_PARTITIONS_MAX: Final = 20
+
+_log: Final = logging.getLogger("millpond")
 
 
 class Delegate(Protocol):
@@ -121,7 +125,9 @@ class Group:
         self._generation = 0
         """The latest generation that has begun."""
         self._topics: frozenset[str] = frozenset()
-        """The union of the members' subscriptions."""
+        """The delegate's subscription."""
+        self._unlisted: frozenset[str] = frozenset()
+        """The topics that the leader assigned although no subscription that could be read names them."""
         self._read: frozenset[TopicPartition] = frozenset()
         """The partitions that members may be reading."""
         self._withheld: frozenset[TopicPartition] = frozenset()
@@ -143,6 +149,7 @@ class Group:
                 try:
                     await self._ensure_delegate()
                 except MillpondError as error:
+                    _log.warning("a Kafka client cannot join group %r: %s", self.name, error)
                     return JoinResult(code_of(error), request.member_id)
             if self.is_closed:
                 return JoinResult(Code.NOT_COORDINATOR, request.member_id)
@@ -166,21 +173,49 @@ class Group:
 
     async def sync(self, request: Sync) -> SyncResult:
         """Handle SyncGroup. Returns once the leader has sent the assignment."""
-        waiter = self._loop.create_future()
-        is_leader = request.member_id == self.machine.leader and self.machine.state is State.COMPLETING
-        if self.machine.protocol_type == protocol.CONSUMER and is_leader and self.delegate is not None:
+        if self._is_assigning(request):
+            await self._claim_assigned(request.assignments.values())
+        waiter, withheld = self._loop.create_future(), frozenset[TopicPartition]()
+        is_assigning = self._is_assigning(request)  # another rebalance may have begun meanwhile
+        if is_assigning and self.delegate is not None:
             assignments, withheld = protocol.restrict_assignments(request.assignments, self.delegate.held)
             request = request._replace(assignments=assignments)
-        else:
-            withheld = frozenset()
         self.machine.sync(waiter, request, self._loop.time())
-        if is_leader and self.machine.state is State.STABLE:
+        if is_assigning and self.machine.state is State.STABLE:
             self._withheld = withheld
             self._read = self._read.union(*map(protocol.decode_assignment, request.assignments.values()))
-            self._on_delegate_changed()  # the delegate may have gained partitions since
-            if withheld:  # of a topic that this gateway has yet to hear of
+            if withheld:
+                self._log_withheld(withheld)
+                # Some may be of a topic that this gateway has yet to hear of.
                 self._loop.call_later(HOLD_SECONDS, self._on_delegate_changed)
+            self._on_delegate_changed()  # the delegate may have gained partitions since
         return cast(SyncResult, await self._wait_for_answer(waiter))
+
+    def _is_assigning(self, request: Sync) -> bool:
+        """Whether this request brings the partitions that the members wait for."""
+        machine = self.machine
+        is_awaited = machine.protocol_type == protocol.CONSUMER and machine.state is State.COMPLETING
+        return is_awaited and (request.member_id, request.generation) == (machine.leader, machine.generation)
+
+    async def _claim_assigned(self, assignments: Iterable[bytes]) -> None:
+        """Subscribe the delegate to all that the leader has assigned, and wait a moment until it holds that.
+        An assignor may assign any topic, whatever the subscriptions say.
+        """
+        assigned = frozenset[TopicPartition]().union(*map(protocol.decode_assignment, assignments))
+        listed = self._topics - self._unlisted
+        self._unlisted = frozenset(key.topic for key in assigned) - listed
+        self._subscribe(listed | self._unlisted)
+        await self._wait_for_partitions(assigned, HOLD_SECONDS)
+
+    def _log_withheld(self, withheld: Collection[TopicPartition]) -> None:
+        some = ", ".join(f"{topic}-{number}" for topic, number in sorted(withheld)[:LOGGED_PARTITIONS_MAX])
+        _log.warning(
+            "Kafka group %r does not get %d of the partitions that its leader assigned (%s): they do not"
+            " exist, or belong to consumers of the SDK, of another gateway or with other credentials",
+            self.name,
+            len(withheld),
+            some,
+        )
 
     async def _wait_for_answer(
         self, waiter: asyncio.Future[JoinResult | SyncResult]
@@ -315,6 +350,9 @@ class Group:
             return
         if delegate.failure is not None or delegate.is_fenced:
             code = Code.UNKNOWN_MEMBER_ID if delegate.failure is None else code_of(delegate.failure)
+            if self.machine.members:
+                why = delegate.failure or "this gateway was out of touch with the brokers for too long"
+                _log.warning("the members of Kafka group %r lose their partitions: %s", self.name, why)
             delegate.is_fenced = False
             self._read = self._withheld = frozenset()
             self.machine.dismiss(code)
@@ -377,7 +415,9 @@ class Group:
             said = [
                 protocol.decode_subscription(member.metadata(self.machine.protocol)) for member in members
             ]
-            self._subscribe(frozenset[str]().union(*(each.topics for each in said)))
+            listed = frozenset[str]().union(*(each.topics for each in said))
+            self._unlisted -= listed
+            self._subscribe(listed | self._unlisted)
             here = (each.owned for each, member in zip(said, members, strict=True) if member.has_joined)
             self._read = frozenset[TopicPartition]().union(*here)
         if self.delegate is not None and (revoked := self.delegate.revoked):

@@ -3,12 +3,17 @@
 Kafka's clients pass these through the coordinator as bytes, in which all of them agree on the beginning:
 `ConsumerProtocolSubscription` and `ConsumerProtocolAssignment`. Groups of other programs, such as the
 workers of Kafka Connect, say other things.
+
+Kafka's brokers pass these bytes on unchecked, so clients are careless with the version in them: kafka-go,
+KafkaJS 1 and Faust name a later one than their fields have. Only the fields that are there count here.
 """
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from typing import Final, NamedTuple, TypeVar
 
 from millpond import TopicPartition
@@ -20,6 +25,7 @@ T = TypeVar("T")
 
 _INT16: Final = struct.Struct(">h")
 _INT32: Final = struct.Struct(">i")
+_TOPIC: Final = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 
 
 class Subscription(NamedTuple):
@@ -53,6 +59,14 @@ class _Reader:
     def text(self) -> str:
         return self._take(self.int16()).decode()
 
+    def topic(self) -> str:
+        if not _TOPIC.fullmatch(name := self.text()):
+            raise ValueError("no topic has such a name")
+        return name
+
+    def rest(self) -> bytes:
+        return self._data[self._at :]
+
     def bytes(self) -> bytes | None:
         size = self.int32()
         return None if size < 0 else self._take(size)
@@ -61,25 +75,26 @@ class _Reader:
         return [read() for _ in range(self.int32())]  # a false count fails at the end of the data
 
     def partitions(self) -> list[TopicPartition]:
-        topics = self.array(lambda: (self.text(), self.array(self.int32)))
+        topics = self.array(lambda: (self.topic(), self.array(self.int32)))
         return [TopicPartition(topic, number) for topic, numbers in topics for number in numbers]
 
 
 def decode_subscription(metadata: bytes) -> Subscription:
-    """Decode a consumer's subscription. Returns an empty one if that fails."""
-    try:
-        reader = _Reader(metadata)
+    """Decode a consumer's subscription as far as it can be read."""
+    found, reader = Subscription(), _Reader(metadata)
+    with suppress(ValueError):
         version = reader.int16()
-        topics = frozenset(reader.array(reader.text))
+        found = Subscription(frozenset(reader.array(reader.text)))
         reader.bytes()
-        return Subscription(topics, frozenset(reader.partitions() if version >= 1 else ()))
-    except ValueError:
-        return Subscription()
+        if version >= 1:
+            found = found._replace(owned=frozenset(reader.partitions()))
+    return found
 
 
 def is_same_subscription(one: bytes, other: bytes) -> bool:
-    """Whether two encoded subscriptions ask for the same topics."""
-    return one == other or decode_subscription(one).topics == decode_subscription(other).topics
+    """Whether two encoded subscriptions ask for the same topics. Unreadable ones must be equal."""
+    topics = decode_subscription(one).topics
+    return one == other or (bool(topics) and topics == decode_subscription(other).topics)
 
 
 def decode_assignment(assignment: bytes) -> frozenset[TopicPartition]:
@@ -93,31 +108,30 @@ def decode_assignment(assignment: bytes) -> frozenset[TopicPartition]:
 
 
 def restrict_assignment(assignment: bytes, allowed: Collection[TopicPartition]) -> bytes:
-    """Return an encoded assignment without the partitions that are not `allowed`."""
+    """Return an encoded assignment without the partitions that are not `allowed`. All other bytes stay."""
     try:
         reader = _Reader(assignment)
-        version, partitions, user_data = reader.int16(), reader.partitions(), reader.bytes()
+        version, partitions = reader.int16(), reader.partitions()
     except ValueError:
         return assignment
     left = [partition for partition in partitions if partition in allowed]
-    return assignment if left == partitions else encode_assignment(left, user_data, version)
+    return assignment if left == partitions else _encode_partitions(left, version) + reader.rest()
 
 
 def encode_assignment(
     partitions: Iterable[TopicPartition], user_data: bytes | None = None, version: int = 0
 ) -> bytes:
     """Encode partitions as a `ConsumerProtocolAssignment`."""
+    tail = _INT32.pack(-1) if user_data is None else _INT32.pack(len(user_data)) + user_data
+    return _encode_partitions(partitions, version) + tail
+
+
+def _encode_partitions(partitions: Iterable[TopicPartition], version: int) -> bytes:
     by_topic: dict[str, list[int]] = {}
     for topic, number in partitions:
         by_topic.setdefault(topic, []).append(number)
-    return b"".join(
-        (
-            _INT16.pack(version),
-            _INT32.pack(len(by_topic)),
-            *(_encode_topic(topic, numbers) for topic, numbers in by_topic.items()),
-            _INT32.pack(-1) if user_data is None else _INT32.pack(len(user_data)) + user_data,
-        )
-    )
+    topics = (_encode_topic(topic, numbers) for topic, numbers in by_topic.items())
+    return b"".join((_INT16.pack(version), _INT32.pack(len(by_topic)), *topics))
 
 
 def _encode_topic(name: str, numbers: Collection[int]) -> bytes:

@@ -282,3 +282,12 @@ async def test_a_commit_waits_until_the_gateway_before_has_left(setting):
         await asyncio.sleep(0)
     setting.delegate.assign(ONE)
     assert not await committing
+
+
+async def test_what_is_withheld_is_logged(setting, caplog):
+    setting.held = {ONE, TWO, THREE}
+    member = Member(setting.group, "a")
+    await member.join()
+    assert member.reads == setting.held
+    (line,) = caplog.messages
+    assert "'billing' does not get 1 of the partitions that its leader assigned (orders-3)" in line

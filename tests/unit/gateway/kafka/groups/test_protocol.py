@@ -64,8 +64,32 @@ def test_what_cannot_be_read_is_nothing(data):
 
 
 @pytest.mark.parametrize("cut", range(0, len(SUBSCRIPTION + OWNED) - 1, 5))
-def test_a_subscription_that_ends_too_early_is_none(cut):
-    assert protocol.decode_subscription((SUBSCRIPTION + OWNED)[:cut]) == Subscription()
+def test_a_subscription_that_ends_too_early_counts_as_far_as_it_goes(cut):
+    topics = frozenset(("orders", "é") if cut >= len(SUBSCRIPTION) - 4 else ())
+    assert protocol.decode_subscription((SUBSCRIPTION + OWNED)[:cut]) == Subscription(topics)
+
+
+@pytest.mark.parametrize("version", [1, 4, 999])
+@pytest.mark.parametrize("tail", [b"", b"\xff" * 3, b"fields of the future"])
+def test_a_subscription_names_its_topics_whatever_version_it_claims(version, tail):
+    found = protocol.decode_subscription(struct.pack(">h", version) + SUBSCRIPTION[2:] + tail)
+    assert found == Subscription(frozenset(("orders", "é")))
+
+
+def test_unreadable_subscriptions_are_the_same_only_if_they_are_equal():
+    assert protocol.is_same_subscription(b"one", b"one")
+    assert not protocol.is_same_subscription(b"one", b"two")
+
+
+@pytest.mark.parametrize("tail", [b"", b"\0", b"\0\0\0\1a and fields of the future"])
+def test_a_restricted_assignment_keeps_whatever_follows_its_partitions(tail):
+    whole, part = (protocol.encode_assignment(each, version=7)[:-4] + tail for each in (ORDERS, ORDERS[:1]))
+    assert protocol.restrict_assignment(whole, ORDERS[:1]) == part
+
+
+def test_bytes_that_only_look_like_an_assignment_are_passed_on():
+    theirs = protocol.encode_assignment([TopicPartition("{no topic}", 1)])
+    assert protocol.restrict_assignments({"a": theirs}, ()) == ({"a": theirs}, frozenset())
 
 
 def test_a_size_that_lies_costs_nothing():
