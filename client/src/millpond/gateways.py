@@ -29,6 +29,7 @@ from millpond.table import Table
 from millpond.wire.batch import Batch, DecodedBatch, decode_batch, decode_times, encode_batch
 from millpond.wire.batch import Producer as BatchProducer
 from millpond.wire.compression import Codec
+from millpond.wire.credentials import without_secrets
 from millpond.wire.errors import MillpondError, NotLeader
 from millpond.wire.header import Attributes
 from millpond.wire.record import Headers, TopicPartition
@@ -71,6 +72,7 @@ __all__ = [
     "set_offsets",
     "transaction_delegate",
     "view_of",
+    "without_secrets",
 ]
 
 

@@ -44,6 +44,9 @@ class Caller:
         """The connection to the cluster, with this client's rights."""
         self.use_credential(self.credential)
 
+    def __str__(self) -> str:
+        return f"Kafka client {self.client_id[:250]!r} at {self.host}"
+
     @property
     def must_authenticate(self) -> bool:
         """Whether the client has to sign in before anything else is served."""

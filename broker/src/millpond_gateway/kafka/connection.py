@@ -14,7 +14,7 @@ from millpond.errors import MillpondError
 from millpond_gateway.kafka.calls import Api, Call, Caller, DeferredAnswer
 from millpond_gateway.kafka.handlers import versions
 from millpond_gateway.kafka.handlers.sasl import handle_sasl_message
-from millpond_gateway.kafka.protocol.errors import code_of
+from millpond_gateway.kafka.protocol.errors import REASONS, code_of
 from millpond_gateway.kafka.protocol.messages import Header, Malformed, Types, header_of, types_of
 from millpond_gateway.shared.listener import Link
 
@@ -111,6 +111,12 @@ class Connection:
         self._slots.clear()
         self._caller.close()
 
+    def end(self, reason: object) -> None:
+        """Close the connection, and log why."""
+        if self._link.is_open or self._is_lost:
+            self._caller.gateway.refusals.closed(str(self._caller), reason)
+        self._link.close()
+
     @property
     def is_idle(self) -> bool:
         """Whether no request is queued or in progress."""
@@ -162,6 +168,8 @@ class Connection:
             frame = self._frames.popleft()
             slot = _AnswerSlot(len(frame))
             self._slots.append(slot)
+            header = None
+            REASONS.set({})
             try:
                 if self._caller.sign_in is not None and self._caller.sign_in.is_bare:
                     answer = await handle_sasl_message(self._caller, self._caller.sign_in, frame)
@@ -171,45 +179,42 @@ class Connection:
                 self._caller.client_id = header.client_id
                 await self._handle_request(slot, header, frame)
             except (Malformed, MillpondError) as error:
-                self._caller.gateway.log_closed_connection(self._caller.host, error)
-                self._link.close()
+                self.end(error if header is None else f"{header}: {error}")
                 return
             except Exception:  # a fault of ours, which must not leave the client without an answer for ever
-                _log.exception("a request of a Kafka client at %s failed", self._caller.host)
+                _log.exception("a request of %s failed", self._caller)
                 self._link.close()
                 return
 
     async def _handle_request(self, slot: _AnswerSlot, header: Header, frame: bytes) -> None:
         if header.key == versions.KEY:
-            self._send_answer(slot, header.correlation_id, *self._answer_api_versions(header, frame))
+            types, answer = self._answer_api_versions(header, frame)
+            self._complete_slot(slot, types.write(header.correlation_id, answer))
             return
         api = self._apis.get(header.key)
         if api is None or not api.lowest <= header.version <= api.highest:
-            raise Malformed(f"request {header.key} is not known in version {header.version}")
+            raise Malformed("the gateway does not answer this request")
         if self._caller.sign_in is not None and not api.before_login:
-            raise Malformed(f"request {header.key} came before the client had signed in")
+            raise Malformed("the client has not finished signing in")
         types = types_of(header.key, header.version)
         call = Call(self._caller, types.read(frame, header.end), header.version, types, self._loop.time())
         answer = await self._answer_or_error_response(call, api.handle(call))
         if isinstance(answer, DeferredAnswer):
             self._start_task(self._finish_deferred(slot, header, call, answer.answer), "kafka-answer")
         else:
-            self._send_answer(slot, header.correlation_id, types, answer)
+            self._send_answer(slot, header, call, answer)
             if self._caller.is_refused:
-                self._link.close()
+                self.end("it has failed to sign in")
 
     async def _finish_deferred(
         self, slot: _AnswerSlot, header: Header, call: Call, answer: Awaitable[Any]
     ) -> None:
         try:
-            self._send_answer(
-                slot, header.correlation_id, call.types, await self._answer_or_error_response(call, answer)
-            )
+            self._send_answer(slot, header, call, await self._answer_or_error_response(call, answer))
         except MillpondError as error:
-            self._caller.gateway.log_closed_connection(self._caller.host, error)
-            self._link.close()
+            self.end(f"{header}: {error}")
         except Exception:  # a fault of ours, which must not leave the client without an answer for ever
-            _log.exception("a request of a Kafka client at %s failed", self._caller.host)
+            _log.exception("a request of %s failed", self._caller)
             self._link.close()
 
     async def _answer_or_error_response(self, call: Call, answer: Awaitable[Any]) -> Any:
@@ -228,12 +233,17 @@ class Connection:
             types = types_of(versions.KEY, header.version)
             types.read(frame, header.end)
             return types, versions.api_versions(types, self._apis)
+        _log.debug("%s sent %s, and is told to use an earlier one", self._caller, header)
         types = types_of(versions.KEY, 0)
         return types, versions.api_versions(types, self._apis, ErrorCode.unsupported_version)
 
-    def _send_answer(self, slot: _AnswerSlot, correlation_id: int, types: Types, answer: Any) -> None:
-        """Encode a response, and send it once all earlier ones are sent."""
-        self._complete_slot(slot, b"" if answer is None else types.write(correlation_id, answer))
+    def _send_answer(self, slot: _AnswerSlot, header: Header, call: Call, answer: Any) -> None:
+        """Log a response's errors, encode it, and send it once all earlier ones are sent."""
+        if answer is None:
+            self._complete_slot(slot, b"")
+            return
+        call.gateway.refusals.answered(str(self._caller), call.request, answer, REASONS.get())
+        self._complete_slot(slot, call.types.write(header.correlation_id, answer))
 
     def _complete_slot(self, slot: _AnswerSlot, data: bytes) -> None:
         slot.data, slot.is_done = data, True

@@ -38,7 +38,6 @@ class KafkaLink(Link):
         self._gateway = gateway
         self._loop = asyncio.get_running_loop()
         self._connection: Connection | None = None
-        self._host = ""
         self._partial = bytearray()
         """The bytes of a request that has not arrived completely."""
         self._partial_since = 0.0
@@ -52,7 +51,6 @@ class KafkaLink(Link):
         super().connection_made(transport)
         peer, own = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
         is_encrypted = transport.get_extra_info("ssl_object") is not None
-        self._host = str(peer[0])
         try:
             caller = Caller(self._gateway, peer[0], own[:2], is_encrypted=is_encrypted)
         except ClientClosed:  # the gateway is stopping
@@ -88,8 +86,8 @@ class KafkaLink(Link):
             size = int.from_bytes(data[at : at + 4], signed=True)
             is_early = size > UNAUTHENTICATED_BYTES_MAX and connection.must_authenticate
             if is_early or not 0 <= size <= REQUEST_BYTES_MAX:
-                self._gateway.log_closed_connection(self._host, f"its request would have {size} bytes")
-                self.close()
+                limit = f"{UNAUTHENTICATED_BYTES_MAX} before signing in" if is_early else REQUEST_BYTES_MAX
+                connection.end(f"its request would have {size} bytes, and the limit is {limit}")
                 return
             if len(data) - at < 4 + size:
                 self._needed_bytes = 4 + size
@@ -122,19 +120,21 @@ class KafkaLink(Link):
 
         `is_crowded`: other clients are waiting for room in the backlog.
         """
+        if self._connection is None:
+            return
         if self._stalled_at is not None:
             self._partial_since = now  # a stalled client is not read
             if now > self._stalled_at + STALLED_SECONDS:
+                self._connection.end(f"it has not read its answers for {STALLED_SECONDS:g} s")
                 self.abort()
-        elif self._connection is not None and not self._connection.is_idle:
+        elif not self._connection.is_idle:
             self._received_at = self._partial_since = now  # the client is waiting for the gateway
         elif self._partial and now > self._partial_since + (
             CROWDED_SECONDS if is_crowded else ARRIVE_SECONDS
         ):
-            self._gateway.log_closed_connection(self._host, "its request did not arrive in time")
-            self.close()
+            self._connection.end("its request did not arrive in time")
         elif now > self._received_at + IDLE_SECONDS:
-            self.close()
+            self._connection.end(f"it has been idle for {IDLE_SECONDS:g} s")
 
 
 async def check_links(gateway: Gateway, links: Collection[KafkaLink]) -> None:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import logging
-import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar, cast
 
 from millpond_gateway.kafka.peers import Peers
+from millpond_gateway.kafka.refusals import RefusalLog
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.pool import Pool
 from millpond_gateway.shared.tasks import Background
@@ -17,10 +16,6 @@ from millpond_gateway.shared.tasks import Background
 T = TypeVar("T")
 
 BACKLOG_BYTES_MAX: Final = 256 << 20
-TELL_SECONDS: Final = 5.0
-"""The shortest interval between two warnings about closed connections."""
-
-_log: Final = logging.getLogger("millpond")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -95,20 +90,10 @@ class Gateway:
         self.background: Final = background
         """Runs work that outlives a request, and ends when the gateway stops."""
         self.backlog: Final = Backlog()
-        self._closed = 0
-        self._closed_at = -math.inf
+        self.refusals: Final = RefusalLog()
         self.visited: Final = asyncio.Event()
         """Set when the first client has connected."""
         self._parts: dict[Callable[[Gateway], Any], Any] = {}
-
-    def log_closed_connection(self, host: str, reason: object) -> None:
-        """Log why a client's connection was closed. The rate is limited, since clients reconnect at once."""
-        self._closed += 1
-        now = asyncio.get_running_loop().time()
-        if now >= self._closed_at + TELL_SECONDS:
-            others = f" (and {self._closed - 1} others before)" if self._closed > 1 else ""
-            _log.warning("the connection of a Kafka client at %s was closed: %s%s", host, reason, others)
-            self._closed, self._closed_at = 0, now
 
     def part(self, kind: Callable[[Gateway], T]) -> T:
         """Return the gateway's single instance of `kind`, such as its registry of groups. It is created as

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextvars import ContextVar
 from types import MappingProxyType
 from typing import Final
 
@@ -12,6 +13,8 @@ from millpond import errors
 from millpond.errors import Forbidden, MillpondError
 
 NONE: Final = ErrorCode.none
+REASONS: Final[ContextVar[dict[ErrorCode, str]]] = ContextVar("reasons")
+"""Why the current request gets its error codes. Most answers have no place for that, but the log has."""
 
 _CODES: Final[Mapping[type[MillpondError], ErrorCode]] = MappingProxyType(
     {
@@ -57,11 +60,17 @@ _FORBIDDEN: Final = MappingProxyType(
 )
 
 
+def explained(code: ErrorCode, reason: object) -> ErrorCode:
+    """Return `code`, and note the reason that the log gives if the current request is answered with it."""
+    REASONS.get({}).setdefault(code, str(reason))
+    return code
+
+
 def code_of(error: MillpondError) -> ErrorCode:
     """Return Kafka's code for an error. A retriable error without a code of its own becomes a timeout."""
     if isinstance(error, Forbidden):
-        kind = error.resource.partition(":")[0]
-        return _FORBIDDEN.get(kind, ErrorCode.cluster_authorization_failed)
-    if (code := _CODES.get(type(error))) is not None:
-        return code
-    return ErrorCode.request_timed_out if error.retriable else ErrorCode.unknown_server_error
+        code = _FORBIDDEN.get(error.resource.partition(":")[0], ErrorCode.cluster_authorization_failed)
+    else:
+        other = ErrorCode.request_timed_out if error.retriable else ErrorCode.unknown_server_error
+        code = _CODES.get(type(error), other)
+    return explained(code, error)

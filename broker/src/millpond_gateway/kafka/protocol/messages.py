@@ -16,10 +16,12 @@ from typing import Any, Final, NamedTuple, get_origin
 
 from kio.index import load_payload_module
 from kio.schema.errors import ErrorCode
+from kio.schema.index import api_key_map
 from kio.serial import entity_reader, entity_writer
 from kio.serial.errors import SerialError
 from kio.static.constants import EntityType
 
+from millpond_gateway.kafka.protocol.errors import explained
 from millpond_gateway.kafka.protocol.old_versions import list_offsets_v0, offset_commit_v1
 
 HEADER: Final = struct.Struct(">hhih")
@@ -42,6 +44,10 @@ class Header(NamedTuple):
     correlation_id: int
     client_id: str
     end: int
+
+    def __str__(self) -> str:
+        name = api_key_map.get(self.key, "request").title().replace("_", "")
+        return f"{name} (key {self.key}) in version {self.version}"
 
 
 def header_of(frame: bytes) -> Header:
@@ -138,6 +144,8 @@ def _lenient_constructor(kind: type) -> Callable[..., Any]:
     def make(**values: Any) -> Any:
         if values.keys() <= names:
             return kind(**values)
+        if reason := values.get("error_message"):
+            explained(values["error_code"], reason)
         return kind(**{name: value for name, value in values.items() if name in names})
 
     return make
