@@ -89,9 +89,10 @@ async def test_offsets_count_with_their_transaction(client, millpond_topic):
     async with group_delegate(client, millpond_topic, on_change=changes) as delegate:
         delegate.subscribe([millpond_topic])
         await changes.until(lambda: delegate.is_whole([millpond_topic]))
-        for is_committed, expected in ((False, {}), (True, {ours[0]: GroupOffset(1)})):
+        offsets = {ours[0]: GroupOffset(1, note="n" * 4096)}
+        for is_committed, expected in ((False, {}), (True, offsets)):
             name = transaction.name or await transaction.take()
-            assert await delegate.commit_in_transaction(*name, {ours[0]: GroupOffset(1)})
+            assert await delegate.commit_in_transaction(*name, offsets)
             with pytest.raises(OperationTimeout):
                 await delegate.committed(ours, timeout=0.2)
             await transaction.end([], [millpond_topic], commit=is_committed)

@@ -205,7 +205,7 @@ def test_offsets_that_cannot_be_committed_have_a_code_each(client, topic):
     member = Member(client, topic)
     member.join(metadata=SUBSCRIPTION.replace(b"\0\6orders", struct.pack(">h", len(topic)) + topic.encode()))
     member.sync()
-    assert member.commit(topic, note="x" * 257) is ErrorCode.offset_metadata_too_large
+    assert member.commit(topic, note="x" * 4097) is ErrorCode.offset_metadata_too_large
     assert member.commit(topic, partition=1) is ErrorCode.unknown_topic_or_partition
     assert member.commit("no-such-topic") is ErrorCode.unknown_topic_or_partition
     assert member.commit(topic, offset=-5) is ErrorCode.invalid_request
@@ -282,3 +282,10 @@ def test_a_member_gets_the_bytes_that_its_leader_assigned_whatever_its_subscript
             assert member.sync(assignment).assignment == assignment
             assert member.commit(topic) is OK
         assert member.leave() is OK
+
+
+def test_a_note_beside_an_offset_has_up_to_4096_characters(gateways, topic):
+    with RawClient(coordinator_of(gateways, topic)) as client:
+        alone = Member(client, topic)
+        assert alone.commit(topic, note="é" * 4096) is OK
+        assert alone.committed(topic) == (0, "é" * 4096)

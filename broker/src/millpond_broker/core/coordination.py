@@ -65,12 +65,19 @@ class EventCodec:
 
     `kinds`: the event classes by their stored names. `levels`: for kinds that were added later, the feature
     level that the cluster needs. Such an event is not stored until all brokers know its kind.
+    `level_of_fields` returns the level that an event needs for the values in it.
 
     A kind may gain fields at its end, with defaults, which are not stored. An event that has more fields than
     this version knows is refused, like one of an unknown kind.
     """
 
-    def __init__(self, kinds: Mapping[str, type[Event]], levels: Mapping[str, int] | None = None) -> None:
+    def __init__(
+        self,
+        kinds: Mapping[str, type[Event]],
+        levels: Mapping[str, int] | None = None,
+        level_of_fields: Callable[[Event], int] = lambda _: 0,
+    ) -> None:
+        self._level_of_fields = level_of_fields
         self._kinds = dict(kinds)
         self._names = {kind: name for name, kind in kinds.items()}
         self._levels = {kinds[name]: level for name, level in (levels or {}).items()}
@@ -80,7 +87,9 @@ class EventCodec:
         """Return the feature level that these events need, or 0 if any level will do."""
         if not self._levels:
             return 0
-        return max((self._levels.get(type(event), 0) for event in events), default=0)
+        return max(
+            (max(self._levels.get(type(each), 0), self._level_of_fields(each)) for each in events), default=0
+        )
 
     def encode(self, event: Event) -> bytes:
         """Encode an event as JSON, without trailing fields that have their default value."""

@@ -15,7 +15,7 @@ from millpond.wire.errors import (
     UnknownTopic,
 )
 from millpond_broker.core.groups import machine as limits
-from millpond_broker.core.groups.events import Assigned, Released, Revoked
+from millpond_broker.core.groups.events import CODEC, Assigned, Released, Revoked
 from millpond_broker.core.groups.requests import (
     Assignment,
     ClaimName,
@@ -33,6 +33,7 @@ from millpond_broker.core.groups.requests import (
     ResetPositions,
 )
 from millpond_broker.core.groups.state import Position
+from millpond_broker.core.metadata.commands import LONG_NOTES_LEVEL
 from tests.support.fakes.group_host import Host, remade, topics
 
 DAY_MS = 24 * 3600 * 1000
@@ -469,3 +470,17 @@ def test_a_load_from_log_or_snapshot_makes_the_same_state():
         assert loaded.state.groups == host.machine.state.groups
         assert loaded.state.epoch == host.machine.state.epoch
         assert set(loaded.unbalanced()) == {"g", "patterns"}
+
+
+def test_long_notes_wait_for_their_feature_level_and_are_split_so_that_each_event_fits_in_a_record():
+    host, _ = stable("a", partitions=100)
+
+    def events(note):
+        positions = {("t-id", number): Position(1, note=note) for number in range(100)}
+        return host.machine.decide(Commit("g", "a", host.machine.state.epoch, positions), 0).events
+
+    assert CODEC.level_of(events("x" * 256)) == 0
+    assert CODEC.level_of(events("x" * 257)) == LONG_NOTES_LEVEL
+    widest = events("\N{DUCK}" * limits.NOTE_CHARACTERS_MAX)
+    assert [number for each in widest for number in each.partitions] == list(range(100))
+    assert max(len(CODEC.encode(each)) for each in widest) < 750_000

@@ -9,11 +9,17 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from millpond_broker.core.coordination import EventCodec
-from millpond_broker.core.metadata.commands import GROUP_BEGINNINGS_LEVEL, TRANSACTIONS_LEVEL
+from millpond_broker.core.coordination import Event, EventCodec
+from millpond_broker.core.metadata.commands import (
+    GROUP_BEGINNINGS_LEVEL,
+    LONG_NOTES_LEVEL,
+    TRANSACTIONS_LEVEL,
+)
 
 AS_KNOWN: Final = -1
 """A metadata version older than any real one. In `Joined`, it means "keep the pattern's known topics"."""
+SHORT_NOTE_CHARACTERS_MAX: Final = 256
+"""The longest note below LONG_NOTES_LEVEL."""
 
 
 class GroupCreated(NamedTuple):
@@ -162,6 +168,12 @@ class EpochReached(NamedTuple):
     epoch: int
 
 
+def _level_of_fields(event: Event) -> int:
+    if isinstance(event, Committed | Staged) and max(map(len, event.notes)) > SHORT_NOTE_CHARACTERS_MAX:
+        return LONG_NOTES_LEVEL
+    return 0
+
+
 CODEC: Final = EventCodec(
     {
         "group-created": GroupCreated,
@@ -180,5 +192,6 @@ CODEC: Final = EventCodec(
         "counted": Counted,
     },
     {"staged": TRANSACTIONS_LEVEL, "staged-ended": TRANSACTIONS_LEVEL, "counted": GROUP_BEGINNINGS_LEVEL},
+    _level_of_fields,
 )
 """The names of the events are stored in the log, and must not change."""

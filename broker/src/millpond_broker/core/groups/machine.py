@@ -42,8 +42,8 @@ must hold.
 """
 TEXT_CHARACTERS_MAX: Final = 1024
 """The maximum length of a member id, pattern, client id or address."""
-NOTE_CHARACTERS_MAX: Final = 256
-"""The maximum length of a position's note, so that `POSITIONS_PER_EVENT_MAX` notes fit in one record."""
+NOTE_CHARACTERS_MAX: Final = 4096
+"""The maximum length of a position's note, as in Kafka."""
 SESSION_MS_MIN: Final = 1000
 """The shortest session timeout. Three heartbeats must fit in a session."""
 SESSION_MS_MAX: Final = 30 * 60_000

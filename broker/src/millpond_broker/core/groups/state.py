@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from itertools import islice
 from typing import Any, ClassVar, Final, NamedTuple
 
 from millpond_broker.core.coordination import Event
@@ -17,6 +16,8 @@ WORKERS: Final = "workers"
 
 POSITIONS_PER_EVENT_MAX: Final = 500
 """The maximum number of partition positions in one `Committed` event. A larger commit is split."""
+NOTES_CHARACTERS_PER_EVENT_MAX: Final = 60_000
+"""Likewise for the length of all its notes. A character takes up to 12 bytes, and an event is one record."""
 DELETED_NAMES_MAX: Final = 1000
 """How many names of deleted topics a group remembers. A group with a pattern may keep seeing new names."""
 
@@ -365,10 +366,22 @@ def committed_events(
     group: str, topic_id: str, positions: Mapping[int, Position], metadata_version: int = 0
 ) -> Iterator[e.Committed]:
     """Yield the events that commit positions in one topic."""
-    rows = iter(positions.items())
-    while some := dict(islice(rows, POSITIONS_PER_EVENT_MAX)):
+    for some in _split_for_events(positions):
         next_offsets, leader_epochs, notes = zip(*some.values(), strict=True)
         yield e.Committed(group, topic_id, tuple(some), next_offsets, leader_epochs, notes, metadata_version)
+
+
+def _split_for_events(positions: Mapping[int, Position]) -> Iterator[dict[int, Position]]:
+    some: dict[int, Position] = {}
+    characters = 0
+    for number, position in positions.items():
+        characters += len(position.note)
+        if len(some) == POSITIONS_PER_EVENT_MAX or characters > NOTES_CHARACTERS_PER_EVENT_MAX:
+            yield some
+            some, characters = {}, len(position.note)
+        some[number] = position
+    if some:
+        yield some
 
 
 def staged_events(

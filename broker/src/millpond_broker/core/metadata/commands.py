@@ -27,7 +27,8 @@ next one. What each level adds:
 - 7: guards for compaction; transactions can schedule messages.
 - 8: brokers can leave, be forgotten, and return with an empty disk; they compare clocks and lend each other
   batches; scheduled messages have owners; a principal's rights end when it leaves its tenant.
-- 9: topics choose the hash of their keys.
+- 9: topics choose the hash of their keys;
+  notes beside offsets have up to 4,096 characters.
 """
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
@@ -90,6 +91,10 @@ LENDING_LEVEL: Final = 8
 WITHDRAWALS_LEVEL: Final = 8
 """The feature level from which the metadata remember that access was withdrawn, which a restore must not
 undo.
+"""
+LONG_NOTES_LEVEL: Final = 9
+"""The feature level from which notes beside offsets may have over 256 characters: the snapshots of older
+brokers could not hold them.
 """
 
 Pairs = tuple[tuple[str, str], ...]

@@ -10,7 +10,7 @@ from kio.schema.errors import ErrorCode
 
 import millpond
 from millpond import TopicPartition
-from millpond.errors import Forbidden, GroupNotEmpty, MillpondError, OperationTimeout
+from millpond.errors import Forbidden, GroupNotEmpty, MillpondError, OperationTimeout, RecordTooLarge
 from millpond.gateways import (
     GroupOffset,
     OffsetAnswer,
@@ -29,8 +29,8 @@ from millpond_gateway.kafka.groups.served import is_kip848_member_id
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 
-NOTE_CHARACTERS_MAX: Final = 256
-"""The limit for the metadata that a client commits with an offset."""
+NOTE_CHARACTERS_MAX: Final = 4096
+"""The limit for the metadata that a client commits with an offset, as in Kafka."""
 FETCH_SECONDS: Final = 5.0
 STABLE_SECONDS: Final = 2.0
 """How long to wait for a transaction that commits the offsets which are asked for."""
@@ -188,6 +188,8 @@ async def _commit_offsets(call: Call, client: millpond.Client, commits: Commits)
         if group is None or code is not Code.NONE:
             return commits.codes_with(ErrorCode(code))
         fenced = await group.commit(commits.offsets)
+    except RecordTooLarge:
+        return commits.codes_with(ErrorCode.invalid_commit_offset_size)
     except MillpondError as error:
         return commits.codes_with(code_of(error))
     return commits.codes | dict.fromkeys(fenced, ErrorCode.illegal_generation)

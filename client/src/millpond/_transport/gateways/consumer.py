@@ -56,7 +56,7 @@ class GroupOffset(NamedTuple):
     leader_epoch: int | None = None
     """The leader epoch of the last record that was read, if known."""
     note: str = ""
-    """Up to 256 characters that are stored with the offset."""
+    """Up to 4,096 characters that are stored with the offset."""
 
 
 class GroupDelegate(Openable):
