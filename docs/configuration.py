@@ -53,7 +53,7 @@ TABLE_HEAD = """
 
 EMBEDDED = """
 The embedded queue keeps records forever by default (`retention_ms=-1`), and takes `flush` as a parameter of
-`open`. It refuses `catch_up_rate`, `compression`, `restoring`, `schema`, `timestamp_type` and
+`open`. It refuses `catch_up_rate`, `compression`, `key_hash`, `restoring`, `schema`, `timestamp_type` and
 `unclean_election`.
 """
 

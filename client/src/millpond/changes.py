@@ -8,6 +8,7 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from millpond._core.cluster_view import TopicView
 from millpond._core.durations import Duration
 from millpond._core.producer.accumulator import headers_of
 from millpond._core.producer.draft import Draft, copied
@@ -16,7 +17,6 @@ from millpond._transport.producer.expiry import expiring
 from millpond._transport.producer.topic import BoundTopic, HeadersLike, Where
 from millpond.wire.companions import Priority
 from millpond.wire.errors import BufferFull, InvalidRequest
-from millpond.wire.partitioner import partition_for
 from millpond.wire.record import Headers
 from millpond.wire.trace_context import context_in, with_context
 
@@ -174,13 +174,18 @@ class Changes:
                     raise result
         for draft in [each for each in self._draft.tables.values() if each.changed]:
             topic = self._producer._bound(draft.table.topic, draft.table._producer)  # noqa: SLF001 - its other halves
+            view = await self._producer._connection.topic(draft.table.topic, deadline)  # noqa: SLF001 - as above
+            by_hash = partial(_partition_by_key, view)
             for key, value in draft.changed.items():
-                await _enqueue_record(topic, deadline, value=value, key=key, partition=_partition_by_key)
+                where = draft.table._partition_of(key)  # noqa: SLF001 - as above
+                await _enqueue_record(
+                    topic, deadline, value=value, key=key, partition=by_hash if where is None else where
+                )
 
 
-def _partition_by_key(key: bytes | None, _value: bytes | None, partitions: int) -> int:
+def _partition_by_key(topic: TopicView, key: bytes | None, _value: bytes | None, partitions: int) -> int:
     """Choose the partition as a table does, whatever `partitioner` the producer has."""
-    return partition_for(key or b"", partitions)
+    return topic.key_placer(key or b"", partitions)
 
 
 async def _enqueue_record(

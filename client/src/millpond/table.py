@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from copy import copy
 from typing import Any, Final, Generic, TypeVar
@@ -165,6 +165,8 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
             connection, key_serializer=key_serializer, value_serializer=value_serializer
         )
         self._values = TableValues(is_read=False)
+        self._is_kafkas = False
+        """Whether the topic has one of the hashes of Kafka's clients."""
         self._own_meanwhile: dict[PendingBatch, Batch] | None = None
         """The batches that this program commits while the topic is being read again."""
         self._doubts = self._doubts_settled = 0
@@ -264,13 +266,21 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         """Remove a key, whether or not the table has it. Waits and raises as `set` does."""
         await self._write(key, None, timeout)
 
+    def _partition_of(self, key: K) -> int | None:
+        """Return the partition in which a Kafka client has put this key, whatever hash it used, or None to
+        leave the choice to the topic's hash. Only a record in the same partition replaces the old one.
+        """
+        is_known = self._is_kafkas and isinstance(key, Hashable)
+        return self._values.last_partition_of(key) if is_known else None
+
     async def _write(self, key: K, value: V | None, timeout: Duration | None) -> None:
         if key is None:
             raise TypeError("a key of a table cannot be None")
         if self._error is not None:
             raise self._error
         deadline = self._connection.deadline(timeout)
-        ack = await self._producer.send(self.topic, value, key=key, timeout=deadline.timeout)
+        where = self._partition_of(key)
+        ack = await self._producer.send(self.topic, value, key=key, partition=where, timeout=deadline.timeout)
         if self._is_caller_in_on_change:
             return
         try:
@@ -354,8 +364,10 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
     async def _read_all(self) -> tuple[_TableConsumer[K, V], TableValues]:
         """Read the topic up to its current end. Return the values, and the consumer to continue with."""
         while True:
-            has_grown = (await self._require_compacted_topic()).config.get("has_grown") == "true"
-            consumer, values = self._new_consumer(), TableValues(has_grown=has_grown)
+            view = await self._require_compacted_topic()
+            self._is_kafkas = view.key_hash != "murmur3"
+            keys_may_stray = self._is_kafkas or view.config.get("has_grown") == "true"
+            consumer, values = self._new_consumer(), TableValues(keys_may_stray=keys_may_stray)
             try:
                 await consumer
                 await self._apply_records(consumer, values, None)

@@ -1,8 +1,9 @@
 """The mapping of keys to partitions, which must be the same in every client there will ever be."""
 
 import pytest
+from aiokafka.partitioner import murmur2
 
-from millpond.wire.partitioner import partition_for
+from millpond.wire.partitioner import KEY_HASHES, partition_for
 
 WIDE = 1 << 40
 """More partitions than there are hashes: the partition is the hash itself."""
@@ -60,3 +61,10 @@ def test_keys_that_count_up_spread_over_all_partitions() -> None:
         counts[partition_for(f"user-{number}".encode(), 12)] += 1
     assert min(counts) > 850
     assert max(counts) < 1150
+
+
+def test_murmur2_places_keys_of_every_length_as_a_client_of_kafka_does() -> None:
+    for size in range(40):
+        for first in (0, 127, 128, 255):
+            key = bytes((first + 37 * index) & 0xFF for index in range(size))
+            assert KEY_HASHES["murmur2"](key, WIDE) == murmur2(key) & 0x7FFF_FFFF

@@ -65,7 +65,11 @@ class AdminService:
             companion_of=request.companion_of,
             admit=None if its is None else its.check_topics,
         )
-        return _topic_response(topic, version)
+        return self._topic_response(topic, version)
+
+    def _topic_response(self, topic: TopicImage, version: int) -> admin_pb2.TopicResponse:
+        level = self._broker.metadata().feature_level
+        return admin_pb2.TopicResponse(topic=topic_message(topic, level), version=version)
 
     async def _delete(self, request: admin_pb2.DeleteTopicRequest) -> admin_pb2.DeleteTopicResponse:
         return admin_pb2.DeleteTopicResponse(version=await self._broker.topics().delete(request.name))
@@ -81,7 +85,7 @@ class AdminService:
             min_insync=request.min_insync if request.HasField("min_insync") else None,
             replicas=request.replicas if request.HasField("replicas") else None,
         )
-        return _topic_response(topic, version)
+        return self._topic_response(topic, version)
 
     async def _trim(self, request: admin_pb2.TrimTopicRequest) -> admin_pb2.TrimTopicResponse:
         before = {item.partition: item.before_offset for item in request.partitions}
@@ -110,7 +114,7 @@ class AdminService:
         if len(replicas) != len(request.partitions):
             raise InvalidRequest(reason="a partition is given twice")
         topic, version = await self._broker.topics().replicas.reassign(request.name, replicas)
-        return _topic_response(topic, version)
+        return self._topic_response(topic, version)
 
     async def _elect(self, request: admin_pb2.ElectLeadersRequest) -> admin_pb2.ElectLeadersResponse:
         elected, version = await self._broker.topics().replicas.elect(
@@ -196,7 +200,3 @@ def _led_partition_messages(partitions: Sequence[LedPartition]) -> list[admin_pb
         admin_pb2.LedPartition(topic=item.topic, partition=item.partition, leader=item.leader or 0)
         for item in partitions
     ]
-
-
-def _topic_response(topic: TopicImage, version: int) -> admin_pb2.TopicResponse:
-    return admin_pb2.TopicResponse(topic=topic_message(topic), version=version)

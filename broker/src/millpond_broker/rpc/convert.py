@@ -17,7 +17,7 @@ from millpond_broker.core.metadata.apply import (
     PartitionImage,
     TopicImage,
 )
-from millpond_broker.core.metadata.topic_config import TopicConfig
+from millpond_broker.core.metadata.topic_config import TopicConfig, texts_of
 from millpond_broker.rpc.gate import prefix_of_caller
 
 TEXT_BYTES_MAX: Final = 512
@@ -78,7 +78,7 @@ def cluster_metadata(
         brokers=[
             _broker_message(broker, is_voter=key in image.voters) for key, broker in image.brokers.items()
         ],
-        topics=[topic_message(topic) for topic in topics],
+        topics=[topic_message(topic, image.feature_level) for topic in topics],
         batch_bytes_max=batch_bytes_max,
         told_by=told_by,
         feature_level=image.feature_level,
@@ -98,7 +98,7 @@ def _broker_message(broker: BrokerImage, *, is_voter: bool) -> metadata_pb2.Brok
     )
 
 
-def topic_message(topic: TopicImage) -> metadata_pb2.Topic:
+def topic_message(topic: TopicImage, level: int) -> metadata_pb2.Topic:
     """Convert one topic with its partitions and all effective settings."""
     return metadata_pb2.Topic(
         name=shown_name(topic),
@@ -106,7 +106,7 @@ def topic_message(topic: TopicImage) -> metadata_pb2.Topic:
         partitions=[_partition_message(number, state) for number, state in enumerate(topic.partitions)],
         replicas=topic.replicas,
         min_insync=topic.min_insync,
-        config=config_texts(topic.config),
+        config=config_texts(topic.config, level),
     )
 
 
@@ -124,9 +124,11 @@ def _partition_message(number: int, state: PartitionImage) -> metadata_pb2.Parti
     )
 
 
-def config_texts(config: TopicConfig) -> dict[str, str]:
-    """Return the settings as text, in which -1 means no limit."""
-    texts = {key: "-1" if value is None else str(value) for key, value in vars(config).items()}
+def config_texts(config: TopicConfig, level: int) -> dict[str, str]:
+    """Return the settings as text. Clients pass them on to other brokers when they create a companion, so
+    those above the cluster's feature level are left out.
+    """
+    texts = texts_of(config, level)
     if config.cleanup_policy == "both":
         texts["cleanup_policy"] = BOTH_POLICIES
     return texts

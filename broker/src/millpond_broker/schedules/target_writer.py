@@ -22,7 +22,7 @@ from millpond.wire.errors import (
     OffsetOutOfRange,
     OutOfOrderSequence,
 )
-from millpond.wire.partitioner import partition_for
+from millpond.wire.partitioner import KEY_HASHES
 from millpond.wire.record import Headers
 from millpond_broker.coordinators.host import Reply
 from millpond_broker.coordinators.outbox import Outbox
@@ -311,7 +311,7 @@ class TargetWriter:
         by_partition: dict[int, list[DueMessage]] = {}
         for each in due:
             key = each.message.key
-            partition = spread % count if key is None else partition_for(key, count)
+            partition = spread % count if key is None else KEY_HASHES[topic.config.key_hash](key, count)
             by_partition.setdefault(partition, []).append(each)
         opened = []
         for partition, rows in by_partition.items():

@@ -12,6 +12,9 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from millpond.wire.errors import UnsupportedFormat
+from millpond.wire.partitioner import KEY_HASHES, KeyPlacer
+
 RECORD_BYTES_MAX_DEFAULT: Final = 1 << 20
 """For brokers that do not report the setting."""
 BATCH_BYTES_MAX_DEFAULT: Final = 4 << 20
@@ -76,6 +79,23 @@ class TopicView(NamedTuple):
     def compacted(self) -> bool:
         """Whether compaction may remove records from the middle of its logs."""
         return self.config.get("cleanup_policy", "delete") != "delete"
+
+    @property
+    def key_hash(self) -> str:
+        """The name of the hash by which keys choose their partitions."""
+        return self.config.get("key_hash", "murmur3")
+
+    @property
+    def key_placer(self) -> KeyPlacer:
+        """The function that places keys. It raises UnsupportedFormat for a hash of a later version."""
+        return KEY_HASHES.get(self.key_hash, self._refuse_key)
+
+    def partition_for(self, key: bytes) -> int:
+        """Return the partition of a key. Raises UnsupportedFormat."""
+        return self.key_placer(key, len(self.partitions))
+
+    def _refuse_key(self, _key: bytes, _partitions: int) -> int:
+        raise UnsupportedFormat(what=f"key_hash {self.key_hash!r} of topic {self.name!r}")
 
 
 class ClusterUpdate(NamedTuple):

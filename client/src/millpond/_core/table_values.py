@@ -22,7 +22,7 @@ class _UnopenedValues(dict[Any, Any]):
 class TableValues:
     """A table's current value of each key. Other threads may read `latest` at any time."""
 
-    def __init__(self, *, is_read: bool = True, has_grown: bool = False) -> None:
+    def __init__(self, *, is_read: bool = True, keys_may_stray: bool = False) -> None:
         self.latest: dict[Any, Any] = {} if is_read else _UnopenedValues()
         self.is_read = is_read
         self.version = 0
@@ -31,10 +31,16 @@ class TableValues:
         """Partition and offset of the program's own writes not yet read back. Older records must not undo
         them.
         """
-        self._newest: dict[Any, tuple[int, int]] | None = {} if has_grown else None
+        self._newest: dict[Any, tuple[int, int]] | None = {} if keys_may_stray else None
         """Partition and timestamp of each key's last record or tombstone. Only kept for a topic that has
-        gained partitions: there, a key may be in several partitions, which are read in any order.
+        gained partitions, or that Kafka's clients write to, which do not agree on a hash. There, a key may be
+        in several partitions, which are read in any order.
         """
+
+    def last_partition_of(self, key: Any) -> int | None:
+        """Return the partition of a key's last record or tombstone, or None if that is not known."""
+        newest = None if self._newest is None else self._newest.get(key)
+        return None if newest is None else newest[0]
 
     def track_newest(self, key: Any, partition: int, timestamp: int) -> bool:
         """Record a key's latest write. Return False if another partition has a later record with that key."""

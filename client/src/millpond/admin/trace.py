@@ -33,7 +33,6 @@ from millpond.wire.errors import (
     OperationTimeout,
     UnknownGroup,
 )
-from millpond.wire.partitioner import partition_for
 from millpond.wire.record import TopicPartition
 
 AT_ONCE: Final = 16
@@ -276,7 +275,7 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
         await self._connection.topic(topic, deadline)
         known = self._connection.view.topics
         names = lanes(topic, known)
-        own = [TopicPartition(name, partition_for(key, len(known[name].partitions))) for name in names]
+        own = [TopicPartition(name, known[name].partition_for(key)) for name in names]
         # It may have been sent to another partition, or before there were as many.
         others = [each for each in self._partitions_of(names) if each not in own]
         for partitions in (own, others):

@@ -16,7 +16,16 @@ from millpond_broker.storage.files import DISK_FULL, Files, descriptors_left
 
 _DOCUMENT: Final = "queue"
 WITHOUT_EFFECT: Final = frozenset(
-    {"catch_up_rate", "compression", "has_grown", "restoring", "schema", "timestamp_type", "unclean_election"}
+    {
+        "catch_up_rate",
+        "compression",
+        "has_grown",
+        "key_hash",
+        "restoring",
+        "schema",
+        "timestamp_type",
+        "unclean_election",
+    }
 )
 """Topic settings that are refused here."""
 

@@ -2,9 +2,47 @@
 
 from __future__ import annotations
 
+import struct
+import zlib
+from collections.abc import Callable, Mapping
+from typing import Final
+
 import mmh3
+
+KeyPlacer = Callable[[bytes, int], int]
+"""Maps a key and a number of partitions to a partition."""
+
+_MURMUR2_SEED: Final = 0x9747B28C
+_MURMUR2_FACTOR: Final = 0x5BD1E995
+_WORD: Final = 0xFFFF_FFFF
 
 
 def partition_for(key: bytes, partitions: int) -> int:
     """Return the partition of a key: its unsigned murmur3 x86 32 hash with seed 0, modulo `partitions`."""
     return mmh3.hash(key, 0, False) % partitions
+
+
+def _partition_by_murmur2(key: bytes, partitions: int) -> int:
+    """Place a key as Kafka's Java client does: by MurmurHash2 with Kafka's seed, without its highest bit."""
+    words, rest = divmod(len(key), 4)
+    state = _MURMUR2_SEED ^ len(key)
+    for word in struct.unpack_from(f"<{words}I", key):
+        mixed = word * _MURMUR2_FACTOR & _WORD
+        state = (state * _MURMUR2_FACTOR ^ (mixed ^ mixed >> 24) * _MURMUR2_FACTOR) & _WORD
+    if rest:
+        state = (state ^ int.from_bytes(key[-rest:], "little")) * _MURMUR2_FACTOR & _WORD
+    state = (state ^ state >> 13) * _MURMUR2_FACTOR & _WORD
+    return ((state ^ state >> 15) & _WORD >> 1) % partitions
+
+
+def _partition_by_crc32(key: bytes, partitions: int) -> int:
+    """Place a key as librdkafka does by default."""
+    return zlib.crc32(key) % partitions
+
+
+KEY_HASHES: Final[Mapping[str, KeyPlacer]] = {
+    "murmur3": partition_for,
+    "murmur2": _partition_by_murmur2,
+    "crc32": _partition_by_crc32,
+}
+"""How keys are placed, for each value of the topic setting `key_hash`."""

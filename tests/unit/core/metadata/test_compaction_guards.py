@@ -11,6 +11,7 @@ from millpond_broker.core.cluster.companions import new_companion
 from millpond_broker.core.metadata.apply import from_snapshot, to_snapshot
 from millpond_broker.core.metadata.commands import (
     COMPACTION_GUARDS_LEVEL,
+    KEY_HASH_LEVEL,
     AddPartitions,
     BrokerStart,
     Command,
@@ -89,6 +90,16 @@ def test_a_topic_that_has_grown_keeps_its_tombstones_and_promises_no_erasure(c: 
     assert log_options_of(grown.config).compaction.delete_retention_ms is None
     assert "has grown" in refusal(c, setting(compaction_lag_ms_max=60_000))
     assert "has_grown" not in dict(new_companion(c.image, grown, "emails.high", id_of("high")).config)
+
+
+def test_another_hash_moves_keys_as_growth_does_unless_the_change_says_otherwise() -> None:
+    c = at_level(KEY_HASH_LEVEL)
+    c.must(GROW)
+    c.must(setting(key_hash="murmur2", has_grown="false"))
+    c.must(setting(key_hash="murmur2"))
+    assert c.image.topics[EMAILS].config.has_grown == "false"
+    c.must(setting(key_hash="crc32"))
+    assert from_snapshot(to_snapshot(c.image)).topics[EMAILS].config.has_grown == "true"
 
 
 def test_a_time_to_erase_is_refused_where_it_would_have_no_effect(c: Cluster) -> None:

@@ -96,6 +96,8 @@ LONG_NOTES_LEVEL: Final = 9
 """The feature level from which notes beside offsets may have over 256 characters: the snapshots of older
 brokers could not hold them.
 """
+KEY_HASH_LEVEL: Final = 9
+"""The feature level from which topics choose the hash of their keys, and can have notes."""
 
 Pairs = tuple[tuple[str, str], ...]
 """Settings as pairs of key and text, with unique keys."""

@@ -10,14 +10,17 @@ import dataclasses
 from collections.abc import Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
+from functools import cache
 from types import MappingProxyType
 from typing import Any, Final, Literal
 
 from millpond.wire.batch import BODY_BYTES_MAX
 from millpond.wire.errors import InvalidConfig
+from millpond.wire.partitioner import KEY_HASHES
 from millpond_broker.core.metadata.commands import (
     COMPACTION_GUARDS_LEVEL,
     FEATURE_LEVEL,
+    KEY_HASH_LEVEL,
     REBALANCE_LEVEL,
     RESTORING_LEVEL,
     SCHEMAS_LEVEL,
@@ -95,9 +98,12 @@ class TopicConfig:
     has_grown: Literal["false", "true"] = _choice_field(
         "false", "false", "true", level=COMPACTION_GUARDS_LEVEL
     )
-    """Set by brokers when the topic gets more partitions: a key may then have records in several. If it is
-    compacted, records that delete their keys stay for ever, and tables compare timestamps. Reset it once no
-    record from before is left."""
+    """Set by brokers when the topic gets more partitions or another `key_hash`: a key may then have records
+    in several. If it is compacted, records that delete their keys stay for ever, and tables compare
+    timestamps. Reset it once no record from before is left."""
+    key_hash: str = _choice_field("murmur3", *KEY_HASHES, level=KEY_HASH_LEVEL)
+    """The hash by which a key chooses its partition. `murmur2` is that of Kafka's Java client, and the
+    default for topics that Kafka's clients create; `crc32` is that of librdkafka and confluent-kafka."""
     compression: Literal["producer", "none", "gzip", "lz4", "zstd"] = _choice_field(
         "producer", "producer", "none", "gzip", "lz4", "zstd", level=TOPIC_SETTINGS_LEVEL
     )
@@ -180,6 +186,17 @@ def needs_level(settings: Mapping[str, str | int]) -> int:
     return max((_level_of_setting(key, value) for key, value in settings.items()), default=0)
 
 
+def texts_of(config: TopicConfig, level: int) -> dict[str, str]:
+    """Return the settings that exist at a feature level as text, in which -1 means no limit."""
+    values = vars(config)
+    return {key: "-1" if values[key] is None else str(values[key]) for key in _keys_at(level)}
+
+
+@cache
+def _keys_at(level: int) -> tuple[str, ...]:
+    return tuple(key for key in _FIELDS if key == "cleanup_policy" or level >= _FIELDS[key].metadata["level"])
+
+
 def _level_of_setting(key: str, value: str | int) -> int:
     # `cleanup_policy` existed before its values other than "delete" did.
     is_known = key == "cleanup_policy" and value == "delete"
@@ -190,7 +207,7 @@ def _parse_setting(key: str, value: str | int, level: int) -> object:
     is_before = level < TOPIC_SETTINGS_LEVEL
     if is_before and key in _RESERVED:
         raise InvalidConfig(key=key, reason=f"belongs to {_RESERVED[key]}, which this version does not have")
-    known = [name for name in _FIELDS if name == "cleanup_policy" or level >= _FIELDS[name].metadata["level"]]
+    known = _keys_at(level)
     if key not in known:
         close = get_close_matches(key, known, n=1)
         guess = f"; did you mean {close[0]}?" if close else ""

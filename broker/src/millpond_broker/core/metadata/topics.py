@@ -123,11 +123,15 @@ def set_topic_config(
     image: MetadataImage, _index: int, command: SetTopicConfig
 ) -> tuple[MetadataImage, Applied]:
     """Change settings, all or none; `flush` cannot be changed. A change of the minimum ISR clears the ELRs in
-    the same step (rule 13).
+    the same step (rule 13). Another `key_hash` moves keys as growth does, unless the command says otherwise.
     """
     topic = _topic(image, command.topic_id)
     config_set = _merge_settings(image, topic.config_set, command.set, command.unset)
     config = TopicConfig.parse(dict(config_set), level=image.feature_level)
+    is_stated = "has_grown" in (*dict(command.set), *command.unset)
+    if config.key_hash != topic.config.key_hash and len(topic.partitions) > 1 and not is_stated:
+        config_set = _merge_settings(image, config_set, (("has_grown", "true"),), ())
+        config = replace(config, has_grown="true")
     if config.flush != topic.config.flush:
         raise InvalidConfig(key="flush", reason="is fixed when the topic is created")
     if config.cleanup_policy == "delete" != topic.config.cleanup_policy:

@@ -339,7 +339,7 @@ def broker_defaults(brokers: int) -> Iterator[ConfigEntry]:
 
 
 _OWN_DEFAULTS: Final = MappingProxyType(
-    {"schema": "none", "catch_up_rate": "-1", "restoring": "0", "has_grown": "false"}
+    {"schema": "none", "catch_up_rate": "-1", "restoring": "0", "has_grown": "false", "key_hash": "murmur3"}
 )
 
 

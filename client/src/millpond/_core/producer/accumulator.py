@@ -30,7 +30,6 @@ from millpond.wire.errors import (
     caused,
 )
 from millpond.wire.header import RECORDS_MAX
-from millpond.wire.partitioner import partition_for
 from millpond.wire.record import NO_HEADERS, Headers
 
 VALUE_OVERHEAD_BYTES: Final = 16
@@ -349,6 +348,7 @@ class TopicIntake:
     def __init__(self, accumulator: Accumulator, view: TopicView) -> None:
         self.accumulator = accumulator
         self.view = view
+        self.place_key = view.key_placer
         self.hot: PendingBatch | None = None
         """The batch that accepts records without a key directly, while its lease lasts."""
         self.record_bytes_max = 0
@@ -365,6 +365,7 @@ class TopicIntake:
     def follow(self, topic: TopicView, view: ClusterView) -> None:
         """Apply new metadata of this topic, or of a new topic with the same name."""
         self.view = topic
+        self.place_key = topic.key_placer
         batch_bytes_max = view.batch_bytes_max - BATCH_MARGIN_BYTES
         self._batch_bytes = min(self.accumulator.options.batch_bytes, batch_bytes_max)
         self.record_bytes_max = min(topic.record_bytes_max, batch_bytes_max - ROW_OVERHEAD_BYTES)
@@ -477,7 +478,7 @@ class TopicIntake:
         """The partition of a record, or None if any will do. Raises UnknownPartition."""
         chosen = self.accumulator.options.partitioner if partition is None else partition
         if chosen is None:
-            return None if key is None else partition_for(key, len(self.view.partitions))
+            return None if key is None else self.place_key(key, len(self.view.partitions))
         count = len(self.view.partitions)
         number = chosen(key, value, count) if callable(chosen) else chosen
         if not isinstance(number, int) or isinstance(number, bool):

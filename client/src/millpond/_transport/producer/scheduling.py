@@ -30,7 +30,6 @@ from millpond.wire.errors import (
     UnknownTopic,
     caused,
 )
-from millpond.wire.partitioner import partition_for
 from millpond.wire.record import Headers
 from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC, partition_of
 
@@ -125,7 +124,7 @@ class Scheduler:
             return partition_of(name, message.id)
         count = len(view.topics[topic].partitions) if topic in view.topics else 0
         if count == 1 or (count and message.HasField("key")):
-            return partition_of(name, f"partition {partition_for(message.key, count)}")
+            return partition_of(name, f"partition {view.topics[topic].partition_for(message.key)}")
         if self._transaction is None:
             self._turn = (self._turn + 1) % PARTITIONS
         return self._turn

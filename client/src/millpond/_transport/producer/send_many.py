@@ -31,7 +31,6 @@ from millpond.wire.errors import (
     UnknownTopic,
 )
 from millpond.wire.header import RECORDS_MAX
-from millpond.wire.partitioner import partition_for
 from millpond.wire.record import Headers
 
 YIELD_BATCHES: Final = 4
@@ -225,7 +224,8 @@ class SendMany:
         elif partitions == 1:
             return {0: every}
         else:  # one call for each record, as this is the usual case
-            numbers = [other if key is None else partition_for(key, partitions) for key in keys]
+            place_key = self._topic.place_key
+            numbers = [other if key is None else place_key(key, partitions) for key in keys]
         groups: dict[int | None, list[int]] = {}
         for index, number in enumerate(numbers):
             group = groups.get(number)
