@@ -52,9 +52,12 @@ TABLE_HEAD = """
 """
 
 EMBEDDED = """
+A key that begins with `note.`, as in `note.owner=billing`, holds a text for people or tools. A topic may have
+64 notes of up to 256 characters.
+
 The embedded queue keeps records forever by default (`retention_ms=-1`), and takes `flush` as a parameter of
-`open`. It refuses `catch_up_rate`, `compression`, `key_hash`, `restoring`, `schema`, `timestamp_type` and
-`unclean_election`.
+`open`. It refuses notes, `catch_up_rate`, `compression`, `key_hash`, `restoring`, `schema`,
+`timestamp_type` and `unclean_election`.
 """
 
 

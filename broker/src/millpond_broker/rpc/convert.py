@@ -17,7 +17,7 @@ from millpond_broker.core.metadata.apply import (
     PartitionImage,
     TopicImage,
 )
-from millpond_broker.core.metadata.topic_config import TopicConfig, texts_of
+from millpond_broker.core.metadata.topic_config import NOTE, TopicConfig, texts_of
 from millpond_broker.rpc.gate import prefix_of_caller
 
 TEXT_BYTES_MAX: Final = 512
@@ -106,7 +106,8 @@ def topic_message(topic: TopicImage, level: int) -> metadata_pb2.Topic:
         partitions=[_partition_message(number, state) for number, state in enumerate(topic.partitions)],
         replicas=topic.replicas,
         min_insync=topic.min_insync,
-        config=config_texts(topic.config, level),
+        config=config_texts(topic.config, level)
+        | dict(note for note in topic.config_set if note[0].startswith(NOTE)),
     )
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final, Literal
 
 from millpond.wire.errors import InvalidConfig, NotADataDirectory, StorageFailed, StorageFull
-from millpond_broker.core.metadata.topic_config import TopicConfig
+from millpond_broker.core.metadata.topic_config import NOTE, TopicConfig
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.document import DocumentDamaged, read_document, write_document
 from millpond_broker.storage.files import DISK_FULL, Files, descriptors_left
@@ -38,7 +38,7 @@ that are read or written when the queue is opened.
 def parse_config(config: Mapping[str, str | int], flush: Literal["commit", "interval"]) -> TopicConfig:
     """Convert the arguments of `open` to topic settings. Raises InvalidConfig."""
     settings = TopicConfig.parse(config, base=TopicConfig(retention_ms=None))
-    for key in WITHOUT_EFFECT & config.keys():
+    for key in (key for key in config if key in WITHOUT_EFFECT or key.startswith(NOTE)):
         raise InvalidConfig(key=key, reason="has no effect in an embedded queue")
     if "flush" in config:
         raise InvalidConfig(key="flush", reason="is an argument of open(), not a key of config")

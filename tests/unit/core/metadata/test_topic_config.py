@@ -149,3 +149,14 @@ def test_flush_is_one_of_two_words() -> None:
     with pytest.raises(InvalidConfig, match="commit, interval") as raised:
         TopicConfig.parse({"flush": "never"})
     assert raised.value.key == "flush"
+
+
+def test_notes_change_nothing_and_are_bounded() -> None:
+    notes = {f"note.{number}": "x" * 256 for number in range(64)}
+    assert TopicConfig.parse(notes) == TopicConfig()
+    assert needs_level(notes) == 9
+    for more, reason in (({"note.more": ""}, "up to 64 notes"), ({"note.0": "x" * 257}, "up to 256")):
+        with pytest.raises(InvalidConfig, match=reason):
+            TopicConfig.parse(notes | more)
+    with pytest.raises(InvalidConfig, match="unknown setting"):
+        TopicConfig.parse(notes, level=8)

@@ -27,7 +27,7 @@ next one. What each level adds:
 - 7: guards for compaction; transactions can schedule messages.
 - 8: brokers can leave, be forgotten, and return with an empty disk; they compare clocks and lend each other
   batches; scheduled messages have owners; a principal's rights end when it leaves its tenant.
-- 9: topics choose the hash of their keys;
+- 9: topics choose the hash of their keys, and have notes;
   notes beside offsets have up to 4,096 characters.
 """
 FEATURE_LEVEL_FIRST: Final = 1

@@ -28,6 +28,11 @@ from millpond_broker.core.metadata.commands import (
 )
 
 _DAY_MS: Final = 24 * 3600 * 1000
+NOTE: Final = "note."
+"""The prefix of keys that hold a text for people or tools, and have no effect on the topic."""
+NOTES_MAX: Final = 64
+NOTE_LENGTH_MAX: Final = 256
+"""The longest key and the longest text of a note, in characters."""
 
 
 def _integer_field(
@@ -147,7 +152,10 @@ class TopicConfig:
         Raises InvalidConfig, which names the key, if a key is unknown, a value is invalid, or the feature of
         a key does not exist at this level. No setting is silently ignored.
         """
-        values: dict[str, Any] = {key: _parse_setting(key, value, level) for key, value in settings.items()}
+        notes = _checked_notes(settings) if level >= KEY_HASH_LEVEL else ()
+        values: dict[str, Any] = {
+            key: _parse_setting(key, value, level) for key, value in settings.items() if key not in notes
+        }
         return dataclasses.replace(base or cls(), **values)
 
     def check_together(self) -> None:
@@ -197,7 +205,21 @@ def _keys_at(level: int) -> tuple[str, ...]:
     return tuple(key for key in _FIELDS if key == "cleanup_policy" or level >= _FIELDS[key].metadata["level"])
 
 
+def _checked_notes(settings: Mapping[str, str | int]) -> list[str]:
+    """Return the keys that are notes. Raises InvalidConfig if they are too many or too long."""
+    notes = [key for key in settings if key.startswith(NOTE)]
+    for key in notes:
+        if max(len(key), len(str(settings[key]))) > NOTE_LENGTH_MAX:
+            reason = f"a note's key and text may each have up to {NOTE_LENGTH_MAX} characters"
+            raise InvalidConfig(key=key[:NOTE_LENGTH_MAX], reason=reason)
+    if len(notes) > NOTES_MAX:
+        raise InvalidConfig(key=notes[-1], reason=f"a topic may have up to {NOTES_MAX} notes")
+    return notes
+
+
 def _level_of_setting(key: str, value: str | int) -> int:
+    if key.startswith(NOTE):
+        return KEY_HASH_LEVEL
     # `cleanup_policy` existed before its values other than "delete" did.
     is_known = key == "cleanup_policy" and value == "delete"
     return 0 if is_known else int(_FIELDS[key].metadata["level"])
