@@ -17,6 +17,7 @@ from confluent_kafka.admin import (
 )
 
 from millpond.testing import LocalCluster
+from tests.integration.kafka.raw import RawClient, part
 
 
 @pytest.fixture(scope="module")
@@ -69,7 +70,6 @@ def test_the_time_to_erase_is_set_and_taken_back(admin: AdminClient, name: str):
     key, unlimited = "max.compaction.lag.ms", str(2**63 - 1)
     set_, delete = AlterConfigOpType.SET, AlterConfigOpType.DELETE
     admin.create_topics([NewTopic(name, 1, 1, config={key: unlimited})])[name].result(30)
-    assert code(alter(admin, name, (key, "60000", set_))) == "INVALID_CONFIG", "it is not compacted"
     for back in ((key, unlimited, set_), (key, None, delete)):
         alter(admin, name, ("cleanup.policy", "compact", set_), (key, "60000", set_)).result(30)
         assert settings(admin, name)[key] == "60000"
@@ -110,6 +110,26 @@ def test_topics_that_cannot_be_made(admin: AdminClient, name: str):
     assert code(admin.create_topics([assigned])[other]) == "INVALID_REPLICA_ASSIGNMENT"
     admin.create_topics([NewTopic(other, 1, 1)], validate_only=True)[other].result(30)
     assert other not in admin.list_topics(timeout=30).topics
+
+
+def test_a_refused_topic_is_not_made_by_use_at_any_gateway(admin: AdminClient, gateways, name: str):
+    def errors_of_use():
+        found = []
+        for address in gateways:
+            with RawClient(address) as client:
+                found += client.ask(
+                    3, 1, "Metadata", topics=(part(3, 1, "MetadataRequestTopic", name=name),)
+                ).topics
+        return {int(topic.error_code) for topic in found}
+
+    compacted = {"cleanup.policy": "compact"}
+    assert (
+        code(admin.create_topics([NewTopic(name, 2, 2, config=compacted)])[name])
+        == "INVALID_REPLICATION_FACTOR"
+    )
+    assert errors_of_use() == {3}
+    admin.create_topics([NewTopic(name, 2, 1, config=compacted)])[name].result(30)
+    assert errors_of_use() == {0}
 
 
 def test_partitions_are_added_and_never_taken_away(admin: AdminClient, name: str):

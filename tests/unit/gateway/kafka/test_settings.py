@@ -14,7 +14,8 @@ from millpond_gateway.kafka.handlers.topic_settings import (
     OWN,
     SETTINGS,
     UNLIMITED,
-    from_kafka,
+    change_topic,
+    new_topic,
     to_kafka,
     with_kafka_setting_name,
 )
@@ -22,6 +23,50 @@ from millpond_gateway.kafka.handlers.topic_settings import (
 DEFAULTS = {
     field.name: "-1" if field.default is None else str(field.default) for field in fields(TopicConfig)
 }
+
+
+def from_kafka(settings):
+    """What is asked of a cluster that has no notes."""
+    return new_topic(dict(settings), 3, 8)
+
+
+def own_settings(config, min_insync=2):
+    return {each.name: each.value for each in to_kafka(config, min_insync, 3) if not each.is_default}
+
+
+def changed(config, given, deleted=()):
+    wanted = change_topic(config, given, deleted, 3, 9)
+    TopicConfig.parse(after := {**config, **wanted.config}).check_together()
+    return DEFAULTS | {key: value for key, value in after.items() if key not in wanted.unset}
+
+
+def test_settings_read_back_as_written_until_another_tool_changes_them():
+    written = {
+        "cleanup.policy": "delete",
+        "compression.type": "snappy",
+        "retention.ms": "0",
+        "retention.bytes": "-5",
+        "segment.bytes": str(2**31 - 1),
+        "segment.index.bytes": "1000",
+        "min.cleanable.dirty.ratio": "0.001",
+        "min.insync.replicas": "5",
+        "max.compaction.lag.ms": "60000",
+        "flush.messages": "10000",
+        "remote.storage.enable": "false",
+        "millpond.flush": "commit",
+        "millpond.note.owner": "billing, Berlin",
+    }
+    wanted = new_topic(written, 3, 9)
+    config = changed(DEFAULTS | wanted.config, {}) | {"has_grown": "true"}
+    assert own_settings(config, wanted.min_insync) == written
+    assert own_settings(config | {"compression": "zstd"}, 3) == written | {"compression.type": "zstd"}
+    assert own_settings(changed(config, {}, written)) == {}
+
+
+def test_the_longest_lag_takes_effect_once_the_topic_is_compacted():
+    config = changed(DEFAULTS, {"max.compaction.lag.ms": "60000"})
+    assert config["compaction_lag_ms_max"] == "-1"
+    assert changed(config, {"cleanup.policy": "compact"})["compaction_lag_ms_max"] == "60000"
 
 
 def test_a_topic_without_settings_has_the_defaults_of_the_cluster():

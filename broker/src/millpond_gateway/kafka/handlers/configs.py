@@ -12,14 +12,10 @@ from millpond.errors import InvalidConfig, MillpondError
 from millpond.gateways import TopicView, find_topic, view_of
 from millpond_gateway.kafka.calls import Call
 from millpond_gateway.kafka.handlers.topic_settings import (
-    LAG_MAX,
-    MIN_INSYNC,
     ConfigEntry,
     Type,
     broker_defaults,
-    from_kafka,
-    majority_of,
-    setting_to_unset,
+    change_topic,
     to_kafka,
 )
 from millpond_gateway.kafka.handlers.topics import (
@@ -171,35 +167,18 @@ async def _apply_operations(
     """Validate a topic's config operations, and apply them all in one step."""
     if len({name for _, name, _ in operations}) < len(operations):
         raise Refused(ErrorCode.invalid_request, "the request has a setting more than once")
-    given, unset = [], []
-    min_insync = None
+    given, deleted = {}, []
     for operation, name, value in operations:
         if operation == DELETE:
-            if name == MIN_INSYNC:
-                min_insync = majority_of(topic.replicas)
-            elif name != LAG_MAX and (ours := setting_to_unset(name)) is not None:
-                unset.append(ours)
+            deleted.append(name)
         elif value is None:
             raise InvalidConfig(key=name, reason="has no value")
         else:
-            given.append(
-                (name, value if operation == SET else _apply_list_operation(topic, operation, name, value))
-            )
-    wanted = from_kafka(given)
-    lag_max = "compaction_lag_ms_max"  # taken back only if it is set: older brokers do not know it
-    if any(name == LAG_MAX for _, name, _ in operations) and topic.config.get(lag_max, "-1") != "-1":
-        wanted.config.setdefault(lag_max, "-1")
-    min_insync = min_insync if wanted.min_insync is None else wanted.min_insync
-    if min_insync is not None and not 1 <= min_insync <= topic.replicas:
-        raise InvalidConfig(
-            key=MIN_INSYNC, reason=f"must be from 1 to the number of replicas ({topic.replicas})"
-        )
-    if call.request.validate_only or not (wanted.config or unset or min_insync):
-        return
+            given[name] = value if operation == SET else _apply_list_operation(topic, operation, name, value)
     client = await call.caller.cluster.client()
-    await client.admin.alter_topic(
-        topic.name, config=wanted.config, unset=unset, min_insync=min_insync, timeout=TIMEOUT_SECONDS
-    )
+    wanted = change_topic(topic.config, given, deleted, topic.replicas, view_of(client).feature_level)
+    if any(wanted) and not call.request.validate_only:
+        await client.admin.alter_topic(topic.name, **wanted._asdict(), timeout=TIMEOUT_SECONDS)
 
 
 def _apply_list_operation(topic: TopicView, operation: int, name: str, value: str) -> str:

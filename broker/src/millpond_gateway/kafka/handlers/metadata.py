@@ -17,9 +17,11 @@ from millpond.errors import MillpondError, UnknownTopic
 from millpond.gateways import ClusterView, TopicView, find_topic, view_of
 from millpond_gateway.kafka.calls import Call
 from millpond_gateway.kafka.gateway import Gateway
+from millpond_gateway.kafka.handlers.topic_settings import new_topic
 from millpond_gateway.kafka.peers import Peer
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
+from millpond_gateway.kafka.refused_topics import RefusedTopics
 from millpond_gateway.kafka.transactions.shared import TransactionDirectory
 
 FIND_SECONDS: Final = 5.0
@@ -30,7 +32,7 @@ NOT_ASKED: Final = -(1 << 31)
 """The value for authorized operations that were not requested."""
 INTERNAL: Final = "__"
 """What the names of internal topics begin with."""
-OF_GATEWAYS: Final = ("kafka.gateways", "kafka.transactions")
+OF_GATEWAYS: Final = ("kafka.gateways", "kafka.refusals", "kafka.transactions")
 """The gateways' own topics. They are reported as internal, so that pattern subscriptions skip them."""
 BROKERS: Final = 1
 """The type of endpoint that DescribeCluster tells of. Controllers are the other one."""
@@ -163,7 +165,11 @@ async def _find_or_create_topic(
     except UnknownTopic:
         if not (may_create and call.gateway.options.creates_topics):
             raise
-    await client.admin.create_topic(name, exist_ok=True, timeout=FIND_SECONDS)
+    view = view_of(client)
+    if await call.gateway.part(RefusedTopics).is_refused(view.full_name(name)):
+        raise UnknownTopic(topic=name)
+    config = new_topic({}, 1, view.feature_level).config
+    await client.admin.create_topic(name, config=config, exist_ok=True, timeout=FIND_SECONDS)
     _log.info("topic %s was created because a Kafka client asked for it", name)
     return await find_topic(client, name, FIND_SECONDS)
 

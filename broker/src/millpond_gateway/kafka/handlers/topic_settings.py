@@ -1,7 +1,8 @@
 """Translates between Kafka's settings of topics and the cluster's.
 
 What has no counterpart is refused, unless its value says what holds here anyway. So nothing is accepted and
-then ignored, but for how Kafka lays out its files: there are none here.
+then ignored, but for how Kafka lays out its files: there are none here. What a client has written is kept in
+the topic's notes, so that it reads back unchanged for as long as it still describes the topic.
 """
 
 from __future__ import annotations
@@ -22,9 +23,19 @@ PARTITIONS: Final = 3
 REPLICAS: Final = 3
 """The defaults for a new topic. A cluster with fewer brokers gives it fewer replicas."""
 MIN_INSYNC: Final = "min.insync.replicas"
+FLUSH_MESSAGES: Final = "flush.messages"
 LAG_MAX: Final = "max.compaction.lag.ms"
 OWN: Final = "millpond."
 """The prefix of settings that Kafka does not have."""
+NOTE: Final = "note."
+WRITTEN: Final = NOTE + "kafka."
+"""The prefix of the notes that hold settings as a client has written them."""
+NOTES_LEVEL: Final = 9
+"""The feature level from which topics have notes, and choose the hash of their keys."""
+KEY_HASH: Final = "murmur2"
+"""The hash of topics that Kafka's clients create."""
+SEGMENT_BYTES_MIN: Final = 1 << 12
+SEGMENT_BYTES_MAX: Final = 1 << 30
 
 
 class Type(IntEnum):
@@ -60,10 +71,11 @@ class ConfigEntry(NamedTuple):
     is_read_only: bool = False
 
 
-class TopicSettings(NamedTuple):
-    """The settings that a client asked for, translated for the cluster."""
+class TopicChange(NamedTuple):
+    """What a client has asked for, translated for the cluster."""
 
     config: dict[str, str]
+    unset: list[str]
     min_insync: int | None
 
 
@@ -81,18 +93,30 @@ def _parse_int(value: str) -> int:
         raise ValueError(f"{value!r} is not a whole number") from None
 
 
-def _from_kafka_limit(value: str) -> str:
-    """Translate a limit. Kafka says "no limit" with -1 or with a huge number."""
-    return "-1" if _parse_int(value) >= OURS_MAX else value
+def _whole_number(least: int, ours_min: int, ours_max: int = OURS_MAX) -> Callable[[str], str]:
+    """Return the translation of a number that Kafka takes from `least` on: the nearest in our range."""
+
+    def to_ours(value: str) -> str:
+        if _parse_int(value) < least:
+            raise ValueError(f"must be at least {least}")
+        return str(min(max(_parse_int(value), ours_min), ours_max))
+
+    return to_ours
+
+
+def _limit(least: int, ours_min: int) -> Callable[[str], str]:
+    """Likewise for a limit. Kafka says "no limit" with a negative or a huge number."""
+    within = _whole_number(least, ours_min)
+
+    def to_ours(value: str) -> str:
+        nearest = within(value)
+        return nearest if 0 <= _parse_int(value) < OURS_MAX else "-1"
+
+    return to_ours
 
 
 def _to_kafka_limit(value: str) -> str:
     return str(UNLIMITED) if value == "-1" else value
-
-
-def _from_retention_ms(value: str) -> str:
-    """Translate retention.ms. Users set 0 to empty a topic, and a millisecond does that too."""
-    return "1" if _parse_int(value) == 0 else _from_kafka_limit(value)
 
 
 def _enum_converters(ours: Mapping[str, str]) -> tuple[Callable[[str], str], Callable[[str], str]]:
@@ -132,15 +156,6 @@ def _percent_to_ratio(value: str) -> str:
     return str(int(value) / 100)
 
 
-def _clamp_flush_ms(value: str) -> str:
-    """Clamp flush.ms to the cluster's range. By default, records are synced before the acknowledgement
-    anyway.
-    """
-    if _parse_int(value) < 0:
-        raise ValueError("must be at least 0")
-    return str(min(max(_parse_int(value), FLUSH_MS_MIN), FLUSH_MS_MAX))
-
-
 def _from_flush_messages(value: str) -> str:
     """Translate flush.messages. Syncing before each acknowledgement satisfies any count."""
     if _parse_int(value) < 1:
@@ -172,11 +187,20 @@ SETTINGS: Final = (
         "cleanup.policy", "cleanup_policy", Type.LIST, "delete", _from_cleanup_policy, _to_cleanup_policy
     ),
     Setting("compression.type", "compression", Type.STRING, "producer", *_enum_converters(_STORED_AS)),
-    Setting("delete.retention.ms", "delete_retention_ms", Type.LONG, str(_DAY_MS), _unchanged, _unchanged),
-    Setting("flush.messages", "flush", Type.LONG, "commit", _from_flush_messages, _to_flush_messages),
-    Setting("flush.ms", "flush_interval_ms", Type.LONG, "1000", _clamp_flush_ms, _unchanged),
-    Setting(LAG_MAX, "compaction_lag_ms_max", Type.LONG, "-1", _from_kafka_limit, _to_kafka_limit),
-    Setting("max.message.bytes", "record_bytes_max", Type.INT, str(1 << 20), _unchanged, _unchanged),
+    Setting(
+        "delete.retention.ms", "delete_retention_ms", Type.LONG, str(_DAY_MS), _whole_number(0, 0), _unchanged
+    ),
+    Setting(FLUSH_MESSAGES, "flush", Type.LONG, "commit", _from_flush_messages, _to_flush_messages),
+    Setting(
+        "flush.ms",
+        "flush_interval_ms",
+        Type.LONG,
+        "1000",
+        _whole_number(0, FLUSH_MS_MIN, FLUSH_MS_MAX),
+        _unchanged,
+    ),
+    Setting(LAG_MAX, "compaction_lag_ms_max", Type.LONG, "-1", _limit(1, 1), _to_kafka_limit),
+    Setting("max.message.bytes", "record_bytes_max", Type.INT, str(1 << 20), _whole_number(0, 1), _unchanged),
     Setting("message.timestamp.type", "timestamp_type", Type.STRING, "create", *_enum_converters(_TIMES)),
     Setting(
         "min.cleanable.dirty.ratio",
@@ -186,11 +210,20 @@ SETTINGS: Final = (
         _ratio_to_percent,
         _percent_to_ratio,
     ),
-    Setting("min.compaction.lag.ms", "compaction_lag_ms_min", Type.LONG, "0", _unchanged, _unchanged),
-    Setting("retention.bytes", "retention_bytes", Type.LONG, "-1", _from_kafka_limit, _unchanged),
-    Setting("retention.ms", "retention_ms", Type.LONG, _WEEK, _from_retention_ms, _unchanged),
-    Setting("segment.bytes", "segment_bytes", Type.INT, str(64 << 20), _unchanged, _unchanged),
-    Setting("segment.ms", "segment_ms", Type.LONG, _WEEK, _from_kafka_limit, _unchanged),
+    Setting(
+        "min.compaction.lag.ms", "compaction_lag_ms_min", Type.LONG, "0", _whole_number(0, 0), _unchanged
+    ),
+    Setting("retention.bytes", "retention_bytes", Type.LONG, "-1", _limit(-UNLIMITED - 1, 0), _unchanged),
+    Setting("retention.ms", "retention_ms", Type.LONG, _WEEK, _limit(-1, 1), _unchanged),
+    Setting(
+        "segment.bytes",
+        "segment_bytes",
+        Type.INT,
+        str(64 << 20),
+        _whole_number(14, SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX),
+        _unchanged,
+    ),
+    Setting("segment.ms", "segment_ms", Type.LONG, _WEEK, _limit(1, 1), _to_kafka_limit),
     Setting(
         "unclean.leader.election.enable", "unclean_election", Type.BOOLEAN, "false", *_enum_converters(_TRUTH)
     ),
@@ -217,56 +250,67 @@ FIXED_SETTINGS: Final[Mapping[str, str]] = MappingProxyType(
 )
 """Settings that cannot be changed, each with the only value accepted: Kafka's default."""
 
-FILE_LAYOUT_SETTINGS: Final = frozenset(
+FILE_LAYOUT_SETTINGS: Final[Mapping[str, str]] = MappingProxyType(
     {
-        "file.delete.delay.ms",
-        "index.interval.bytes",
-        "preallocate",
-        "segment.index.bytes",
-        "segment.jitter.ms",
+        "file.delete.delay.ms": "60000",
+        "index.interval.bytes": "4096",
+        "preallocate": "false",
+        "segment.index.bytes": "10485760",
+        "segment.jitter.ms": "0",
     }
 )
-"""Settings for the layout of Kafka's files. Any value is accepted, and has no effect."""
+"""Settings for the layout of Kafka's files, with Kafka's defaults. Any value is taken, to no effect."""
 
 
-def from_kafka(settings: Iterable[tuple[str, str]]) -> TopicSettings:
-    """Translate Kafka's settings for the cluster. Raises InvalidConfig with Kafka's name of the setting."""
-    config: dict[str, str] = {}
+def new_topic(given: Mapping[str, str], replicas: int, level: int) -> TopicChange:
+    """Translate the settings of a new topic for a cluster of this feature level. Raises InvalidConfig."""
+    wanted = change_topic({}, given, (), replicas, level)
+    if level >= NOTES_LEVEL:
+        wanted.config.setdefault("key_hash", KEY_HASH)
+    return wanted
+
+
+def change_topic(
+    config: Mapping[str, str], given: Mapping[str, str], deleted: Iterable[str], replicas: int, level: int
+) -> TopicChange:
+    """Translate a change of the topic that has `config`. Raises InvalidConfig with Kafka's name of the
+    setting.
+    """
+    put: dict[str, str] = {}
+    unset: list[str] = []
     min_insync = None
-    for name, given in settings:
-        value = _normalize_value(given)
-        try:
-            if name == MIN_INSYNC:
-                min_insync = _parse_int(value)
-            elif (found := _BY_NAME.get(name)) is not None:
-                if name in ("flush.messages", LAG_MAX) and value == str(UNLIMITED):
-                    continue  # nothing is asked for, and older brokers do not know the latter
-                config[found.ours] = found.to_ours(value)
-            elif name.startswith(OWN):
-                config[name.removeprefix(OWN)] = value
-            elif name not in FILE_LAYOUT_SETTINGS:
-                _check_fixed_setting(name, value)
-        except ValueError as error:
-            raise InvalidConfig(key=name, reason=str(error)) from None
-    return TopicSettings(config, min_insync)
+    for name in deleted:
+        keys = _ours_of(name), WRITTEN + name
+        unset += [key for key in keys if key and key in config and key != "flush"]  # fixed at creation
+        min_insync = majority_of(replicas) if name == MIN_INSYNC else min_insync
+    for name, text in given.items():
+        value = _normalize_value(name, text)
+        put |= _translate(name, value, replicas)
+        if level >= NOTES_LEVEL and not name.startswith(OWN + NOTE):
+            put[WRITTEN + name] = value
+    if MIN_INSYNC in put:
+        min_insync = int(put.pop(MIN_INSYNC))
+    # The cluster takes the longest lag only for a compacted topic. Until it is one, the lag is only a note.
+    lag = _BY_NAME[LAG_MAX]
+    after = {key: value for key, value in {**config, **put}.items() if key not in unset}
+    is_compacted = after.get("cleanup_policy", "delete") != "delete"
+    if WRITTEN + LAG_MAX in after and config.get("cleanup_policy", "delete") == "delete":
+        put[lag.ours] = lag.to_ours(after[WRITTEN + LAG_MAX]) if is_compacted else lag.default
+    if put.get(lag.ours) == config.get(lag.ours, lag.default) == lag.default:
+        del put[lag.ours]  # older brokers do not know it
+    return TopicChange(put, unset, min_insync)
 
 
-def _normalize_value(value: str) -> str:
+def _normalize_value(name: str, value: str) -> str:
     """Normalize a value as Kafka does: strip spaces, and lower the case of `true` and `false`."""
-    value = value.strip()
+    if name.startswith(OWN + NOTE):
+        return value
+    value = ",".join(word.strip() for word in value.split(","))
     return _TRUTH.get(value.lower(), value)
 
 
-def _check_fixed_setting(name: str, value: str) -> None:
-    """Raise ValueError unless this is a fixed setting with its only accepted value."""
-    if name not in FIXED_SETTINGS:
-        raise ValueError("a topic has no such setting here")
-    if value != FIXED_SETTINGS[name]:
-        raise ValueError(f"cannot be changed here from {FIXED_SETTINGS[name]!r}")
-
-
-def setting_to_unset(name: str) -> str | None:
-    """Return the cluster's setting to reset when a client deletes this one, or None. Raises InvalidConfig."""
+def _ours_of(name: str) -> str | None:
+    """Return the cluster's name of a setting, or None if it has none. Raises InvalidConfig."""
     if name in _BY_NAME:
         return _BY_NAME[name].ours
     if name.startswith(OWN):
@@ -274,6 +318,21 @@ def setting_to_unset(name: str) -> str | None:
     if name in FIXED_SETTINGS or name in FILE_LAYOUT_SETTINGS or name == MIN_INSYNC:
         return None
     raise InvalidConfig(key=name, reason="a topic has no such setting here")
+
+
+def _translate(name: str, value: str, replicas: int) -> dict[str, str]:
+    """Return what one setting asks of the cluster. Raises InvalidConfig."""
+    ours = _ours_of(name)
+    try:
+        if name == MIN_INSYNC:  # as in Kafka, more than all replicas means all
+            return {MIN_INSYNC: _whole_number(1, 1, replicas)(value)}
+        if value != FIXED_SETTINGS.get(name, value):
+            raise ValueError(f"cannot be changed here from {FIXED_SETTINGS[name]!r}")
+        if ours is None or (name, value) == (FLUSH_MESSAGES, str(UNLIMITED)):
+            return {}
+        return {ours: _BY_NAME[name].to_ours(value) if name in _BY_NAME else value}
+    except ValueError as error:
+        raise InvalidConfig(key=name, reason=str(error)) from None
 
 
 def with_kafka_setting_name(error: InvalidConfig) -> InvalidConfig:
@@ -289,21 +348,46 @@ def with_kafka_setting_name(error: InvalidConfig) -> InvalidConfig:
 
 def to_kafka(config: Mapping[str, str], min_insync: int, replicas: int) -> Iterator[ConfigEntry]:
     """Yield a topic's settings under Kafka's names, and with the prefix `millpond.` those that Kafka
-    lacks.
+    lacks. Those that a client has written are the topic's own, even if they equal the default.
     """
+    now = {**config, MIN_INSYNC: str(min_insync)}
+    is_compacted = config.get("cleanup_policy", "delete") != "delete"
+    for entry in _entries_of(config, min_insync, replicas):
+        written = config.get(WRITTEN + entry.name)
+        is_dormant = entry.name == LAG_MAX and not is_compacted
+        if written is not None and (is_dormant or _is_in_effect(entry.name, written, now, replicas)):
+            yield entry._replace(value=written, is_default=False, is_read_only=False)
+        else:
+            yield entry
+
+
+def _is_in_effect(name: str, written: str, now: Mapping[str, str], replicas: int) -> bool:
+    """Whether a setting is still as a client wrote it. Other tools change settings, and leave the note."""
+    try:
+        return _translate(name, written, replicas).items() <= now.items()
+    except InvalidConfig:  # somebody has edited the note
+        return False
+
+
+def _entries_of(config: Mapping[str, str], min_insync: int, replicas: int) -> Iterator[ConfigEntry]:
     for setting in SETTINGS:
         if setting.ours in config:
             value = config[setting.ours]
-            is_fixed = setting.ours == "flush"
+            is_fixed = (setting.ours, value) == ("flush", "interval")
             yield ConfigEntry(
                 setting.name, setting.to_kafka(value), setting.type, value == setting.default, is_fixed
             )
     yield ConfigEntry(MIN_INSYNC, str(min_insync), Type.INT, min_insync == majority_of(replicas))
     for name, only in FIXED_SETTINGS.items():
         yield ConfigEntry(name, only, Type.STRING, is_default=True, is_read_only=True)
+    for name, default in FILE_LAYOUT_SETTINGS.items():
+        yield ConfigEntry(name, default, Type.STRING, is_default=True)
     for name, value in config.items():
-        if name not in _BY_OURS:
-            yield ConfigEntry(OWN + name, value, Type.STRING, value == _OWN_DEFAULTS.get(name))
+        if name == "flush" and WRITTEN + OWN + name in config:
+            yield ConfigEntry(OWN + name, value, Type.STRING, is_default=True, is_read_only=True)
+        elif name not in _BY_OURS and not name.startswith(WRITTEN):
+            is_default = name in _SET_UNASKED or value == _OWN_DEFAULTS.get(name)
+            yield ConfigEntry(OWN + name, value, Type.STRING, is_default)
 
 
 _OF_BROKERS: Final = MappingProxyType(
@@ -327,7 +411,7 @@ _OF_BROKERS: Final = MappingProxyType(
 
 def broker_defaults(brokers: int) -> Iterator[ConfigEntry]:
     """Yield the defaults for topics in a cluster of this size, as the settings of a Kafka broker."""
-    replicas = min(max(brokers, 1), REPLICAS)
+    replicas = default_replicas(brokers)
     numbers = {"num.partitions": PARTITIONS, "default.replication.factor": replicas}
     for name, number in (numbers | {MIN_INSYNC: majority_of(replicas)}).items():
         yield ConfigEntry(name, str(number), Type.INT, is_default=True, is_read_only=True)
@@ -338,11 +422,16 @@ def broker_defaults(brokers: int) -> Iterator[ConfigEntry]:
         )
 
 
-_OWN_DEFAULTS: Final = MappingProxyType(
-    {"schema": "none", "catch_up_rate": "-1", "restoring": "0", "has_grown": "false", "key_hash": "murmur3"}
-)
+_OWN_DEFAULTS: Final = MappingProxyType({"schema": "none"})
+_SET_UNASKED: Final = frozenset({"catch_up_rate", "has_grown", "key_hash", "restoring"})
+"""Settings that a topic gets without a client asking. Tools that reconcile settings must not reset them."""
 
 
 def majority_of(replicas: int) -> int:
     """Return the default of `min.insync.replicas`."""
     return replicas // 2 + 1
+
+
+def default_replicas(brokers: int) -> int:
+    """Return how many replicas a new topic gets in a cluster of this size."""
+    return min(max(brokers, 1), REPLICAS)

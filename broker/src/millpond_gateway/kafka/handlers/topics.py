@@ -10,13 +10,19 @@ from typing import Any, Final, TypeVar
 
 from kio.schema.errors import ErrorCode
 
-from millpond.errors import InvalidConfig, MillpondError
+from millpond.errors import Forbidden, InvalidConfig, InvalidTopicName, MillpondError, Unauthenticated
 from millpond.gateways import find_topic, view_of
 from millpond_gateway.kafka.calls import Call
 from millpond_gateway.kafka.handlers.metadata import topic_uuid
-from millpond_gateway.kafka.handlers.topic_settings import from_kafka, to_kafka, with_kafka_setting_name
+from millpond_gateway.kafka.handlers.topic_settings import (
+    default_replicas,
+    new_topic,
+    to_kafka,
+    with_kafka_setting_name,
+)
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
+from millpond_gateway.kafka.refused_topics import RefusedTopics
 
 WAIT_SECONDS_MIN: Final = 1.0
 WAIT_SECONDS_MAX: Final = 60.0
@@ -28,6 +34,12 @@ DEFAULT: Final = -1
 TOPIC_SET: Final = 1
 DEFAULT_SET: Final = 5
 """Kafka's config sources: a topic's own value, and a default."""
+NOT_ABOUT_SETTINGS: Final = (
+    ErrorCode.topic_already_exists,
+    ErrorCode.invalid_topic_exception,
+    ErrorCode.topic_authorization_failed,
+)
+REASON_LENGTH_MAX: Final = 500
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -81,7 +93,10 @@ async def create_topics(call: Call) -> Any:
                 raise Refused(ErrorCode.invalid_request, "the request has this topic more than once")
             return await _create_topic(call, topic)
         except (MillpondError, Refused) as error:
-            return types.CreatableTopicResult(**failed | error_fields(error))
+            fields = error_fields(error)
+            if not request.validate_only and fields["error_code"] not in NOT_ABOUT_SETTINGS:
+                await _remember_refusal(call, topic.name, fields["error_message"])
+            return types.CreatableTopicResult(**failed | fields)
 
     wanted = {topic.name: topic for topic in request.topics}
     return types.CreateTopicsResponse(
@@ -89,7 +104,25 @@ async def create_topics(call: Call) -> Any:
     )
 
 
+async def _remember_refusal(call: Call, name: str, reason: str) -> None:
+    """Keep a refused topic from being created by use, if the caller has the right to create it."""
+    client = await call.caller.cluster.client()
+    if name in view_of(client).topics:
+        return
+    try:
+        # Brokers check rights and names before settings, and refuse this one.
+        await client.admin.create_topic(name, config={"": ""}, timeout=WAIT_SECONDS_MIN)
+    except (Forbidden, Unauthenticated, InvalidTopicName):
+        return
+    except MillpondError:
+        await call.gateway.part(RefusedTopics).remember(
+            view_of(client).full_name(name), reason[:REASON_LENGTH_MAX]
+        )
+
+
 async def _create_topic(call: Call, topic: Any) -> Any:
+    client = await call.caller.cluster.client()
+    view = view_of(client)
     if topic.assignments:
         reason = "the cluster chooses the brokers for replicas; give their number only"
         raise Refused(ErrorCode.invalid_replica_assignment, reason)
@@ -97,11 +130,18 @@ async def _create_topic(call: Call, topic: Any) -> Any:
         raise Refused(ErrorCode.invalid_partitions, "a topic needs at least 1 partition")
     if topic.replication_factor != DEFAULT and topic.replication_factor < 1:
         raise Refused(ErrorCode.invalid_replication_factor, "a partition needs at least 1 replica")
-    settings = from_kafka((config.name, config.value) for config in topic.configs)
-    client = await call.caller.cluster.client()
+    for config in topic.configs:
+        if config.value is None:
+            raise InvalidConfig(key=config.name, reason="has no value")
+    is_default = topic.replication_factor == DEFAULT
+    replicas = default_replicas(len(view.brokers)) if is_default else topic.replication_factor
+    settings = new_topic({each.name: each.value for each in topic.configs}, replicas, view.feature_level)
     if call.request.validate_only:
-        if topic.name in view_of(client).topics:
+        if topic.name in view.topics:
             raise Refused(ErrorCode.topic_already_exists, "the topic already exists")
+        if replicas > len(view.brokers):
+            reason = f"{replicas} replicas need as many brokers, and the cluster has {len(view.brokers)}"
+            raise Refused(ErrorCode.invalid_replication_factor, reason)
         fields = {"num_partitions": topic.num_partitions, "replication_factor": topic.replication_factor}
         return call.types.CreatableTopicResult(
             name=topic.name, topic_id=None, topic_config_error_code=0, configs=(), **fields, **NO_ERROR_FIELDS
@@ -109,12 +149,13 @@ async def _create_topic(call: Call, topic: Any) -> Any:
     more = {} if topic.num_partitions == DEFAULT else {"partitions": topic.num_partitions}
     made = await client.admin.create_topic(
         topic.name,
-        replicas=None if topic.replication_factor == DEFAULT else topic.replication_factor,
+        replicas=None if is_default else replicas,
         min_insync=settings.min_insync,
         config=settings.config,
         timeout=clamp_timeout(call.request.timeout),
         **more,
     )
+    await call.gateway.part(RefusedTopics).forget(view.full_name(topic.name))
     return call.types.CreatableTopicResult(
         name=topic.name,
         topic_id=made.id,

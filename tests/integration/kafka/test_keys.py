@@ -1,0 +1,74 @@
+"""Kafka's clients and the SDK agree on the partition of a key."""
+
+import asyncio
+from datetime import UTC, datetime
+
+import pytest
+from confluent_kafka import Producer
+from confluent_kafka.admin import AdminClient, NewTopic
+
+KEYS = [b"user-%d" % number**3 for number in range(30)]
+PARTITIONERS = {"murmur2": "murmur2_random", "crc32": "consistent_random"}
+
+
+def write_as_kafka(address, topic, partitioner):
+    """Return the partition of each key."""
+    placed = {}
+
+    def note(error, message):
+        placed[message.key()] = error or message.partition()
+
+    producer = Producer({"bootstrap.servers": address, "partitioner": partitioner})
+    for key in KEYS:
+        producer.produce(topic, b"old", key, on_delivery=note)
+    assert producer.flush(30) == 0
+    return placed
+
+
+@pytest.mark.parametrize("key_hash", PARTITIONERS)
+async def test_every_way_to_send_follows_the_hash_of_the_topic(kafka_cluster, gateways, name, key_hash):
+    async with kafka_cluster.client() as client, client.producer() as producer:
+        await client.admin.create_topic(name, partitions=7, config={"key_hash": key_hash})
+        placed = write_as_kafka(gateways[0], name, PARTITIONERS[key_hash])
+        await asyncio.gather(*(producer.send(name, b"alone", key=key) for key in KEYS))
+        await producer.send_many(name, [b"many"] * len(KEYS), keys=KEYS)
+        now = datetime.now(UTC)
+        await asyncio.gather(*(producer.schedule(name, b"scheduled", key=key, at=now) for key in KEYS))
+        found = []
+        async with asyncio.timeout(30), client.consumer(name) as consumer:
+            async for record in consumer:
+                found.append((record.key, record.partition))
+                if len(found) == 4 * len(KEYS):
+                    break
+    assert set(found) == set(placed.items())
+
+
+def test_topics_of_kafka_clients_have_murmur2_and_others_keep_theirs(client, gateways, topic):
+    with AdminClient({"bootstrap.servers": gateways[0]}) as admin:
+        admin.create_topics([NewTopic(f"{topic}-made", 2, 1)])[f"{topic}-made"].result(30)
+    for ending in ("", "-used"):
+        write_as_kafka(gateways[0], topic + ending, "murmur2")
+    hashes = [client.admin.describe_topic(topic + end).config["key_hash"] for end in ("", "-made", "-used")]
+    assert hashes == ["murmur3", "murmur2", "murmur2"]
+
+
+@pytest.mark.parametrize("partitioner", ["murmur2_random", "consistent_random", "fnv1a_random"])
+async def test_a_table_replaces_the_records_of_kafka_clients(kafka_cluster, gateways, name, partitioner):
+    with AdminClient({"bootstrap.servers": gateways[0]}) as admin:
+        admin.create_topics([NewTopic(name, 6, 1, config={"cleanup.policy": "compact"})])[name].result(30)
+    placed = write_as_kafka(gateways[0], name, partitioner)
+    async with kafka_cluster.client() as client:
+        async with client.table(name) as table:
+            await asyncio.gather(
+                *(table.set(key, b"new") for key in KEYS[:10]), *map(table.delete, KEYS[20:])
+            )
+            async with (
+                client.producer(transactional_id=name) as producer,
+                producer.transaction() as transaction,
+            ):
+                for key in KEYS[10:20]:
+                    transaction.set(table, key, b"new")
+        async with client.table(name) as table:
+            assert table.copy() == dict.fromkeys(KEYS[:20], b"new")
+        async with client.consumer(name, stop="end") as consumer:
+            assert {(record.key, record.partition) async for record in consumer} == set(placed.items())
