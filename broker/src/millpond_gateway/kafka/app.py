@@ -52,6 +52,7 @@ class KafkaGateway:
     async def __aexit__(self, *_: object) -> None:
         self.stop()
         await self._clusters.__aexit__(None, None, None)
+        self.gateway.large.close()
 
     async def run_on(self, port: socket.socket) -> None:
         """Serve until `stop`."""

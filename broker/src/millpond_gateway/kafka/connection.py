@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final
 
 from kio.schema.errors import ErrorCode
@@ -14,14 +16,18 @@ from millpond.errors import MillpondError
 from millpond_gateway.kafka.calls import Api, Call, Caller, DeferredAnswer
 from millpond_gateway.kafka.handlers import versions
 from millpond_gateway.kafka.handlers.sasl import handle_sasl_message
+from millpond_gateway.kafka.large import ITEMS_MAX, SMALL_ITEMS_MAX, Turn
 from millpond_gateway.kafka.protocol.errors import REASONS, code_of
-from millpond_gateway.kafka.protocol.messages import Header, Malformed, Types, header_of, types_of
+from millpond_gateway.kafka.protocol.messages import Header, Types, header_of, types_of
+from millpond_gateway.kafka.protocol.reading import Malformed, TooManyItems
 from millpond_gateway.shared.listener import Link
 
 UNANSWERED_MAX: Final = 64
 """No further request is started while this many are in progress."""
 UNANSWERED_BYTES_MAX: Final = 16 << 20
 """The same limit for the bytes of those requests."""
+ITEM_BYTES: Final = 256
+"""About the memory that an item of a request's lists takes until it is answered."""
 LEFT_SECONDS: Final = 5.0
 """How long the requests of a client with acks=0 are still handled after it has disconnected."""
 
@@ -31,10 +37,12 @@ _log: Final = logging.getLogger("millpond")
 class _AnswerSlot:
     """A placeholder for one response, which keeps a client's responses in the order of its requests."""
 
-    __slots__ = ("data", "is_done", "size")
+    __slots__ = ("data", "is_done", "large_items", "size")
 
     def __init__(self, size: int) -> None:
         self.size = size
+        self.large_items = 0
+        """The items of the request, if it was admitted as a large one."""
         self.data = b""
         self.is_done = False
 
@@ -57,6 +65,8 @@ class Connection:
         """Whether the backlog has this connection's partial request registered."""
         self._is_stalled = False
         self._is_lost = False
+        self._has_failed = False
+        """Whether a request has ended the connection. No further request is started."""
         self._ending: asyncio.TimerHandle | None = None
         self._changed = asyncio.Event()
         """Set when there is a request, or room to begin one."""
@@ -108,6 +118,7 @@ class Connection:
         for task in self._tasks:
             task.cancel()
         self._count_bytes(-self._bytes)
+        self._caller.gateway.large.release(sum(slot.large_items for slot in self._slots))
         self._slots.clear()
         self._caller.close()
 
@@ -161,30 +172,45 @@ class Connection:
 
     async def _process_requests(self) -> None:
         """Start the queued requests in order, whenever there is room for another."""
-        while True:
-            while not (self._frames and self._has_room):
+        turn = Turn()
+        while not self._has_failed:
+            if self._frames and self._has_room:
+                await self._start_request()
+                await turn.give_way()
+            else:
                 self._changed.clear()
                 await self._changed.wait()
-            frame = self._frames.popleft()
-            slot = _AnswerSlot(len(frame))
-            self._slots.append(slot)
-            header = None
-            REASONS.set({})
-            try:
-                if self._caller.sign_in is not None and self._caller.sign_in.is_bare:
-                    answer = await handle_sasl_message(self._caller, self._caller.sign_in, frame)
-                    self._complete_slot(slot, len(answer).to_bytes(4) + answer)
-                    continue
-                header = header_of(frame)
-                self._caller.client_id = header.client_id
+                turn = Turn()
+
+    async def _start_request(self) -> None:
+        frame = self._frames.popleft()
+        slot = _AnswerSlot(len(frame))
+        self._slots.append(slot)
+        REASONS.set({})
+        with self._ending_on_error("its message"):
+            if self._caller.sign_in is not None and self._caller.sign_in.is_bare:
+                answer = await handle_sasl_message(self._caller, self._caller.sign_in, frame)
+                self._complete_slot(slot, len(answer).to_bytes(4) + answer)
+                return
+            header = header_of(frame)
+            self._caller.client_id = header.client_id
+            with self._ending_on_error(header):
                 await self._handle_request(slot, header, frame)
-            except (Malformed, MillpondError) as error:
-                self.end(error if header is None else f"{header}: {error}")
-                return
-            except Exception:  # a fault of ours, which must not leave the client without an answer for ever
-                _log.exception("a request of %s failed", self._caller)
-                self._link.close()
-                return
+
+    @contextmanager
+    def _ending_on_error(self, what: Header | str) -> Iterator[None]:
+        """End the connection if the block fails, so that the client does not wait for an answer for ever."""
+        try:
+            yield
+        except* (Malformed, MillpondError) as errors:
+            self._fail(f"{what}: {errors.exceptions[0]}")
+        except* Exception:  # a fault of ours
+            _log.exception("%s of %s failed", what, self._caller)
+            self._fail(f"{what}: the gateway has failed")
+
+    def _fail(self, reason: str) -> None:
+        self._has_failed = True
+        self.end(reason)
 
     async def _handle_request(self, slot: _AnswerSlot, header: Header, frame: bytes) -> None:
         if header.key == versions.KEY:
@@ -197,25 +223,34 @@ class Connection:
         if self._caller.sign_in is not None and not api.before_login:
             raise Malformed("the client has not finished signing in")
         types = types_of(header.key, header.version)
-        call = Call(self._caller, types.read(frame, header.end), header.version, types, self._loop.time())
+        request = await self._decode(slot, partial(types.read, frame, header.end))
+        call = Call(self._caller, request, header.version, types, self._loop.time())
         answer = await self._answer_or_error_response(call, api.handle(call))
         if isinstance(answer, DeferredAnswer):
             self._start_task(self._finish_deferred(slot, header, call, answer.answer), "kafka-answer")
         else:
-            self._send_answer(slot, header, call, answer)
+            await self._send_answer(slot, header, call, answer)
             if self._caller.is_refused:
-                self.end("it has failed to sign in")
+                self._fail("it has failed to sign in")
+
+    async def _decode(self, slot: _AnswerSlot, read: Callable[[int], tuple[Any, int]]) -> Any:
+        """Decode a small request at once, and a large one when it is its turn. Raises Malformed."""
+        try:
+            request, items = read(SMALL_ITEMS_MAX)
+        except TooManyItems:
+            if self._caller.must_authenticate:
+                raise
+            request, items = await self._caller.gateway.large.admit(partial(read, ITEMS_MAX))
+            slot.large_items = items
+        slot.size += items * ITEM_BYTES
+        self._count_bytes(items * ITEM_BYTES)
+        return request
 
     async def _finish_deferred(
         self, slot: _AnswerSlot, header: Header, call: Call, answer: Awaitable[Any]
     ) -> None:
-        try:
-            self._send_answer(slot, header, call, await self._answer_or_error_response(call, answer))
-        except MillpondError as error:
-            self.end(f"{header}: {error}")
-        except Exception:  # a fault of ours, which must not leave the client without an answer for ever
-            _log.exception("a request of %s failed", self._caller)
-            self._link.close()
+        with self._ending_on_error(header):
+            await self._send_answer(slot, header, call, await self._answer_or_error_response(call, answer))
 
     async def _answer_or_error_response(self, call: Call, answer: Awaitable[Any]) -> Any:
         """Await a handler's answer. An error of the cluster becomes an error response if the API has one."""
@@ -231,19 +266,21 @@ class Connection:
         """Answer ApiVersions. An unsupported version gets an error in version 0."""
         if 0 <= header.version <= versions.HIGHEST:
             types = types_of(versions.KEY, header.version)
-            types.read(frame, header.end)
+            types.read(frame, header.end, SMALL_ITEMS_MAX)
             return types, versions.api_versions(types, self._apis)
         _log.debug("%s sent %s, and is told to use an earlier one", self._caller, header)
         types = types_of(versions.KEY, 0)
         return types, versions.api_versions(types, self._apis, ErrorCode.unsupported_version)
 
-    def _send_answer(self, slot: _AnswerSlot, header: Header, call: Call, answer: Any) -> None:
+    async def _send_answer(self, slot: _AnswerSlot, header: Header, call: Call, answer: Any) -> None:
         """Log a response's errors, encode it, and send it once all earlier ones are sent."""
         if answer is None:
             self._complete_slot(slot, b"")
             return
         call.gateway.refusals.answered(str(self._caller), call.request, answer, REASONS.get())
-        self._complete_slot(slot, call.types.write(header.correlation_id, answer))
+        write = partial(call.types.write, header.correlation_id, answer)
+        is_large = call.types.part_count > SMALL_ITEMS_MAX
+        self._complete_slot(slot, await call.gateway.large.run(write) if is_large else write())
 
     def _complete_slot(self, slot: _AnswerSlot, data: bytes) -> None:
         slot.data, slot.is_done = data, True
@@ -251,6 +288,7 @@ class Connection:
         while slots and slots[0].is_done:
             first = slots.popleft()
             self._count_bytes(-first.size)
+            self._caller.gateway.large.release(first.large_items)
             if first.data:
                 self._link.write(first.data)
         if self._is_lost and self.is_idle:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar, cast
 
+from millpond_gateway.kafka.large import LargeWork
 from millpond_gateway.kafka.peers import Peers
 from millpond_gateway.kafka.refusals import RefusalLog
 from millpond_gateway.shared.cluster import Cluster
@@ -15,7 +16,8 @@ from millpond_gateway.shared.tasks import Background
 
 T = TypeVar("T")
 
-BACKLOG_BYTES_MAX: Final = 256 << 20
+BACKLOG_BYTES_MAX: Final = 96 << 20
+"""Requests in progress take up to twice their size, and a gateway should need less than 512 MiB."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,6 +92,7 @@ class Gateway:
         self.background: Final = background
         """Runs work that outlives a request, and ends when the gateway stops."""
         self.backlog: Final = Backlog()
+        self.large: Final = LargeWork()
         self.refusals: Final = RefusalLog()
         self.visited: Final = asyncio.Event()
         """Set when the first client has connected."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import logging
 from collections.abc import Iterable, Mapping
@@ -18,6 +17,7 @@ from millpond.gateways import ClusterView, TopicView, find_topic, view_of
 from millpond_gateway.kafka.calls import Call
 from millpond_gateway.kafka.gateway import Gateway
 from millpond_gateway.kafka.handlers.topic_settings import new_topic
+from millpond_gateway.kafka.large import each_of
 from millpond_gateway.kafka.peers import Peer
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
@@ -26,8 +26,6 @@ from millpond_gateway.kafka.transactions.shared import TransactionDirectory
 
 FIND_SECONDS: Final = 5.0
 """How long to ask for topics that are not known yet."""
-TOPICS_MAX: Final = 100
-"""How many unknown topics are looked up at the same time."""
 NOT_ASKED: Final = -(1 << 31)
 """The value for authorized operations that were not requested."""
 INTERNAL: Final = "__"
@@ -134,7 +132,6 @@ async def _describe_requested(
 ) -> list[Any]:
     """Describe the requested topics, which are given by name or id."""
     names = call.gateway.part(TopicIds).of(client) if call.version >= 10 else {}
-    room = asyncio.Semaphore(TOPICS_MAX)
 
     async def describe_one(each: Any) -> Any:
         topic_id = getattr(each, "topic_id", None)
@@ -146,14 +143,12 @@ async def _describe_requested(
         if (known := view_of(client).topics.get(name)) is not None:
             return _describe_topic(call, known)
         try:
-            async with room:
-                return _describe_topic(
-                    call, await _find_or_create_topic(call, client, name, may_create=may_create)
-                )
+            topic = await _find_or_create_topic(call, client, name, may_create=may_create)
+            return _describe_topic(call, topic)
         except MillpondError as error:
             return _topic_with_error(call, name, topic_id, code_of(error))
 
-    return await asyncio.gather(*(describe_one(each) for each in wanted))
+    return await each_of(describe_one, dict.fromkeys(wanted))
 
 
 async def _find_or_create_topic(

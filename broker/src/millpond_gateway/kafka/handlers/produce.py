@@ -30,7 +30,8 @@ from millpond_gateway.kafka.calls import Call, DeferredAnswer
 from millpond_gateway.kafka.gateway import Gateway
 from millpond_gateway.kafka.handlers.metadata import TopicIds
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
-from millpond_gateway.kafka.protocol.messages import NO_TIME, Malformed
+from millpond_gateway.kafka.protocol.messages import NO_TIME
+from millpond_gateway.kafka.protocol.reading import Malformed
 from millpond_gateway.kafka.protocol.records import from_kafka, header_of
 from millpond_gateway.kafka.transactions.handlers import stored_batch_identity
 from millpond_gateway.kafka.transactions.producer import Identity, Refused

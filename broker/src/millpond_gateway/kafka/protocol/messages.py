@@ -9,7 +9,7 @@ import struct
 from collections.abc import Callable
 from dataclasses import MISSING, fields
 from datetime import timedelta
-from functools import cache
+from functools import cache, partial
 from io import BytesIO
 from types import ModuleType
 from typing import Any, Final, NamedTuple, get_origin
@@ -17,23 +17,21 @@ from typing import Any, Final, NamedTuple, get_origin
 from kio.index import load_payload_module
 from kio.schema.errors import ErrorCode
 from kio.schema.index import api_key_map
-from kio.serial import entity_reader, entity_writer
-from kio.serial.errors import SerialError
+from kio.serial import entity_writer
 from kio.static.constants import EntityType
 
 from millpond_gateway.kafka.protocol.errors import explained
 from millpond_gateway.kafka.protocol.old_versions import list_offsets_v0, offset_commit_v1
+from millpond_gateway.kafka.protocol.reading import Cursor, Malformed, TooManyItems, reader_of
 
 HEADER: Final = struct.Struct(">hhih")
 """API key, version, correlation id, and the length of the client id, which is -1 for none."""
 NO_TIME: Final = timedelta(0)
 LIST_OFFSETS: Final = 2
 OFFSET_COMMIT: Final = 8
+PARTS_MAX: Final = 1 << 18
+"""The limit for the parts of one answer. A short request can ask for the same long list many times."""
 _EMPTY: Final = {"string": "", "bytes": b"", "bool": False, "records": b"", "uuid": None, "float64": 0.0}
-
-
-class Malformed(Exception):
-    """The bytes are not a valid request. The connection is closed, as Kafka does."""
 
 
 class Header(NamedTuple):
@@ -61,44 +59,50 @@ def header_of(frame: bytes) -> Header:
     return Header(key, version, correlation_id, frame[HEADER.size : end].decode("utf-8", "replace"), end)
 
 
-class Types:
-    """Reads requests and builds responses for one version of one API. Its attributes construct parts of a
-    response by class name, such as `types.MetadataResponse(…)`.
+class _Schema(NamedTuple):
+    """The classes of one version of one API."""
 
-    They take the fields of all versions, and leave out those that this one does not have.
+    request: Any
+    response: Any
+    parts: ModuleType
+
+
+class Types:
+    """Reads one request and builds its response, in one version of one API. Its attributes construct parts of
+    the response by class name, such as `types.MetadataResponse(…)`.
+
+    They take the fields of all versions, and leave out those that this one does not have. They raise
+    TooManyItems after PARTS_MAX parts.
     """
 
-    def __init__(self, key: int, version: int) -> None:
-        self._request, self._response = _schema_modules(key, version)
-        request = _top_level_class(self._request, "Request")
-        self._is_flexible = request.__flexible__
-        self._read = entity_reader(request)
-        self._kind = _top_level_class(self._response, "Response")
-        self._has_tags = self._kind.__header_schema__.__flexible__
-        self._write = entity_writer(self._kind)
+    def __init__(self, schema: _Schema) -> None:
+        self._request, self._kind, self._parts = schema
+        self.part_count = 0
+        """How many parts have been constructed."""
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
-        kind = getattr(self._response, name)
-        if not isinstance(kind, type):
-            raise AttributeError(name)  # noqa: TRY004 - that is what a missing attribute raises
-        make = _lenient_constructor(kind)
-        setattr(self, name, make)
-        return make
+        return partial(self._make, _lenient_constructor(getattr(self._parts, name)))
 
-    def read(self, frame: bytes, at: int) -> Any:
-        """Decode the request that follows the header's client id at position `at`. Raises Malformed."""
-        try:
-            if self._is_flexible:
-                at = _skip_tagged_fields(frame, at)
-            return self._read(frame, at)[0]
-        except (SerialError, ValueError, IndexError, OverflowError, struct.error) as error:
-            raise Malformed(f"no {self._kind.__name__.removesuffix('Response')} request: {error}") from None
+    def _make(self, construct: Callable[[dict[str, Any]], Any], /, **values: Any) -> Any:
+        self.part_count += 1
+        if self.part_count > PARTS_MAX:
+            raise TooManyItems(f"the answer would have more than {PARTS_MAX} items")
+        return construct(values)
+
+    def read(self, frame: bytes, at: int, items_max: int) -> tuple[Any, int]:
+        """Decode the request that follows the header's client id at position `at`, and return it with the
+        number of its items. Raises Malformed, which is TooManyItems for more than `items_max`.
+        """
+        cursor = Cursor(frame, at, items_max)
+        if self._request.__flexible__:
+            cursor.tagged_fields({}, {})  # Kafka defines none for headers
+        return reader_of(self._request)(cursor), cursor.items
 
     def write(self, correlation_id: int, answer: Any) -> bytes:
         """Encode a response as a frame with its size and correlation id."""
         buffer = BytesIO()
-        buffer.write(bytes(8) + b"\0" * self._has_tags)
-        self._write(buffer, answer)
+        buffer.write(bytes(8) + b"\0" * self._kind.__header_schema__.__flexible__)
+        entity_writer(self._kind)(buffer, answer)
         size = buffer.tell()
         buffer.seek(0)
         buffer.write(struct.pack(">ii", size - 4, correlation_id))
@@ -112,10 +116,15 @@ class Types:
         return self._kind(**values | {"error_code": code})
 
 
-@cache
 def types_of(key: int, version: int) -> Types:
-    """Return the cached `Types` for an API key and a supported version."""
-    return Types(key, version)
+    """Return the `Types` for one request with this API key and supported version."""
+    return Types(_schema_of(key, version))
+
+
+@cache
+def _schema_of(key: int, version: int) -> _Schema:
+    request, response = _schema_modules(key, version)
+    return _Schema(_top_level_class(request, "Request"), _top_level_class(response, "Response"), response)
 
 
 def _schema_modules(key: int, version: int) -> tuple[ModuleType, ModuleType]:
@@ -137,11 +146,12 @@ def _top_level_class(module: Any, suffix: str) -> Any:
     return getattr(module, name)
 
 
-def _lenient_constructor(kind: type) -> Callable[..., Any]:
+@cache
+def _lenient_constructor(kind: type) -> Callable[[dict[str, Any]], Any]:
     """Return a constructor for this class that ignores fields which the class does not have."""
     names = frozenset(field.name for field in fields(kind))
 
-    def make(**values: Any) -> Any:
+    def make(values: dict[str, Any]) -> Any:
         if values.keys() <= names:
             return kind(**values)
         if reason := values.get("error_message"):
@@ -160,25 +170,3 @@ def _empty_value(field: Any) -> Any:
         return ()
     kind = field.metadata.get("kafka_type", "")
     return NO_TIME if kind.startswith("timedelta") else _EMPTY.get(kind, 0)
-
-
-def _skip_tagged_fields(frame: bytes, at: int) -> int:
-    """Return the position after a header's tagged fields. Kafka defines none, so they are skipped."""
-    count, at = _read_varint(frame, at)
-    for _ in range(count):
-        _, at = _read_varint(frame, at)
-        size, at = _read_varint(frame, at)
-        at += size
-        if at > len(frame):
-            raise Malformed("the header is longer than the request")
-    return at
-
-
-def _read_varint(frame: bytes, at: int) -> tuple[int, int]:
-    number = 0
-    for shift in range(0, 35, 7):
-        number |= (frame[at] & 0x7F) << shift
-        at += 1
-        if frame[at - 1] < 0x80:
-            break
-    return number, at
