@@ -318,9 +318,10 @@ def test_a_version_of_apiversions_that_is_not_known_is_answered_with_the_first(c
         struct.pack(">i", 3) + b"abc",
         struct.pack(">ihhih", 10, METADATA, 1, 1, 500),
         struct.pack(">ihhihi", 14, METADATA, 1, 1, -1, 2_000_000_000),
+        struct.pack(">ihhih", 16, METADATA, 9, 1, -1) + b"\0\xff\xff\xff\xff\x0f",
         b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
     ],
-    ids=["key", "version", "negative", "large", "short", "client id", "count", "http"],
+    ids=["key", "version", "negative", "large", "short", "client id", "count", "compact count", "http"],
 )
 def test_what_is_no_request_ends_its_connection_and_nothing_else(
     gateways: tuple[str, str], client: RawClient, data: bytes

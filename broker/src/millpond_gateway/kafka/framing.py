@@ -74,11 +74,11 @@ class KafkaLink(Link):
             return
         self._partial += data
         if len(self._partial) >= self._needed_bytes:
-            self._split_requests(self._connection, bytes(self._partial))
+            self._split_requests(self._connection, memoryview(self._partial))
         else:
             self._connection.set_partial_bytes(len(self._partial))
 
-    def _split_requests(self, connection: Connection, data: bytes) -> None:
+    def _split_requests(self, connection: Connection, data: bytes | memoryview) -> None:
         """Pass on the complete requests in `data`, and keep the rest."""
         at = 0
         self._needed_bytes = 4
@@ -92,7 +92,7 @@ class KafkaLink(Link):
             if len(data) - at < 4 + size:
                 self._needed_bytes = 4 + size
                 break
-            connection.received(data[at + 4 : at + 4 + size])
+            connection.received(bytes(data[at + 4 : at + 4 + size]))
             at += 4 + size
         if self._partial or at < len(data):
             self._partial = bytearray(data[at:])

@@ -16,8 +16,8 @@ from millpond_gateway.shared.tasks import Background
 
 T = TypeVar("T")
 
-BACKLOG_BYTES_MAX: Final = 96 << 20
-"""Requests in progress take up to twice their size, and a gateway should need less than 512 MiB."""
+BACKLOG_BYTES_MAX: Final = 64 << 20
+"""With the largest batch being converted beside these requests, a gateway needs less than 512 MiB."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import chain
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
@@ -29,6 +30,8 @@ from millpond.gateways import (
 from millpond_gateway.kafka.calls import Call, DeferredAnswer
 from millpond_gateway.kafka.gateway import Gateway
 from millpond_gateway.kafka.handlers.metadata import TopicIds
+from millpond_gateway.kafka.large import Turn
+from millpond_gateway.kafka.protocol.batch_limits import LARGEST, SMALL, BatchTooLarge
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 from millpond_gateway.kafka.protocol.reading import Malformed
@@ -42,8 +45,6 @@ ANSWER_SECONDS_MAX: Final = 60.0
 NO_PRODUCER: Final = BatchProducer(-1, -1, -1)
 """The producer id, epoch and sequence of a batch that is not idempotent."""
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-LARGE_BYTES: Final = 100_000
-"""Other tasks run after a batch of this size."""
 FIND_SECONDS: Final = 2.0
 """How long to ask for a topic that is not known yet."""
 
@@ -77,24 +78,26 @@ async def produce(call: Call) -> Any:
     request = call.request
     acks = ACKS.get(request.acks)
     if acks is None:
+        refused = _Outcome(ErrorCode.invalid_required_acks)
         return _produce_response(
-            call,
-            [_repeat_outcome(call, _Outcome(ErrorCode.invalid_required_acks)) for _ in request.topic_data],
+            call, [[refused] * len(topic.partition_data) for topic in request.topic_data]
         )
     call.caller.wants_answers = acks != "none"
     client = await call.caller.cluster.client()
     writer = call.gateway.part(Writers).of(client)
     names = call.gateway.part(TopicIds).of(client) if call.version >= 13 else {}
     topics: list[list[Awaitable[Written] | _Outcome]] = []
+    turn = Turn()
     for wanted in request.topic_data:
         found = await _resolve_topic(client, wanted, names)
         topics.append([])
         for partition in wanted.partition_data:
             topics[-1].append(
-                found if isinstance(found, _Outcome) else _start_write(call, client, writer, found, partition)
+                found
+                if isinstance(found, _Outcome)
+                else await _start_write(call, client, writer, found, partition)
             )
-            if len(partition.records or b"") > LARGE_BYTES:
-                await asyncio.sleep(0)
+            await turn.give_way()
     if acks == "none":
         # With acks=0 no answer can report the error, so the connection is closed, as in Kafka.
         for outcome in chain.from_iterable(topics):
@@ -127,7 +130,7 @@ async def _resolve_topic(
         return _error_outcome(error)
 
 
-def _start_write(
+async def _start_write(
     call: Call, client: millpond.Client, writer: BatchWriter, topic: TopicView, partition: Any
 ) -> Awaitable[Written] | _Outcome:
     """Convert one partition's batch and start writing it. Returns the pending write, or the error outcome."""
@@ -143,8 +146,15 @@ def _start_write(
                 Identity(name.producer_id, name.epoch),
             )
             name = BatchProducer(*stored_batch_identity(call, client, key, identity, name.base_sequence))
-        batch = from_kafka(data, header, name, view_of(client).batch_bytes_max)
+        convert = partial(from_kafka, data, header, name, view_of(client).batch_bytes_max)
+        try:
+            batch = convert(SMALL)
+        except BatchTooLarge:
+            batch = None
+        batch = batch or await call.gateway.large.run(partial(convert, LARGEST))
         answer = writer.write(topic, partition.index, batch, ACKS[call.request.acks])
+    except BatchTooLarge as error:
+        return _Outcome(ErrorCode.message_too_large, text=str(error))
     except Refused as refused:
         return _Outcome(ErrorCode(refused.code), text="the transaction does not have this batch")
     except MillpondError as error:
@@ -192,10 +202,6 @@ def _outcome_of_write(answer: Awaitable[Written] | _Outcome) -> _Outcome:
 
 def _datetime_of(milliseconds: int | None) -> datetime | None:
     return None if milliseconds is None else EPOCH + timedelta(milliseconds=milliseconds)
-
-
-def _repeat_outcome(call: Call, outcome: _Outcome) -> list[_Outcome]:
-    return [outcome] * max(len(topic.partition_data) for topic in call.request.topic_data)
 
 
 def _produce_response(call: Call, topics: list[list[_Outcome]]) -> Any:

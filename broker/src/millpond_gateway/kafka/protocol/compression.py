@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Mapping
+from functools import partial
+from io import BytesIO
 from types import MappingProxyType
-from typing import Final
+from typing import Any, Final
 
 import cramjam
 import lz4.frame
 import zstandard
+
+from millpond_gateway.kafka.protocol.batch_limits import check_count
 
 GZIP, SNAPPY, LZ4, ZSTD = 1, 2, 3, 4
 """Kafka's numbers for the codecs."""
@@ -17,21 +21,25 @@ _GZIP_WBITS: Final = 31
 _XERIAL: Final = b"\x82SNAPPY\x00"
 """What Java's library puts before snappy, in blocks with their sizes. Others write plain snappy."""
 _XERIAL_HEAD_BYTES: Final = 16
+PIECES_MAX: Final = 4096
+"""The limit for the gzip members, LZ4 frames or snappy blocks of one batch. Each costs time, even if it is
+empty. Clients write one member or frame, or blocks of 32 KiB."""
+_STEP_BYTES: Final = 64 << 10
+"""How much is given to a decompressor at once. It copies all that it gets beyond the end of its piece."""
 
 
 class DecompressionFailed(Exception):
-    """The compressed data is invalid, or unpacks to more than the limit."""
+    """The compressed data is invalid."""
 
 
 def unpack(codec: int, block: bytes, bytes_max: int) -> bytes:
-    """Decompress a block to at most `bytes_max` bytes. Raises Damaged, and KeyError for an unknown codec."""
+    """Decompress a block of a known codec. Raises DecompressionFailed, and BatchTooLarge over `bytes_max`."""
     read = _UNPACK[codec]
     try:
         data = read(block, bytes_max)
     except (zlib.error, RuntimeError, EOFError, zstandard.ZstdError, cramjam.DecompressionError) as error:
         raise DecompressionFailed(str(error)) from None
-    if len(data) > bytes_max:
-        raise DecompressionFailed(f"more than {bytes_max} bytes")
+    check_count(len(data), bytes_max, "unpacked bytes")
     return data
 
 
@@ -40,20 +48,21 @@ def pack(codec: int, data: bytes) -> bytes:
     return _PACK[codec](data)
 
 
-def _from_gzip(block: bytes, bytes_max: int) -> bytes:
-    unpacker = zlib.decompressobj(wbits=_GZIP_WBITS)
-    data = unpacker.decompress(block, bytes_max + 1)
-    if not unpacker.eof and len(data) <= bytes_max:
-        raise DecompressionFailed("gzip without its end")
-    return data
-
-
-def _from_lz4(block: bytes, bytes_max: int) -> bytes:
-    unpacker = lz4.frame.LZ4FrameDecompressor()
-    data = bytes(unpacker.decompress(block, bytes_max + 1))
-    if not unpacker.eof and len(data) <= bytes_max:
-        raise DecompressionFailed("lz4 without its end")
-    return data
+def _from_pieces(new_unpacker: Callable[[], Any], block: bytes, bytes_max: int) -> bytes:
+    """Decompress gzip members or LZ4 frames, of which several may follow each other."""
+    data, at, pieces = BytesIO(), 0, 0
+    while at < len(block):
+        pieces += 1
+        check_count(pieces, PIECES_MAX, "compressed pieces")
+        unpacker = new_unpacker()
+        while not unpacker.eof:
+            if not (step := block[at : at + _STEP_BYTES]):
+                raise DecompressionFailed("the end is missing")
+            data.write(unpacker.decompress(step, bytes_max + 1 - data.tell()))
+            check_count(data.tell(), bytes_max, "unpacked bytes")
+            at += len(step)
+        at -= len(unpacker.unused_data or b"")
+    return data.getvalue()
 
 
 def _from_zstd(block: bytes, bytes_max: int) -> bytes:
@@ -63,28 +72,28 @@ def _from_zstd(block: bytes, bytes_max: int) -> bytes:
 
 def _from_snappy(block: bytes, bytes_max: int) -> bytes:
     if not block.startswith(_XERIAL):
-        return _from_plain_snappy(block, bytes_max)
-    parts, at = [], _XERIAL_HEAD_BYTES
+        return _from_plain_snappy(block, bytes_max, bytes_max)
+    parts, at, left = [], _XERIAL_HEAD_BYTES, bytes_max
     while at < len(block):
         size = int.from_bytes(block[at : at + 4])
         at += 4
         if at + size > len(block):
             raise DecompressionFailed("snappy without its end")
-        parts.append(_from_plain_snappy(block[at : at + size], bytes_max))
-        bytes_max -= len(parts[-1])
+        parts.append(_from_plain_snappy(block[at : at + size], bytes_max, left))
+        check_count(len(parts), PIECES_MAX, "compressed pieces")
+        left -= len(parts[-1])
         at += size
     return b"".join(parts)
 
 
-def _from_plain_snappy(block: bytes, bytes_max: int) -> bytes:
+def _from_plain_snappy(block: bytes, bytes_max: int, left: int) -> bytes:
     size = shift = 0
     for byte in block[:5]:
         size |= (byte & 0x7F) << shift
         shift += 7
         if byte < 0x80:
             break
-    if size > bytes_max:  # it would be allocated at once
-        raise DecompressionFailed(f"snappy of {size} bytes")
+    check_count(bytes_max - left + size, bytes_max, "unpacked bytes")  # it would be allocated at once
     return bytes(cramjam.snappy.decompress_raw(block))
 
 
@@ -103,7 +112,12 @@ def _to_zstd(data: bytes) -> bytes:
 
 
 _UNPACK: Final[Mapping[int, Callable[[bytes, int], bytes]]] = MappingProxyType(
-    {GZIP: _from_gzip, SNAPPY: _from_snappy, LZ4: _from_lz4, ZSTD: _from_zstd}
+    {
+        GZIP: partial(_from_pieces, partial(zlib.decompressobj, wbits=_GZIP_WBITS)),
+        SNAPPY: _from_snappy,
+        LZ4: partial(_from_pieces, lz4.frame.LZ4FrameDecompressor),
+        ZSTD: _from_zstd,
+    }
 )
 _PACK: Final[Mapping[int, Callable[[bytes], bytes]]] = MappingProxyType(
     {GZIP: _to_gzip, LZ4: _to_lz4, ZSTD: _to_zstd}

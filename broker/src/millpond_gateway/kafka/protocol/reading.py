@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from dataclasses import Field, fields, is_dataclass
+from dataclasses import Field, fields
 from datetime import timedelta
 from functools import cache, partial
 from types import NoneType, UnionType
@@ -46,9 +46,16 @@ class Cursor:
     def take(self, size: int) -> bytes:
         """Read this many bytes."""
         at, self._at = self._at, self._at + size
-        if size < 0 or self._at > len(self._data):
+        if self._at > len(self._data):
             raise Malformed(f"a field of {size} bytes does not fit into the request")
         return self._data[at : self._at]
+
+    def view(self, size: int) -> memoryview:
+        """Read this many bytes without copying them."""
+        at, self._at = self._at, self._at + size
+        if self._at > len(self._data):
+            raise Malformed(f"records of {size} bytes do not fit into the request")
+        return memoryview(self._data)[at : self._at]
 
     def number(self, layout: struct.Struct) -> Any:
         """Read a number of fixed size."""
@@ -124,7 +131,7 @@ def _field_reader(field: Field[Any], *, is_flexible: bool) -> Read:
 
 
 def _value_reader(kind: Any, field: Field[Any], *, is_flexible: bool, is_nullable: bool) -> Read:
-    if is_dataclass(kind):
+    if "kafka_type" not in field.metadata:
         assert not is_nullable, "no request that is answered has a structure that may be null"
         return reader_of(kind)
     match name := field.metadata["kafka_type"]:
@@ -132,7 +139,8 @@ def _value_reader(kind: Any, field: Field[Any], *, is_flexible: bool, is_nullabl
             return _with_length(_text, None if is_flexible else "int16", field.name, is_nullable=is_nullable)
         case "bytes" | "records":
             width = None if is_flexible else "int32"
-            return _with_length(Cursor.take, width, field.name, is_nullable=is_nullable)
+            read = Cursor.take if name == "bytes" else Cursor.view
+            return _with_length(read, width, field.name, is_nullable=is_nullable)
         case "uuid":
             return _uuid
         case "timedelta_i32":

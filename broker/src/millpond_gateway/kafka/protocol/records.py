@@ -16,7 +16,7 @@ from aiokafka.errors import CorruptRecordException
 from aiokafka.record.default_records import DefaultRecordBatch, DefaultRecordBatchBuilder
 from crc32c import crc32c
 
-from millpond.errors import CorruptBatch, InvalidRecord, RecordTooLarge, UnsupportedFormat
+from millpond.errors import CorruptBatch, InvalidRecord, UnsupportedFormat
 from millpond.gateways import (
     Attributes,
     Batch,
@@ -27,6 +27,7 @@ from millpond.gateways import (
     decode_batch,
     encode_batch,
 )
+from millpond_gateway.kafka.protocol.batch_limits import BatchLimits, check_count, check_headers
 from millpond_gateway.kafka.protocol.compression import (
     GZIP,
     LZ4,
@@ -45,10 +46,6 @@ CRC_END: Final = 21
 MAGIC: Final = 2
 CODECS: Final = 0b111
 LOG_APPEND_TIME, TRANSACTIONAL, CONTROL = 1 << 3, 1 << 4, 1 << 5
-BODY_BYTES_MAX: Final = 48 << 20
-"""The largest batch, unpacked. Its columns have to fit into what our decoders accept."""
-RECORDS_MAX: Final = 1 << 18
-"""The limit of records in a batch. Each takes some hundred bytes while it is converted, however small."""
 RECORD_BYTES_MIN: Final = 7
 """The size of a record without key and value."""
 NULL_HEADERS: Final = "kafka-null-headers"
@@ -80,10 +77,10 @@ class Header(NamedTuple):
         return bool(self.attributes & TRANSACTIONAL)
 
 
-def header_of(data: bytes) -> Header:
+def header_of(data: bytes | memoryview) -> Header:
     """Parse and validate the header of a produced batch. `data` must hold exactly one batch.
 
-    Raises CorruptBatch, InvalidRecord, RecordTooLarge and UnsupportedFormat.
+    Raises CorruptBatch, InvalidRecord and UnsupportedFormat.
     """
     if len(data) > LENGTH_END + 4 and data[16] < MAGIC:
         raise UnsupportedFormat(what=f"records of magic {data[16]}; clients since Kafka 0.11 write {MAGIC}")
@@ -101,46 +98,36 @@ def header_of(data: bytes) -> Header:
     if header.record_count < 1 or header.record_count != header.last_offset_delta + 1:
         counts = f"{header.record_count} records, last offset delta {header.last_offset_delta}"
         raise InvalidRecord(reason=counts)
-    if header.record_count > RECORDS_MAX:
-        size = header.record_count * RECORD_BYTES_MIN
-        raise RecordTooLarge(size_bytes=size, limit_bytes=RECORDS_MAX * RECORD_BYTES_MIN)
     if header.attributes & CODECS not in _CODECS:
         raise UnsupportedFormat(what=f"compression {header.attributes & CODECS}")
     return header
 
 
-def from_kafka(data: bytes, header: Header, producer: BatchProducer, bytes_max: int) -> bytes:
+def from_kafka(
+    data: bytes | memoryview, header: Header, producer: BatchProducer, bytes_max: int, limits: BatchLimits
+) -> bytes:
     """Convert a Kafka batch to the cluster's format, with this producer id, epoch and sequence. `bytes_max`:
     the largest batch that brokers accept.
 
-    Raises CorruptBatch, InvalidRecord, RecordTooLarge.
+    Raises CorruptBatch, InvalidRecord, RecordTooLarge, and BatchTooLarge.
     """
     codec = header.attributes & CODECS
-    if codec:
-        try:
-            body = unpack(codec, data[HEADER.size :], BODY_BYTES_MAX)
-        except DecompressionFailed as error:
-            raise CorruptBatch(reason=f"compressed records: {error}") from None
-        data = HEADER.pack(*header._replace(attributes=header.attributes & ~CODECS)) + body
-    if header.record_count * RECORD_BYTES_MIN > len(data):
-        raise InvalidRecord(reason=f"{header.record_count} records in {len(data)} bytes")
-    try:
-        records = list(DefaultRecordBatch(data))
-    except (CorruptRecordException, ValueError, IndexError, OverflowError) as error:
-        raise CorruptBatch(reason=f"records: {error}") from None
+    records = _records_of(data, header, limits)
     keys: Sequence[bytes | None] | None = [record.key for record in records]
     if keys is not None and keys.count(None) == len(keys):
         keys = None
     headers: Sequence[Headers] | None = None
     if any(record.headers for record in records):
+        check_count(sum(len(record.headers) for record in records), limits.headers, "headers")
         headers = [
             _from_kafka_headers(record.headers) if record.headers else _NO_HEADERS for record in records
         ]
     values = [record.value for record in records]
     times = [record.timestamp for record in records]
-    if min(times) < 0:  # old clients leave it to the broker
+    del records  # their memory is needed for the columns
+    if None in times or min(times) < 0:  # old clients leave it to the broker
         now_ms = round(1000 * time())
-        times = [each if each >= 0 else now_ms for each in times]
+        times = [now_ms if each is None or each < 0 else each for each in times]
 
     def encode_with(codec: Codec) -> bytes:
         batch = encode_batch(
@@ -158,7 +145,28 @@ def from_kafka(data: bytes, header: Header, producer: BatchProducer, bytes_max: 
     if len(found) > bytes_max and not codec:
         # Columns of very small records are larger than Kafka's, and compress well.
         found = encode_with(Codec.LZ4)
+    check_count(len(found), bytes_max, "bytes as the brokers store it (limits.batch_bytes_max)")
     return found
+
+
+def _records_of(data: bytes | memoryview, header: Header, limits: BatchLimits) -> list[Any]:
+    """Unpack and parse the records of a batch."""
+    check_count(header.record_count, limits.records, "records")
+    if codec := header.attributes & CODECS:
+        plain = HEADER.pack(*header._replace(attributes=header.attributes & ~CODECS))
+        try:
+            data = plain + unpack(codec, bytes(data[HEADER.size :]), limits.unpacked_bytes)
+        except DecompressionFailed as error:
+            raise CorruptBatch(reason=f"compressed records: {error}") from None
+    check_count(len(data) - HEADER.size, limits.unpacked_bytes, "unpacked bytes")
+    if header.record_count * RECORD_BYTES_MIN > len(data):
+        raise InvalidRecord(reason=f"{header.record_count} records in {len(data)} bytes")
+    check_headers(data, HEADER.size, header.record_count)
+    try:
+        return list(DefaultRecordBatch(data))
+    # A length near 2**63 passes the library's check of bounds, and then cannot be allocated.
+    except (CorruptRecordException, ValueError, IndexError, OverflowError, MemoryError) as error:
+        raise InvalidRecord(reason=f"the records cannot be read: {error}") from None
 
 
 def _from_kafka_headers(headers: Sequence[tuple[str, bytes | None]]) -> Headers:

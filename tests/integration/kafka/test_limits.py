@@ -1,0 +1,122 @@
+"""No request ends the gateway, fills its memory, or keeps it from serving others."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import random
+import struct
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import lz4.frame
+import pytest
+import zstandard
+from kio.schema.errors import ErrorCode
+
+from millpond_gateway.kafka.large import ITEMS_MAX
+from millpond_gateway.kafka.protocol.batch_limits import LARGEST
+from millpond_gateway.kafka.protocol.compression import GZIP, LZ4, PIECES_MAX, ZSTD
+from millpond_gateway.kafka.protocol.messages import header_of, types_of
+from tests.integration.kafka.raw import RawClient, part
+from tests.integration.kafka.samples import NOW_MS, frame_of, record, request_classes, sample, sealed, varint
+from tests.integration.kafka.test_requests import METADATA, OK, read, write
+from tests.support.gateway import running
+
+CHART_MIB = 512
+"""The memory that the Helm chart gives a gateway."""
+UNKNOWN_TAG = b"\x01\x63\x02xy"
+
+
+def decoded(frame: bytes):
+    header = header_of(frame)
+    return types_of(header.key, header.version).read(frame, header.end, ITEMS_MAX)[0]
+
+
+def test_every_request_is_read_as_it_was_written():
+    chance = random.Random(1)
+    for key, version, kind in request_classes():
+        request = sample(kind, chance, lambda _: chance.randrange(3))
+        assert decoded(frame_of(key, version, request)) == request
+
+
+def test_unknown_tagged_fields_are_skipped_in_the_header_the_request_and_its_parts():
+    header = struct.pack(">hhih", METADATA, 9, 1, -1)
+    plain, tagged = (
+        header + tags + b"\x02\x02t" + tags + b"\x01\0\0" + tags for tags in (b"\0", UNKNOWN_TAG)
+    )
+    assert decoded(tagged) == decoded(plain)
+    assert decoded(tagged).topics[0].name == "t"
+
+
+def test_damaged_requests_and_batches_are_refused_without_a_crash():
+    command = (sys.executable, "-m", "tests.integration.kafka.fuzz", "1", "10000")
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
+    assert done.returncode == 0, done.stderr
+    seen = json.loads(done.stdout)
+    assert len(seen) == 4
+    assert min(seen.values()) > 100
+
+
+@pytest.mark.parametrize(("codec", "pack"), [(GZIP, gzip.compress), (LZ4, lz4.frame.compress)])
+def test_a_batch_may_be_compressed_in_several_pieces(gateways, topic, codec, pack):
+    large = random.Random(1).randbytes(100_000)
+    with RawClient(gateways[0]) as client:
+        pieces = pack(record(0, large)) + pack(record(1, b"second"))
+        assert write(client, topic, sealed(pieces, 2, codec)).error_code is OK
+        assert read(client, topic, 0).high_watermark == 2
+        too_many = pack(record(0, b"a")) + pack(b"") * PIECES_MAX
+        assert write(client, topic, sealed(too_many, 1, codec)).error_code is ErrorCode.message_too_large
+
+
+def test_a_record_without_a_time_gets_the_time_of_its_arrival(gateways, topic, client):
+    rest = b"\0" + varint(-1 - NOW_MS) + b"\0\x01\x01\0"
+    with RawClient(gateways[0]) as raw:
+        assert write(raw, topic, sealed(varint(len(rest)) + rest, 1)).error_code is OK
+    with client.consumer(topic) as consumer:
+        assert next(iter(consumer)).timestamp > NOW_MS
+
+
+def packed(count: int, value: bytes, headers: int) -> bytes:
+    body = record(0, value, headers) * count
+    return sealed(zstandard.compress(body, 1), count, ZSTD)
+
+
+def test_the_largest_requests_of_several_clients_stay_within_the_memory_of_the_chart(kafka_cluster, topic):
+    too_large = ErrorCode.message_too_large
+    with_header, without = record(0, bytes(115), 1, b"\x04ab\x04cd"), record(0, bytes(115))
+    body = with_header * LARGEST.headers + without * (LARGEST.records - LARGEST.headers)
+    fullest = sealed(zstandard.compress(body, 1), LARGEST.records, ZSTD)
+    batches = [
+        (packed(1, b"x", 3_000_000), too_large),
+        (packed(60, bytes(10**6), 0), too_large),
+        (packed(LARGEST.records + 1, b"", 0), too_large),
+        *[(fullest, OK)] * 2,
+        *[(sealed(record(0, bytes(15 << 20)), 1), too_large)] * 8,
+    ]
+    names = tuple(part(METADATA, 4, "MetadataRequestTopic", name=topic) for _ in range(ITEMS_MAX + 1))
+    with (
+        running(kafka_cluster.bootstrap, "--kafka", "127.0.0.1:0") as gateway,
+        ThreadPoolExecutor(20) as pool,
+    ):
+
+        def produce(batch: bytes) -> ErrorCode:
+            with RawClient(gateway.ready["kafka"]) as client:
+                return write(client, topic, batch).error_code
+
+        def describe(count: int) -> list[str]:
+            with RawClient(gateway.ready["kafka"]) as client:
+                return [
+                    each.name for each in client.ask(METADATA, 4, "Metadata", topics=names[:count]).topics
+                ]
+
+        codes = pool.map(produce, [batch for batch, _ in batches])
+        assert list(pool.map(describe, [ITEMS_MAX] * 3)) == [[topic]] * 3
+        assert list(codes) == [code for _, code in batches]
+        with pytest.raises(AssertionError, match="the connection has ended"):
+            describe(ITEMS_MAX + 1)
+        assert describe(1) == [topic]
+        status = Path(f"/proc/{gateway.process.pid}/status").read_text()
+    assert int(status.partition("VmHWM:")[2].split()[0]) < CHART_MIB << 10
