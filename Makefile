@@ -137,7 +137,7 @@ deploy-check: $(VENV)/.installed-dev .tools/.installed ## the Helm chart and the
 	PATH="$(CURDIR)/.tools/bin:$$PATH" $(BIN)/python -m pytest --quiet tests/deploy
 
 kafka-check: $(VENV)/.installed-dev .kafka/.installed .kafka/kcat/.installed ## Kafka's own tools, Kafka Connect and kcat against the Kafka gateway: needs Java 17 and Maven
-	KAFKA_JARS='$(CURDIR)/.kafka' $(BIN)/python -m pytest --quiet tests/integration/kafka/test_tools.py
+	KAFKA_JARS='$(CURDIR)/.kafka' $(BIN)/python -m pytest --quiet tests/integration/kafka/test_tools.py tests/integration/kafka/test_mirror_maker.py
 
 upgrade: $(VENV)/.installed-dev ## three brokers of an earlier version, FROM=commit, get today's one by one under load, with an account of every record
 	$(BIN)/python -m tests.upgrade $(if $(FROM),--commit $(FROM))

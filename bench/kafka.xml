@@ -28,6 +28,11 @@
       <artifactId>connect-runtime</artifactId>
       <version>4.1.1</version>
     </dependency>
+    <dependency>
+      <groupId>org.apache.kafka</groupId>
+      <artifactId>connect-mirror</artifactId>
+      <version>4.1.1</version>
+    </dependency>
     <!-- As in Kafka's own distribution: the broker's errors go to its log. -->
     <dependency>
       <groupId>org.apache.logging.log4j</groupId>

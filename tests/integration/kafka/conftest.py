@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -12,6 +13,7 @@ import pytest
 
 import millpond
 import millpond.sync
+from bench.kafka import kafka
 from millpond.testing import LocalCluster
 from tests.integration.kafka.raw import RawClient
 from tests.support.awake import awake
@@ -54,6 +56,18 @@ def gateways(kafka_cluster: LocalCluster) -> Iterator[tuple[str, str]]:
         for address in addresses:
             wait_for_gateways(address, set(addresses))
         yield addresses
+
+
+@pytest.fixture(scope="session")
+def real_kafka() -> Iterator[str]:
+    """The address of a Kafka broker: the one that REAL_KAFKA names, or else a new one."""
+    if address := os.environ.get("REAL_KAFKA"):
+        yield address
+    elif "KAFKA_JARS" in os.environ:
+        with kafka("offsets.topic.num.partitions=1", "transaction.state.log.num.partitions=1") as address:
+            yield address
+    else:
+        pytest.skip("Kafka is not installed: make kafka-check")
 
 
 def wait_for_gateways(address: str, wanted: set[str], gone: frozenset[str] = frozenset()) -> None:
