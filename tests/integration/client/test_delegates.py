@@ -79,7 +79,7 @@ async def test_offsets_of_a_group_without_members_can_be_set(client, millpond_to
 
 async def test_a_delegate_needs_a_name_that_groups_can_have(client):
     with pytest.raises(InvalidGroupName):
-        group_delegate(client, "a b", on_change=lambda: None)
+        group_delegate(client, "", on_change=lambda: None)
 
 
 async def test_offsets_count_with_their_transaction(client, millpond_topic):

@@ -469,7 +469,7 @@ async def test_options_that_make_no_sense_are_refused(client: Client) -> None:
         with pytest.raises(ValueError, match="must be"):
             member(client, **wrong)
     with pytest.raises(InvalidGroupName):
-        GroupConsumer(client.connection, "t", group="a/b")
+        GroupConsumer(client.connection, "t", group="")
     for mistyped in ({"session_timeout": "10"}, {"commit_interval": None}, {"on_revoke": "print"}):
         with pytest.raises(TypeError, match=f"{next(iter(mistyped))} must be"):
             member(client, **mistyped)

@@ -3,7 +3,12 @@
 import pytest
 
 from millpond.wire.errors import InvalidGroupName, InvalidTopicName
-from millpond.wire.names import NAME_CHARACTERS_MAX, check_group_name, check_topic_name
+from millpond.wire.names import (
+    NAME_CHARACTERS_MAX,
+    check_consumer_group_name,
+    check_group_name,
+    check_topic_name,
+)
 
 LEGAL = ["a", "orders", "Orders.v2_eu-west", "0", "_one", "...", "-", "a" * NAME_CHARACTERS_MAX]
 ILLEGAL = {
@@ -43,3 +48,9 @@ def test_two_underscores_are_kept_for_internal_topics_and_mean_nothing_in_a_grou
     with pytest.raises(InvalidTopicName, match="internal"):
         check_topic_name("__offsets")
     check_group_name("__offsets")
+
+
+@pytest.mark.parametrize("name", ["", "\ud800", "é" * 16_384], ids=["empty", "half a character", "too long"])
+def test_a_consumer_group_needs_a_name_that_kafka_could_send(name: str) -> None:
+    with pytest.raises(InvalidGroupName):
+        check_consumer_group_name(name)

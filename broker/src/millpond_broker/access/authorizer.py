@@ -54,8 +54,8 @@ REFUSALS_MAX: Final = 10
 the caller chooses the resource names, so there is no limit to them.
 """
 REFUSAL_SECONDS: Final = 60.0
-NAME_CHARACTERS_MAX: Final = names.NAME_CHARACTERS_MAX + PARTY_CHARACTERS_MAX
-"""The longest name, including a tenant's prefix."""
+LOGGED_CHARACTERS_MAX: Final = 1000
+"""How much of a refused name is kept and logged."""
 OWNERS_MAX: Final = 2
 """The longest chain of owners: `x.low.dlq` belongs to `x.low`, which belongs to `x`."""
 
@@ -80,7 +80,7 @@ class RefusalLog:
     def add(self, name: str, method: str, operation: Operation, resource: Resource, reason: str) -> None:
         """Count a refusal of this principal, and log it unless that was done recently or too often."""
         self.total += 1
-        now, key, left_out = self._clock.monotonic(), (operation, str(resource)), 0
+        now, key, left_out = self._clock.monotonic(), (operation, str(resource)[:LOGGED_CHARACTERS_MAX]), 0
         its = self._known.get(name)
         if its is None or now - its.since >= REFUSAL_SECONDS:
             left_out = 0 if its is None else its.left_out
@@ -98,8 +98,8 @@ class RefusalLog:
             principal=name,
             method=method,
             operation=operation,
-            resource=str(resource),
-            reason=reason,
+            resource=key[1],
+            reason=reason[:LOGGED_CHARACTERS_MAX],
             left_out=left_out,
         )
 
@@ -148,7 +148,8 @@ class Caller:
         if (known := self._decisions.get(key)) is not None:
             return known
         found = self._permissions.decide(operation, resource)
-        if found.allowed:  # refusals are not cached: the caller can invent any number of names
+        # Refusals and long names are not cached: the caller can invent any number of names.
+        if found.allowed and len(resource.name) <= names.NAME_CHARACTERS_MAX + PARTY_CHARACTERS_MAX:
             if len(self._decisions) >= DECISIONS_MAX:
                 self._decisions.clear()
             self._decisions[key] = found
@@ -276,10 +277,10 @@ class AccessControl:
             yield "access_refused_total", {}, self._refusals.total
 
 
-def check_name_length(name: str) -> None:
+def check_name_length(name: str, characters_max: int = names.NAME_CHARACTERS_MAX) -> None:
     """Raise InvalidRequest if a name is too long. Call this before using the name."""
-    if len(name) > NAME_CHARACTERS_MAX:
-        raise InvalidRequest(reason=f"names may have up to {names.NAME_CHARACTERS_MAX} characters")
+    if len(name) > characters_max + PARTY_CHARACTERS_MAX:  # it may have a tenant's prefix
+        raise InvalidRequest(reason=f"names may have up to {characters_max} characters")
 
 
 def permission_for_topic(

@@ -7,11 +7,13 @@ for metrics and for `describe`.
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from millpond.wire.names import NAME_CHARACTERS_MAX
 from millpond_broker.core.groups.assignors import Partition
 from millpond_broker.core.groups.lag import Lag, ReadPosition
 from millpond_broker.core.groups.requests import Topics
@@ -239,16 +241,26 @@ class LagMonitor:
         for each in self._measured:
             if not each.is_current():
                 continue
-            labels = {"group": each.name}
+            label = label_of(each.name)
+            labels = {"group": label}
             stuck = self._stuck.of(each.name) & each.group.members.keys()
             yield "group_members", labels, len(each.group.members)
             yield "group_members_stuck", labels, len(stuck)
             yield "group_reassignments_total", labels, each.coordinator.reassignments.counts.get(each.name, 0)
             for (topic_id, number), lag in each.lags.items():
                 if topic_id in by_id:
-                    labels = {"group": each.name, "topic": by_id[topic_id][0], "partition": str(number)}
+                    labels = {"group": label, "topic": by_id[topic_id][0], "partition": str(number)}
                     yield "group_lag_records", labels, lag.records
                     yield "group_lag_seconds", labels, lag.seconds(now_ms)
+
+
+def label_of(group: str) -> str:
+    """Return a group's name for metrics, which repeat it for each partition. A long one is cut and gets a
+    digest, which makes it longer than any name that stays whole.
+    """
+    if len(group) <= NAME_CHARACTERS_MAX:
+        return group
+    return f"{group[:NAME_CHARACTERS_MAX]}~{hashlib.sha256(group.encode()).hexdigest()[:32]}"
 
 
 def _read_positions(group: Group, topics: Topics) -> dict[Partition, int]:

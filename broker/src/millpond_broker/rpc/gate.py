@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import Forbidden, UnknownTopic
+from millpond.wire.names import CONSUMER_GROUP_BYTES_MAX
 from millpond_broker.access.authorizer import (
     AccessControl,
     Caller,
@@ -307,7 +308,7 @@ def _required_permissions(
         return
     for value in field_values(request, need.field):
         if need.kind is Kind.GROUP:
-            check_name_length(str(value))
+            check_name_length(str(value), CONSUMER_GROUP_BYTES_MAX)
             yield need.operation, Resource(Kind.GROUP, str(value))
             continue
         if isinstance(value, str):

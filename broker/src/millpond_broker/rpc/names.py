@@ -80,23 +80,28 @@ def has_names(message: Message) -> bool:
 
 
 def add_prefix(message: Message, prefix: str) -> None:
-    """Add the tenant's prefix to every name in a request. Empty and internal names stay unchanged."""
-    _map_names(message, lambda name: f"{prefix}{name}" if name and not name.startswith(INTERNAL) else name)
+    """Add the tenant's prefix to every name in a request, except empty ones and those of internal topics."""
+
+    def with_prefix(field: str, name: str) -> str:
+        is_internal = name.startswith(INTERNAL) and field not in ("group", "groups")
+        return f"{prefix}{name}" if name and not is_internal else name
+
+    _map_names(message, with_prefix)
 
 
 def remove_prefix(message: Message, prefix: str) -> None:
     """Remove the tenant's prefix from every name in a response."""
-    _map_names(message, lambda name: name.removeprefix(prefix))
+    _map_names(message, lambda _, name: name.removeprefix(prefix))
 
 
-def _map_names(message: Message, to: Callable[[str], str]) -> None:
+def _map_names(message: Message, to: Callable[[str, str], str]) -> None:
     for field, plan in _name_fields(message.DESCRIPTOR):
         found: Any = getattr(message, field.name)
         if plan is None:
             if isinstance(found, str):
-                setattr(message, field.name, to(found))
+                setattr(message, field.name, to(field.name, found))
             else:
-                found[:] = [to(name) for name in found]
+                found[:] = [to(field.name, name) for name in found]
         elif not isinstance(found, Message):
             for each in found:
                 _map_names(each, to)

@@ -8,6 +8,7 @@ import re
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import unquote
 
 import msgspec
 from starlette.applications import Starlette
@@ -84,7 +85,19 @@ class _AnyTextConvertor(Convertor[str]):
         return value
 
 
+class _SegmentConvertor(_AnyTextConvertor):
+    """A path converter that decodes one segment of a path that was routed as it was sent."""
+
+    regex = "[^/]+"
+
+    def convert(self, value: str) -> str:
+        return unquote(value)
+
+
 register_url_convertor("text", _AnyTextConvertor())
+register_url_convertor("segment", _SegmentConvertor())
+GROUPS: Final = "/v1/groups/"
+"""Paths below this are routed before they are decoded, since a group's name may have slashes."""
 
 
 class _NoParameters(msgspec.Struct, forbid_unknown_fields=True):
@@ -104,6 +117,8 @@ class _DirectDispatch:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         endpoint = self._endpoints.get((scope.get("method", ""), scope.get("path", "")))
         if endpoint is None:
+            if scope.get("path", "").startswith(GROUPS):
+                scope["path"] = scope["raw_path"].partition(b"?")[0].decode(errors="replace")
             await self._app(scope, receive, send)
             return
         request = Request(scope, receive, send)
@@ -124,9 +139,8 @@ def make_app(gateways: Gateways, callers: Callers) -> ASGIApp:
     endpoints = {
         path: _make_endpoint(gateways, callers, bodies, methods) for path, methods in by_path.items()
     }
-    # An id may have slashes, and even lines.
     routes: list[BaseRoute] = [
-        Route(path.replace("/{id}", "/{id:text}"), endpoint, methods=list(by_path[path]))
+        Route(_with_convertors(path), endpoint, methods=list(by_path[path]))
         for path, endpoint in endpoints.items()
     ]
     direct = {
@@ -160,6 +174,11 @@ def make_app(gateways: Gateways, callers: Callers) -> ASGIApp:
         exception_handlers={HTTPException: _no_route_response, Exception: _internal_error_response},
     )
     return _DirectDispatch(app, direct)
+
+
+def _with_convertors(path: str) -> str:
+    """Return an operation's path as a route. Ids and names of groups may have slashes, and even lines."""
+    return path.replace("}", ":segment}") if path.startswith(GROUPS) else path.replace("/{id}", "/{id:text}")
 
 
 def _make_endpoint(

@@ -20,7 +20,7 @@ from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, chec
 from millpond._transport.connection import Connection
 from millpond._transport.retry import Retry
 from millpond.wire.errors import GroupNotEmpty, InvalidRequest
-from millpond.wire.names import check_group_name
+from millpond.wire.names import check_consumer_group_name
 from millpond.wire.record import TopicPartition
 
 SHIFT_MAX: Final = 1 << 62
@@ -207,7 +207,7 @@ class GroupAdmin:
         await self._ask_coordinator("Delete", group, self._connection.deadline(timeout))
 
     async def _ask_coordinator(self, kind: str, group: str, deadline: Deadline) -> Any:
-        check_group_name(group)
+        check_consumer_group_name(group)
         request = calls.group_request(kind, group)
         return await calls.ask_coordinator(self._connection, f"{kind}Group", group, request, deadline)
 

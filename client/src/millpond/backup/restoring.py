@@ -358,7 +358,7 @@ class _RestoreRun:
                     raise GroupNotEmpty(group=listing.group, members=f"{listing.members} of them")
                 del positions[listing.group]
                 self._notes.append(
-                    f"the group {listing.group} has members, and gets no offsets in the new topic"
+                    f"the group {listing.group!r} has members, and gets no offsets in the new topic"
                 )
 
     async def _check_schemas(self, topics: Sequence[str]) -> None:

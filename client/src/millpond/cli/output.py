@@ -45,7 +45,12 @@ def _cell_text(cell: object) -> str:
         return "yes" if cell else "no"
     if isinstance(cell, list | tuple):
         return ",".join(map(str, cell)) or "-"
-    return str(cell) or "-"
+    return printable(str(cell)) or "-"
+
+
+def printable(text: str) -> str:
+    """Escape what would break a line or steer the terminal. Others choose some names, such as a group's."""
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
 
 
 def say(message: str) -> None:

@@ -8,7 +8,9 @@ from typing import Final
 from millpond.wire.errors import InvalidGroupName, InvalidTopicName
 
 NAME_CHARACTERS_MAX: Final = 249
-"""The longest name of a topic or group. It is Kafka's limit, which tools and users expect."""
+"""The longest name of a topic or work queue. It is Kafka's limit, which tools and users expect."""
+CONSUMER_GROUP_BYTES_MAX: Final = 32_767
+"""The longest name of a consumer group in UTF-8, which is the longest string of Kafka's protocol."""
 
 _LEGAL: Final = re.compile(r"[a-zA-Z0-9._-]+", re.ASCII)
 
@@ -34,7 +36,25 @@ def check_topic_name(topic: str) -> None:
         raise InvalidTopicName(topic=topic, reason=reason)
 
 
+def is_plain_name(name: str) -> bool:
+    """Whether `name` has only what a topic's name may have, and so is safe in paths and in ASCII."""
+    return _why_illegal(name) is None
+
+
 def check_group_name(group: str) -> None:
-    """Raise InvalidGroupName unless `group` can name a consumer group."""
+    """Raise InvalidGroupName unless `group` can name a work queue, or a group of an embedded queue."""
     if reason := _why_illegal(group):
         raise InvalidGroupName(group=group, reason=reason)
+
+
+def check_consumer_group_name(group: str) -> None:
+    """Raise InvalidGroupName unless `group` can name a consumer group of a cluster: any text, as in Kafka."""
+    try:
+        size = len(group.encode())
+    except UnicodeEncodeError:
+        raise InvalidGroupName(group=group, reason="is not valid Unicode") from None
+    if not size:
+        raise InvalidGroupName(group=group, reason="is empty")
+    if size > CONSUMER_GROUP_BYTES_MAX:
+        reason = f"is {size} bytes long; {CONSUMER_GROUP_BYTES_MAX} are allowed"
+        raise InvalidGroupName(group=group[:NAME_CHARACTERS_MAX], reason=reason)

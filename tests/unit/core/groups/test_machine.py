@@ -33,7 +33,7 @@ from millpond_broker.core.groups.requests import (
     ResetPositions,
 )
 from millpond_broker.core.groups.state import Position
-from millpond_broker.core.metadata.commands import LONG_NOTES_LEVEL
+from millpond_broker.core.metadata.commands import GROUP_NAMES_LEVEL, LONG_NOTES_LEVEL
 from tests.support.fakes.group_host import Host, remade, topics
 
 DAY_MS = 24 * 3600 * 1000
@@ -111,7 +111,16 @@ def test_a_member_that_cannot_be_served_is_refused_and_leaves_no_trace(wrong):
 
 def test_the_name_of_a_group_is_checked():
     with pytest.raises(InvalidGroupName):
-        Host().join("a", group="no/slash")
+        Host().join("a", group="")
+    with pytest.raises(InvalidGroupName):
+        Host().ask(ClaimName("no/slash", "workers"))
+
+
+def test_a_name_that_older_brokers_refuse_waits_for_its_feature_level():
+    def level(name):
+        return CODEC.level_of(Host().machine.decide(Join(name, "a", ("t",)), 0).events)
+
+    assert [level(name) for name in ("billing", "a/b", "a" * 250)] == [0, *[GROUP_NAMES_LEVEL] * 2]
 
 
 def test_a_group_has_a_limited_number_of_members(monkeypatch):

@@ -13,6 +13,7 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from millpond.wire.errors import InvalidConfig, InvalidRequest
+from millpond.wire.names import CONSUMER_GROUP_BYTES_MAX
 from millpond_broker.core.access.limits import why_invalid_limit
 from millpond_broker.core.access.rules import (
     EVERYBODY,
@@ -44,15 +45,20 @@ _PARTY: Final = re.compile(rf"(?:role|tenant):[a-zA-Z0-9_-]{{1,{PARTY_CHARACTERS
 _NAME: Final = re.compile(r"[a-zA-Z0-9._-]{0,249}\*?", re.ASCII)
 
 
-def with_rules(rights: Rights, added: Iterable[Rule], removed: Iterable[Rule]) -> Rights:
-    """Return the rights with rules added and removed. Removing an absent rule raises InvalidRequest."""
+def with_rules(
+    rights: Rights, added: Iterable[Rule], removed: Iterable[Rule], *, any_group_name: bool = True
+) -> Rights:
+    """Return the rights with rules added and removed. Removing an absent rule raises InvalidRequest.
+
+    `any_group_name`: whether the feature level lets any text name a group.
+    """
     rules = set(rights.rules)
     for rule in removed:
         if rule not in rules:
             raise InvalidRequest(reason=f"there is no rule {str(rule)!r}")
         rules.remove(rule)
     for rule in added:
-        check_rule(rule)
+        check_rule(rule, any_group_name=any_group_name)
         _check_within_tenant(rights, rule)
         rules.add(rule)
     if len(rules) > RULES_MAX:
@@ -145,7 +151,7 @@ def parse_rule(subject: str, operation: str, kind: str, name: str) -> Rule:
     return Rule(subject, Operation(operation), Kind(kind), name)
 
 
-def check_rule(rule: Rule) -> None:
+def check_rule(rule: Rule, *, any_group_name: bool = True) -> None:
     """Raise InvalidRequest unless the rule is well-formed."""
     subject, _, kind, name = rule
     if subject != EVERYBODY and not _PARTY.fullmatch(subject):
@@ -153,6 +159,9 @@ def check_rule(rule: Rule) -> None:
     if kind is Kind.CLUSTER:
         if name or rule.operation is Operation.WRITE:
             raise InvalidRequest(reason="the cluster has no name, and can be read and administered")
+    elif kind is Kind.GROUP and any_group_name:
+        if not 0 < len(name.encode()) <= CONSUMER_GROUP_BYTES_MAX:
+            raise InvalidRequest(reason=f"the name of a group has 1 to {CONSUMER_GROUP_BYTES_MAX} bytes")
     elif not name or not _NAME.fullmatch(name):
         raise InvalidRequest(reason=f"{name!r} is not the name of a {kind}, or its beginning and *")
 

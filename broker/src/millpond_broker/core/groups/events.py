@@ -9,9 +9,11 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from millpond.wire.names import is_plain_name
 from millpond_broker.core.coordination import Event, EventCodec
 from millpond_broker.core.metadata.commands import (
     GROUP_BEGINNINGS_LEVEL,
+    GROUP_NAMES_LEVEL,
     LONG_NOTES_LEVEL,
     TRANSACTIONS_LEVEL,
 )
@@ -171,6 +173,8 @@ class EpochReached(NamedTuple):
 def _level_of_fields(event: Event) -> int:
     if isinstance(event, Committed | Staged) and max(map(len, event.notes)) > SHORT_NOTE_CHARACTERS_MAX:
         return LONG_NOTES_LEVEL
+    if isinstance(event, GroupCreated) and not is_plain_name(event.group):
+        return GROUP_NAMES_LEVEL
     return 0
 
 

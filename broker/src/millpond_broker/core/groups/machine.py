@@ -16,7 +16,7 @@ from millpond.wire.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from millpond.wire.names import check_group_name
+from millpond.wire.names import check_consumer_group_name, check_group_name
 from millpond_broker.core.coordination import Decision, Event
 from millpond_broker.core.groups import events as e
 from millpond_broker.core.groups import requests as r
@@ -202,7 +202,7 @@ class GroupMachine:
 
     def _claim_name(self, request: r.ClaimName, now_ms: int) -> Decision:
         name, kind = request
-        check_group_name(name)
+        (check_consumer_group_name if kind == CONSUMERS else check_group_name)(name)
         if kind not in (CONSUMERS, WORKERS):
             raise InvalidRequest(reason=f"the kind of a group must be {CONSUMERS} or {WORKERS}, not {kind!r}")
         group = self.state.groups.get(name)

@@ -28,7 +28,7 @@ next one. What each level adds:
 - 8: brokers can leave, be forgotten, and return with an empty disk; they compare clocks and lend each other
   batches; scheduled messages have owners; a principal's rights end when it leaves its tenant.
 - 9: topics choose the hash of their keys, and have notes;
-  notes beside offsets have up to 4,096 characters.
+  notes beside offsets have up to 4,096 characters; any text can name a consumer group.
 """
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
@@ -98,6 +98,10 @@ brokers could not hold them.
 """
 KEY_HASH_LEVEL: Final = 9
 """The feature level from which topics choose the hash of their keys, and can have notes."""
+GROUP_NAMES_LEVEL: Final = 9
+"""The feature level from which any text can name a consumer group, in rules too: older brokers would refuse
+its members.
+"""
 
 Pairs = tuple[tuple[str, str], ...]
 """Settings as pairs of key and text, with unique keys."""

@@ -8,6 +8,7 @@ from dataclasses import replace
 from millpond_broker.core.access import changes
 from millpond_broker.core.access.rules import TENANT, Rights, Rule
 from millpond_broker.core.metadata.commands import (
+    GROUP_NAMES_LEVEL,
     OWN_RIGHTS_LEVEL,
     ChangeMembers,
     ChangeQuota,
@@ -22,7 +23,10 @@ from millpond_broker.core.metadata.results import Applied
 def change_rules(image: MetadataImage, _index: int, command: ChangeRules) -> tuple[MetadataImage, Applied]:
     """Add and remove rules, all or none."""
     rights = changes.with_rules(
-        image.access.rights, _parse_rules(command.added), _parse_rules(command.removed)
+        image.access.rights,
+        _parse_rules(command.added),
+        _parse_rules(command.removed),
+        any_group_name=image.feature_level >= GROUP_NAMES_LEVEL,
     )
     return _with_rights(image, rights, removes=bool(command.removed)), Applied()
 

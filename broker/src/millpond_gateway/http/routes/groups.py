@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 from typing import Annotated, Any, Literal
+from urllib.parse import quote
 
 import msgspec
 
@@ -13,7 +14,7 @@ from millpond_gateway.http.operations import Call, Count, Offset, Operation, Tim
 from millpond_gateway.http.pages import Next, Page, page_of
 from millpond_gateway.http.values import Message, message_of
 
-GroupName = Annotated[str, msgspec.Meta(max_length=249, examples=["billing"])]
+GroupName = Annotated[str, msgspec.Meta(max_length=32_767, examples=["billing"])]
 Silence = Annotated[
     float,
     msgspec.Meta(ge=1, le=1800, description="The member leaves after this many seconds without a request."),
@@ -119,7 +120,7 @@ def _membership_response(member: Member, group: str) -> Membership:
         assigned_partitions=[
             Assigned(topic=topic, partition=number) for topic, number in member.consumer.assignment
         ],
-        poll=f"/v1/groups/{group}/members/{member.id}/poll",
+        poll=f"/v1/groups/{quote(group, safe='')}/members/{member.id}/poll",
     )
 
 

@@ -95,7 +95,7 @@ def within(
             key = TopicPartition(position.topic, position.partition)
             if position.next_offset > (end := ends[key]):
                 if key not in cut_short:
-                    note(f"{position.topic}-{position.partition} has lost records that {group} had read")
+                    note(f"{position.topic}-{position.partition} has lost records that {group!r} had read")
                 found[at] = position._replace(next_offset=end)
         if found:
             yield group, tuple(found)

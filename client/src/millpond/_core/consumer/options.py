@@ -11,7 +11,7 @@ from millpond._core.consumer.subscription import Start, Subscription
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.timestamps import check_number, milliseconds
 from millpond.wire.errors import InvalidConfig
-from millpond.wire.names import check_group_name
+from millpond.wire.names import check_consumer_group_name
 
 ASSIGNORS: Final = ("balanced", "range", "round-robin")
 SESSION_SECONDS_MIN: Final = 1.0
@@ -94,7 +94,7 @@ def check_group(group: str, commit: str, assignor: str, partitions: Sequence[int
     """Validate the group options. Raises TypeError, ValueError, InvalidGroupName and InvalidConfig."""
     if not isinstance(group, str):
         raise TypeError(f"group must be a str, not {type(group).__name__}")
-    check_group_name(group)
+    check_consumer_group_name(group)
     if commit not in ("auto", "manual"):
         raise ValueError(f"commit must be 'auto' or 'manual', not {commit!r}")
     if assignor not in ASSIGNORS:

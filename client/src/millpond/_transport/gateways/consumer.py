@@ -39,7 +39,7 @@ from millpond._transport.consumer.membership import Membership, group_offsets, p
 from millpond._transport.opening import Openable
 from millpond.v1 import groups_pb2
 from millpond.wire.errors import CommitFenced, MillpondError, OperationTimeout, UnknownGroup, UnknownMember
-from millpond.wire.names import check_group_name
+from millpond.wire.names import check_consumer_group_name
 from millpond.wire.record import TopicPartition
 
 NO_TOPIC: Final = "(?!)"
@@ -78,7 +78,7 @@ class GroupDelegate(Openable):
         assignor: str = "balanced",
     ) -> None:
         """See `millpond.gateways.group_delegate`. Raises InvalidGroupName."""
-        check_group_name(group)
+        check_consumer_group_name(group)
         self.group: Final = group
         self.is_fenced = False
         """The group has dropped this delegate since the flag was cleared. Others may read what it held."""
@@ -326,7 +326,7 @@ async def committed_offsets(
     connection: Connection, group: str, *, timeout: float | None = None
 ) -> dict[TopicPartition, GroupOffset] | None:
     """Return all committed offsets of a group, or None if there is no such group."""
-    check_group_name(group)
+    check_consumer_group_name(group)
     request = calls.group_request("Describe", group)
     try:
         found = await calls.ask_coordinator(
@@ -353,7 +353,7 @@ async def set_offsets(
 
     Raises GroupNotEmpty, UnknownTopic and UnknownPartition. It takes the right to administer the group.
     """
-    check_group_name(group)
+    check_consumer_group_name(group)
     deadline: Deadline = connection.deadline(timeout)
     for topic in {key.topic for key in offsets}:
         await connection.topic(topic, deadline)

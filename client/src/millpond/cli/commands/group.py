@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 
 from millpond.cli.app import CommandGroup
-from millpond.cli.output import counted, print_table, say
+from millpond.cli.output import counted, print_table, printable, say
 from millpond.cli.session import CommonOptions, common, with_client
 from millpond.cli.values import TIMES, as_time, position
 
@@ -79,7 +79,7 @@ def describe(common: CommonOptions, group: str) -> None:
     if common.as_objects:
         common.print_object(found.as_dict())
         return
-    print(f"{found.group}: {found.state}, {counted(len(found.members), 'member')}")
+    print(f"{printable(found.group)}: {found.state}, {counted(len(found.members), 'member')}")
     readers = {key: member for member in found.members for key in member.partitions}
     rows: list[tuple[object, ...]] = []
     for each in found.offsets:
@@ -171,4 +171,4 @@ def delete(common: CommonOptions, group: str) -> None:
     if common.as_objects:
         common.print_object({"group": group, "deleted": True})
     else:
-        print(f"deleted group {group}")
+        print(f"deleted group {printable(group)}")

@@ -22,7 +22,7 @@ class UnknownMember(MillpondError, code=ErrorCode.UNKNOWN_MEMBER, status="NOT_FO
 
 
 class InvalidGroupName(MillpondError, code=ErrorCode.INVALID_GROUP_NAME, status="INVALID_ARGUMENT"):
-    """The group name is not 1 to 249 of the characters a-z, A-Z, 0-9, `.`, `_` and `-`."""
+    """The group name is empty or too long, or a queue's has characters other than a-z A-Z 0-9 . _ -."""
 
     group: str
     reason: str
