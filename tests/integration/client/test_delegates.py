@@ -127,3 +127,23 @@ async def test_a_delegate_goes_on_for_another_one_by_its_id(client, millpond_top
         await changes.until(lambda: second.held == set(ours))
         assert second.epoch >= first.epoch
         assert not await second.commit({ours[0]: GroupOffset(0)})
+
+
+async def test_a_delegate_commits_in_topics_to_which_nobody_subscribes(client, millpond_topic):
+    (read,), (other,) = [await partitions(client, f"{millpond_topic}{end}", 1) for end in ("", "-other")]
+    changes = Changes()
+    transaction = transaction_delegate(client, millpond_topic, 60_000)
+    async with group_delegate(client, millpond_topic, on_change=changes, topics=[read.topic]) as delegate:
+        await changes.until(lambda: delegate.held)
+        first = {read: GroupOffset(1), other: GroupOffset(7)}
+        assert not await delegate.commit(first)
+        second = {read: GroupOffset(2), other: GroupOffset(8)}
+        for is_committed, expected in ((False, first), (True, second)):
+            name = transaction.name or await transaction.take()
+            assert await delegate.commit_in_transaction(*name, second)
+            await transaction.end([], [millpond_topic], commit=is_committed)
+            assert await delegate.committed([read, other]) == expected
+        async with group_delegate(client, millpond_topic, on_change=changes, topics=[other.topic]):
+            assert await delegate.commit(first) == {other}, "now another member reads it"
+            assert not await delegate.commit_in_transaction(*transaction.name, first)
+        assert delegate.held == {read}

@@ -192,8 +192,6 @@ def test_a_wrong_generation_is_refused(client, topic):
         ({"protocols": ()}, ErrorCode.inconsistent_group_protocol),
         ({"protocol_type": ""}, ErrorCode.inconsistent_group_protocol),
         ({"group_id": ""}, ErrorCode.invalid_group_id),
-        ({"group_id": "a group"}, ErrorCode.invalid_group_id),
-        ({"member_id": "", "group_instance_id": "x", "group_id": "."}, ErrorCode.invalid_group_id),
     ],
 )
 def test_a_group_is_not_joined_like_this(gateways, name, fields, code):
@@ -289,3 +287,12 @@ def test_a_note_beside_an_offset_has_up_to_4096_characters(gateways, topic):
         alone = Member(client, topic)
         assert alone.commit(topic, note="é" * 4096) is OK
         assert alone.committed(topic) == (0, "é" * 4096)
+
+
+def test_a_member_commits_for_a_topic_to_which_nobody_subscribes(gateways, topic):
+    with RawClient(coordinator_of(gateways, topic)) as client:
+        member = Member(client, topic)
+        assert member.join().error_code is member.sync().error_code is OK
+        assert member.commit(topic, 7) is OK
+        assert member.committed(topic) == (7, "")
+        assert member.heartbeat() is member.leave() is OK

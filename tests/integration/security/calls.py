@@ -159,6 +159,9 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     "GroupService/CommitInTransaction": lambda _: groups_pb2.CommitInTransactionRequest(
         group=GROUP, member_id="m"
     ),
+    "GroupService/CommitUnsubscribed": lambda made: groups_pb2.CommitUnsubscribedRequest(
+        group=GROUP, member_id="m", offsets=[groups_pb2.GroupOffset(topic_id=made.topic_id)]
+    ),
     "GroupService/ListGroups": lambda _: groups_pb2.ListGroupsRequest(),
     "GroupService/DescribeGroup": lambda _: groups_pb2.DescribeGroupRequest(group=GROUP),
     "GroupService/ResetOffsets": lambda _: groups_pb2.ResetOffsetsRequest(group=GROUP),

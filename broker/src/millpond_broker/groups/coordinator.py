@@ -28,6 +28,7 @@ from millpond_broker.core.groups.machine import GroupMachine
 from millpond_broker.core.groups.requests import (
     ClaimName,
     Commit,
+    CommitUnsubscribed,
     ExpireGroups,
     GroupSummary,
     Leave,
@@ -162,7 +163,7 @@ class GroupCoordinator:
         self._store_commits()
         self.host.serve([Call(caller, request)])
         self.reassignments.update(getattr(request, "group", ""))
-        if isinstance(request, ResetPositions):
+        if isinstance(request, ResetPositions | CommitUnsubscribed):
             self._due.add(request.group)  # the group may not have read these topics before
         self._is_due.set()
 

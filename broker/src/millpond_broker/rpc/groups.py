@@ -38,6 +38,7 @@ class GroupService:
         return {
             "Join": bidi(self._join),
             "CommitInTransaction": unary(pb.CommitInTransactionRequest, self._commit_in_transaction),
+            "CommitUnsubscribed": unary(pb.CommitUnsubscribedRequest, self._commit_unsubscribed),
             "ListGroups": unary(pb.ListGroupsRequest, self._list),
             "DescribeGroup": unary(pb.DescribeGroupRequest, self._describe),
             "ResetOffsets": unary(pb.ResetOffsetsRequest, self._reset),
@@ -67,6 +68,15 @@ class GroupService:
         )
         refused = await self._broker.groups().ask(request.group, staged)
         return pb.CommitOffsetsResult(fenced=_topic_partitions(refused))
+
+    async def _commit_unsubscribed(self, request: pb.CommitUnsubscribedRequest) -> pb.CommitOffsetsResult:
+        groups, transaction = self._broker.groups(), None
+        if request.HasField("producer_id"):
+            transaction = Transaction(request.producer_id, request.producer_epoch)
+        commit = r.CommitUnsubscribed(
+            request.group, request.member_id, _positions(request.offsets), groups.topics(), transaction
+        )
+        return pb.CommitOffsetsResult(fenced=_topic_partitions(await groups.ask(request.group, commit)))
 
     # --- administrators -------------------------------------------------------------------------------
 

@@ -24,6 +24,7 @@ NAMES: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "ChangeSchemaSettingsRequest": ("subject",),
         "CheckSchemaRequest": ("subject",),
         "CommitInTransactionRequest": ("group",),
+        "CommitUnsubscribedRequest": ("group",),
         "CreateTopicRequest": ("name", "companion_of"),
         "DeleteGroupRequest": ("group",),
         "DeleteQueueRequest": ("topic", "group"),

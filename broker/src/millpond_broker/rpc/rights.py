@@ -106,6 +106,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "AccessService/DeleteUser": _ADMINISTRATOR,
         "GroupService/Join": MethodRights((_group(_READ, "join.group"), _topic(_READ, "join.topics"))),
         "GroupService/CommitInTransaction": MethodRights((_group(_READ),)),
+        "GroupService/CommitUnsubscribed": MethodRights((_group(_READ), _topic(_READ, "offsets.topic_id"))),
         "GroupService/ListGroups": MethodRights(note=_FILTERED_NOTE),
         "GroupService/DescribeGroup": MethodRights((_group(_DESCRIBE),)),
         "GroupService/ResetOffsets": MethodRights((_group(_ADMINISTER),)),

@@ -143,6 +143,20 @@ class CommitInTransactionRequest(_message.Message):
     producer_epoch: int
     def __init__(self, group: _Optional[str] = ..., member_id: _Optional[str] = ..., commit: _Optional[_Union[CommitOffsets, _Mapping]] = ..., producer_id: _Optional[int] = ..., producer_epoch: _Optional[int] = ...) -> None: ...
 
+class CommitUnsubscribedRequest(_message.Message):
+    __slots__ = ("group", "member_id", "offsets", "producer_id", "producer_epoch")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    PRODUCER_ID_FIELD_NUMBER: _ClassVar[int]
+    PRODUCER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    member_id: str
+    offsets: _containers.RepeatedCompositeFieldContainer[GroupOffset]
+    producer_id: int
+    producer_epoch: int
+    def __init__(self, group: _Optional[str] = ..., member_id: _Optional[str] = ..., offsets: _Optional[_Iterable[_Union[GroupOffset, _Mapping]]] = ..., producer_id: _Optional[int] = ..., producer_epoch: _Optional[int] = ...) -> None: ...
+
 class CommitOffsetsResult(_message.Message):
     __slots__ = ("fenced", "is_renewed")
     FENCED_FIELD_NUMBER: _ClassVar[int]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, ClassVar, Final
 
 from millpond.wire.errors import (
@@ -32,6 +32,7 @@ from millpond_broker.core.groups.state import (
     committed_events,
     staged_events,
 )
+from millpond_broker.core.transactions.log import Transaction
 
 MEMBERS_MAX: Final = 1000
 """The maximum number of members in one group. Members beyond the number of partitions have nothing to read.
@@ -150,12 +151,22 @@ class GroupMachine:
         )
         if refused:
             return Decision(reply=refused)
-        events = [
-            event
-            for topic_id, rows in _by_topic(request.positions).items()
-            for event in staged_events(request.group, request.transaction, request.member, topic_id, rows)
-        ]
-        return Decision(events, reply=())
+        return Decision(_stage_events(request, request.transaction), reply=())
+
+    def _commit_unsubscribed(self, request: r.CommitUnsubscribed, _now_ms: int) -> Decision:
+        group = self._group_with_member(request.group, request.member)
+        _check_partitions(group, request.positions, request.topics)
+        _check_positions(request.positions)
+        subscribed = {topic for member in group.members.values() for topic in group.topics_of(member)}
+        stored = {
+            partition: position
+            for partition, position in request.positions.items()
+            if partition not in group.held and request.topics.by_id[partition[0]][0] not in subscribed
+        }
+        refused = tuple(partition for partition in request.positions if partition not in stored)
+        if request.transaction is None:
+            return Decision(_commit_events(request.group, stored, request.topics.version), reply=refused)
+        return Decision(() if refused else _stage_events(request, request.transaction), reply=refused)
 
     def _end_staged(self, request: r.EndStaged, _now_ms: int) -> Decision:
         group = self.state.groups.get(request.group)
@@ -220,14 +231,7 @@ class GroupMachine:
     def _reset_positions(self, request: r.ResetPositions, _now_ms: int) -> Decision:
         group = self._group_without_members(request.group)
         topics = request.topics
-        if topics.version < group.metadata_version:
-            raise BrokerNotReady(reason="its metadata are older than the group's")
-        for topic_id, number in request.positions:
-            name, partitions = topics.by_id.get(topic_id, ("", 0))
-            if not name:
-                raise UnknownTopic(topic=topic_id)
-            if not 0 <= number < partitions:
-                raise UnknownPartition(topic=name, partition=number, partitions=partitions)
+        _check_partitions(group, request.positions, topics)
         _check_positions(request.positions)
         if group.is_staged(request.positions):
             raise BrokerNotReady(reason="a transaction that commits offsets of the group has not ended")
@@ -283,6 +287,7 @@ class GroupMachine:
         r.Confirm: _confirm_revocation,
         r.Commit: _commit,
         r.Stage: _stage_positions,
+        r.CommitUnsubscribed: _commit_unsubscribed,
         r.EndStaged: _end_staged,
         r.FetchPositions: _fetch_positions,
         r.Rebalance: _rebalance,
@@ -333,6 +338,14 @@ def _commit_events(
     ]
 
 
+def _stage_events(request: r.Stage | r.CommitUnsubscribed, transaction: Transaction) -> list[e.Staged]:
+    return [
+        event
+        for topic_id, rows in _by_topic(request.positions).items()
+        for event in staged_events(request.group, transaction, request.member, topic_id, rows)
+    ]
+
+
 def _by_topic(positions: Mapping[Partition, Position]) -> dict[str, dict[int, Position]]:
     by_topic: dict[str, dict[int, Position]] = {}
     for (topic_id, number), position in positions.items():
@@ -359,6 +372,17 @@ def _check_join(request: r.Join) -> None:
         raise InvalidRequest(
             reason=f"a session of {request.session_ms} ms; {SESSION_MS_MIN} to {SESSION_MS_MAX} are allowed"
         )
+
+
+def _check_partitions(group: Group, partitions: Iterable[Partition], topics: r.Topics) -> None:
+    if topics.version < group.metadata_version:
+        raise BrokerNotReady(reason="its metadata are older than the group's")
+    for topic_id, number in partitions:
+        name, count = topics.by_id.get(topic_id, ("", 0))
+        if not name:
+            raise UnknownTopic(topic=topic_id)
+        if not 0 <= number < count:
+            raise UnknownPartition(topic=name, partition=number, partitions=count)
 
 
 def _check_positions(positions: Mapping[Partition, Position]) -> None:

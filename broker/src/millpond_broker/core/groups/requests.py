@@ -101,6 +101,19 @@ class Commit(NamedTuple):
     positions: Mapping[Partition, Position]
 
 
+class CommitUnsubscribed(NamedTuple):
+    """A member commits offsets of topics to which no member subscribes (rule G6).
+
+    The reply is a tuple of the refused partitions. In a `transaction`, nothing is stored if there are any.
+    """
+
+    group: str
+    member: str
+    positions: Mapping[Partition, Position]
+    topics: Topics
+    transaction: Transaction | None = None
+
+
 class FetchPositions(NamedTuple):
     """Read committed positions. The reply maps partitions to positions, and omits those that have none."""
 

@@ -38,7 +38,15 @@ from millpond._transport.connection import Connection
 from millpond._transport.consumer.membership import Membership, group_offsets, positions_of
 from millpond._transport.opening import Openable
 from millpond.v1 import groups_pb2
-from millpond.wire.errors import CommitFenced, MillpondError, OperationTimeout, UnknownGroup, UnknownMember
+from millpond.wire.errors import (
+    CommitFenced,
+    MillpondError,
+    OperationTimeout,
+    UnknownGroup,
+    UnknownMember,
+    UnknownPartition,
+    UnsupportedFormat,
+)
 from millpond.wire.names import check_consumer_group_name
 from millpond.wire.record import TopicPartition
 
@@ -209,25 +217,49 @@ class GroupDelegate(Openable):
     async def commit(
         self, offsets: Mapping[TopicPartition, GroupOffset], *, timeout: float | None = None
     ) -> frozenset[TopicPartition]:
-        """Commit offsets, and return the partitions that were refused: the delegate does not hold them, or
-        their offsets belong to a deleted topic of the same name.
+        """Commit offsets, and return the partitions that were refused: the delegate does not hold them
+        although the group reads their topic, or their offsets belong to a deleted topic of the same name.
 
         Raises OperationTimeout, after which some may have been committed.
         """
         deadline = self._connection.deadline(timeout)
-        ids = {
-            key: each
-            for key, each in (await self._resolve_partitions(offsets, deadline)).items()
-            if self._member.holds(each)
-        }
-        refused = frozenset(offsets.keys() - ids.keys())
-        positions = {ids[key]: Position(*offsets[key]) for key in ids}
-        if positions:
+        ids = await self._resolve_partitions(offsets, deadline)
+        held, others = self._split_by_holding(offsets, ids)
+        if held:
             try:
-                await self._membership.commit(positions, deadline)
+                await self._membership.commit(held, deadline)
             except CommitFenced:
                 return frozenset(offsets)
-        return refused
+        refused = await self._commit_unsubscribed(others, deadline)
+        return frozenset(key for key in offsets if key not in ids or ids[key] in refused)
+
+    def _split_by_holding(
+        self, offsets: Mapping[TopicPartition, GroupOffset], ids: Mapping[TopicPartition, Partition]
+    ) -> tuple[dict[Partition, Position], dict[Partition, Position]]:
+        """Return the positions in the partitions that the delegate holds, and those in the others."""
+        positions = {each: Position(*offsets[key]) for key, each in ids.items()}
+        held = {each: position for each, position in positions.items() if self._member.holds(each)}
+        return held, {each: position for each, position in positions.items() if each not in held}
+
+    async def _commit_unsubscribed(
+        self, positions: Mapping[Partition, Position], deadline: Deadline, **transaction: int
+    ) -> Collection[Partition]:
+        """Commit in topics to which nobody in the group subscribes, and return the refused partitions."""
+        if not positions:
+            return ()
+        request = groups_pb2.CommitUnsubscribedRequest(
+            group=self.group,
+            member_id=self._member.id,
+            offsets=group_offsets(positions),
+            **transaction,
+        )
+        try:
+            answer = await calls.ask_coordinator(
+                self._connection, "CommitUnsubscribed", self.group, request, deadline
+            )
+        except (UnknownMember, UnknownPartition, UnsupportedFormat):  # the last: a broker without this call
+            return positions.keys()
+        return set(calls.partitions_of(answer.fenced))
 
     async def committed(
         self, partitions: Iterable[TopicPartition], *, timeout: float | None = None
@@ -264,13 +296,17 @@ class GroupDelegate(Openable):
     ) -> bool:
         """Add offsets to a transaction, which has to name the group when it ends.
 
-        Returns False if the delegate does not hold all of these partitions.
+        Returns False if any partition is refused, as by `commit`. Then the transaction must not commit.
         """
         deadline = self._connection.deadline(timeout)
         ids = await self._resolve_partitions(offsets, deadline)
         if ids.keys() != offsets.keys():
             return False
-        positions = {each: Position(*offsets[key]) for key, each in ids.items()}
+        positions, others = self._split_by_holding(offsets, ids)
+        if await self._commit_unsubscribed(
+            others, deadline, producer_id=producer_id, producer_epoch=producer_epoch
+        ):
+            return False
         request = groups_pb2.CommitInTransactionRequest(
             group=self.group,
             member_id=self._member.id,
