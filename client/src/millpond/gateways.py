@@ -215,7 +215,7 @@ def transaction_delegate(
 
 
 def scram(bootstrap: str | None = None) -> ScramExchange:
-    """Return a SCRAM-SHA-256 sign-in attempt for a user whose password this process never sees. Enter it with
+    """Return a SCRAM sign-in attempt for a user whose password this process never sees. Enter it with
     `async with`, or close it. It connects as `millpond.connect` does. Raises InvalidConfig.
     """
     files = tls_files(os.environ)

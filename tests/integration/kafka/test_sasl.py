@@ -16,7 +16,8 @@ from tests.integration.kafka.raw import RawClient
 from tests.support.awake import awake
 from tests.support.gateway import running
 
-PASSWORD = "a long, long password"
+PASSWORD = "twelve m² of µ"
+"""SASLprep would change it."""
 
 
 @pytest.fixture(scope="module")
@@ -79,7 +80,7 @@ def why_refused(config: Any) -> str:
     return next(error.str() for error in told if error.name() == "_AUTHENTICATION")
 
 
-@pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256"])
+@pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])
 def test_a_user_has_its_rights_and_no_others(address: str, mechanism: str):
     admin = client(address, mechanism, "anna", PASSWORD)
     make(admin, f"anna-{mechanism}")
@@ -120,7 +121,7 @@ def test_a_token_that_was_revoked_lets_nobody_in(secured: LocalCluster, address:
         assert awake() < until
 
 
-@pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256"])
+@pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])
 def test_a_wrong_password_is_refused(address: str, mechanism: str):
     config = {
         "bootstrap.servers": address,
@@ -129,7 +130,9 @@ def test_a_wrong_password_is_refused(address: str, mechanism: str):
         "sasl.username": "anna",
         "sasl.password": "wrong",
     }
-    assert "the name or the password is wrong" in why_refused(config)
+    reason = why_refused(config)
+    assert "the name or the password is wrong" in reason
+    assert ("set it again" in reason) is (mechanism == "SCRAM-SHA-512")
 
 
 def test_who_says_nothing_may_do_nothing(address: str):
@@ -172,7 +175,7 @@ def test_a_client_cannot_begin_to_sign_in_again_and_again(address: str):
 
 def test_nothing_is_served_until_a_client_has_signed_in(address: str):
     with RawClient(address) as client:
-        refused = client.ask(17, 1, "SaslHandshake", mechanism="SCRAM-SHA-512")
+        refused = client.ask(17, 1, "SaslHandshake", mechanism="GSSAPI")
         assert (refused.error_code, "SCRAM-SHA-256" in refused.mechanisms) == (33, True)
         early = client.ask(36, 2, "SaslAuthenticate", auth_bytes=b"\0anna\0x")
         assert early.error_code == 34

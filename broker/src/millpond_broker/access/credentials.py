@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from millpond.wire.credentials import Verifier
+from millpond.wire.credentials import ScramKeys, Verifier
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
 from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.commands import (
     ACCESS_LEVEL,
+    OTHER_KEYS_LEVEL,
     DeleteUser,
     RevokeToken,
     SetToken,
@@ -57,7 +58,9 @@ class Credentials:
         """Remove a token."""
         return await self._propose(RevokeToken(token_id))
 
-    async def set_user(self, name: str, verifier: Verifier, *, exists: bool) -> int:
+    async def set_user(
+        self, name: str, verifier: Verifier, other_keys: tuple[ScramKeys, ...], *, exists: bool
+    ) -> int:
         """Add a user, or change the password of one that `exists`."""
         self._check_feature_level()
         known = self.access.users.get(name)
@@ -67,7 +70,9 @@ class Credentials:
             raise InvalidRequest(reason=f"there is no user {name!r}")
         if known is not None and not exists:
             raise InvalidRequest(reason=f"user {name!r} already exists")
-        return await self._propose(SetUser(name, *verifier))
+        if self._metadata.image.feature_level < OTHER_KEYS_LEVEL:
+            other_keys = ()  # older brokers could not apply the command
+        return await self._propose(SetUser(name, *verifier, other_keys))
 
     async def delete_user(self, name: str) -> int:
         """Remove a user."""

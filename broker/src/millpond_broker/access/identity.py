@@ -265,7 +265,7 @@ class Identity:
         except ValueError:
             self._refuse("expected a user name and a key", address)
         user = self._broker.metadata().access.users.get(name)
-        if user is None or not is_key_of(user.verifier, client_key):
+        if user is None or not is_key_of(user, client_key):
             self._refuse("the user is unknown, or the password has been changed", address)
         return Caller(Principal(name, "password"), Credential(name, user))
 
@@ -275,8 +275,7 @@ class Identity:
         """
         first = client_first(await read())
         user = self._broker.metadata().access.users.get(first.name)
-        verifier = unknown(first.name, self._key) if user is None else user.verifier
-        exchange = Exchange(first, verifier, secrets.token_urlsafe(18))
+        exchange = Exchange(first, user or unknown(first.name, self._key), secrets.token_urlsafe(18))
         await answer(exchange.challenge, b"")
         text, its = await read(), (address_key(address), first.name)
         if self._pending_checks[its] >= CHECKS_OF_USER_MAX:

@@ -7,7 +7,7 @@ from typing import Any
 import grpc
 
 from millpond.v1 import access_pb2 as pb
-from millpond.wire.credentials import Verifier
+from millpond.wire.credentials import ScramKeys, Verifier
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
 from millpond_broker.rpc.calls import unary
@@ -59,7 +59,10 @@ class AccessService:
     async def _set_user(self, request: pb.SetUserRequest) -> pb.AccessChanged:
         its = request.verifier
         verifier = Verifier(its.salt, its.iterations, its.stored_key, its.server_key)
-        version = await self._broker.credentials().set_user(request.name, verifier, exists=request.exists)
+        others = tuple(ScramKeys(keys.stored_key, keys.server_key) for keys in request.other_keys)
+        version = await self._broker.credentials().set_user(
+            request.name, verifier, others, exists=request.exists
+        )
         return pb.AccessChanged(version=version)
 
     async def _list_users(self, _request: pb.ListUsersRequest) -> pb.ListUsersResponse:

@@ -64,7 +64,11 @@ class BackupService:
                 for key, token in image.access.tokens.items()
             ],
             users=[
-                SetUserRequest(name=name, verifier=ScramVerifier(**user.verifier._asdict()))
+                SetUserRequest(
+                    name=name,
+                    verifier=ScramVerifier(**user.verifier._asdict()),
+                    other_keys=[keys._asdict() for keys in user.other_keys],
+                )
                 for name, user in image.access.users.items()
             ],
             rules=[AccessRule(**rule._asdict()) for rule in rights.rules],

@@ -465,18 +465,28 @@ class RevokeToken(_message.Message):
     def __init__(self, token_id: _Optional[str] = ...) -> None: ...
 
 class SetUser(_message.Message):
-    __slots__ = ("name", "salt", "iterations", "stored_key", "server_key")
+    __slots__ = ("name", "salt", "iterations", "stored_key", "server_key", "other_keys")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SALT_FIELD_NUMBER: _ClassVar[int]
     ITERATIONS_FIELD_NUMBER: _ClassVar[int]
     STORED_KEY_FIELD_NUMBER: _ClassVar[int]
     SERVER_KEY_FIELD_NUMBER: _ClassVar[int]
+    OTHER_KEYS_FIELD_NUMBER: _ClassVar[int]
     name: str
     salt: bytes
     iterations: int
     stored_key: bytes
     server_key: bytes
-    def __init__(self, name: _Optional[str] = ..., salt: _Optional[bytes] = ..., iterations: _Optional[int] = ..., stored_key: _Optional[bytes] = ..., server_key: _Optional[bytes] = ...) -> None: ...
+    other_keys: _containers.RepeatedCompositeFieldContainer[ScramKeys]
+    def __init__(self, name: _Optional[str] = ..., salt: _Optional[bytes] = ..., iterations: _Optional[int] = ..., stored_key: _Optional[bytes] = ..., server_key: _Optional[bytes] = ..., other_keys: _Optional[_Iterable[_Union[ScramKeys, _Mapping]]] = ...) -> None: ...
+
+class ScramKeys(_message.Message):
+    __slots__ = ("stored_key", "server_key")
+    STORED_KEY_FIELD_NUMBER: _ClassVar[int]
+    SERVER_KEY_FIELD_NUMBER: _ClassVar[int]
+    stored_key: bytes
+    server_key: bytes
+    def __init__(self, stored_key: _Optional[bytes] = ..., server_key: _Optional[bytes] = ...) -> None: ...
 
 class DeleteUser(_message.Message):
     __slots__ = ("name",)

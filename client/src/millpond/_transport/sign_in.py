@@ -1,4 +1,4 @@
-"""Signs in a user whose password this process never sees: a broker checks it with SCRAM-SHA-256.
+"""Signs in a user whose password this process never sees: a broker checks it with SCRAM.
 
 ```python
 async with ScramExchange("broker-1:7070", "my-gateway", tls=None) as exchange:

@@ -17,6 +17,7 @@ from millpond.wire.credentials import (
     TOKEN_ID_BYTES,
     hash_of,
     make_token,
+    other_keys_of,
     token_id_of,
     verifier_of,
 )
@@ -131,7 +132,8 @@ class AccessAdmin:
     async def _set_user(self, name: str, password: str, timeout: Duration | None, *, exists: bool) -> None:
         deadline = self._connection.deadline(timeout)
         verifier = verifier_of(password, secrets.token_bytes(SALT_BYTES))
-        await calls.set_user(self._connection, name, verifier, deadline, exists=exists)
+        other_keys = other_keys_of(password, verifier)
+        await calls.set_user(self._connection, name, verifier, other_keys, deadline, exists=exists)
 
     async def list_users(self, *, timeout: Duration | None = None) -> list[str]:
         """List the names of all users with passwords."""

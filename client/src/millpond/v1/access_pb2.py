@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18millpond/v1/access.proto\x12\x0bmillpond.v1\"\x11\n\x0fIdentifyRequest\"M\n\x10IdentifyResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\r\n\x05roles\x18\x03 \x03(\t\x12\x0e\n\x06tenant\x18\x04 \x01(\t\" \n\rAccessChanged\x12\x0f\n\x07version\x18\x01 \x01(\x03\"l\n\x12\x43reateTokenRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\ntoken_hash\x18\x03 \x01(\x0c\x12\x18\n\x0blifetime_ms\x18\x04 \x01(\x04H\x00\x88\x01\x01\x42\x0e\n\x0c_lifetime_ms\"\x13\n\x11ListTokensRequest\"I\n\x12ListTokensResponse\x12\"\n\x06tokens\x18\x01 \x03(\x0b\x32\x12.millpond.v1.Token\x12\x0f\n\x07version\x18\x02 \x01(\x03\"]\n\x05Token\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\ncreated_ms\x18\x03 \x01(\x03\x12\x17\n\nexpires_ms\x18\x04 \x01(\x03H\x00\x88\x01\x01\x42\r\n\x0b_expires_ms\" \n\x12RevokeTokenRequest\x12\n\n\x02id\x18\x01 \x01(\t\"\\\n\x0eSetUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12,\n\x08verifier\x18\x02 \x01(\x0b\x32\x1a.millpond.v1.ScramVerifier\x12\x0e\n\x06\x65xists\x18\x03 \x01(\x08\"Y\n\rScramVerifier\x12\x0c\n\x04salt\x18\x01 \x01(\x0c\x12\x12\n\niterations\x18\x02 \x01(\r\x12\x12\n\nstored_key\x18\x03 \x01(\x0c\x12\x12\n\nserver_key\x18\x04 \x01(\x0c\"\x12\n\x10ListUsersRequest\"3\n\x11ListUsersResponse\x12\r\n\x05names\x18\x01 \x03(\t\x12\x0f\n\x07version\x18\x02 \x01(\x03\"!\n\x11\x44\x65leteUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t2\x99\x04\n\rAccessService\x12G\n\x08Identify\x12\x1c.millpond.v1.IdentifyRequest\x1a\x1d.millpond.v1.IdentifyResponse\x12J\n\x0b\x43reateToken\x12\x1f.millpond.v1.CreateTokenRequest\x1a\x1a.millpond.v1.AccessChanged\x12M\n\nListTokens\x12\x1e.millpond.v1.ListTokensRequest\x1a\x1f.millpond.v1.ListTokensResponse\x12J\n\x0bRevokeToken\x12\x1f.millpond.v1.RevokeTokenRequest\x1a\x1a.millpond.v1.AccessChanged\x12\x42\n\x07SetUser\x12\x1b.millpond.v1.SetUserRequest\x1a\x1a.millpond.v1.AccessChanged\x12J\n\tListUsers\x12\x1d.millpond.v1.ListUsersRequest\x1a\x1e.millpond.v1.ListUsersResponse\x12H\n\nDeleteUser\x12\x1e.millpond.v1.DeleteUserRequest\x1a\x1a.millpond.v1.AccessChangedb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18millpond/v1/access.proto\x12\x0bmillpond.v1\"\x11\n\x0fIdentifyRequest\"M\n\x10IdentifyResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\r\n\x05roles\x18\x03 \x03(\t\x12\x0e\n\x06tenant\x18\x04 \x01(\t\" \n\rAccessChanged\x12\x0f\n\x07version\x18\x01 \x01(\x03\"l\n\x12\x43reateTokenRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\ntoken_hash\x18\x03 \x01(\x0c\x12\x18\n\x0blifetime_ms\x18\x04 \x01(\x04H\x00\x88\x01\x01\x42\x0e\n\x0c_lifetime_ms\"\x13\n\x11ListTokensRequest\"I\n\x12ListTokensResponse\x12\"\n\x06tokens\x18\x01 \x03(\x0b\x32\x12.millpond.v1.Token\x12\x0f\n\x07version\x18\x02 \x01(\x03\"]\n\x05Token\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\ncreated_ms\x18\x03 \x01(\x03\x12\x17\n\nexpires_ms\x18\x04 \x01(\x03H\x00\x88\x01\x01\x42\r\n\x0b_expires_ms\" \n\x12RevokeTokenRequest\x12\n\n\x02id\x18\x01 \x01(\t\"\x88\x01\n\x0eSetUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12,\n\x08verifier\x18\x02 \x01(\x0b\x32\x1a.millpond.v1.ScramVerifier\x12\x0e\n\x06\x65xists\x18\x03 \x01(\x08\x12*\n\nother_keys\x18\x04 \x03(\x0b\x32\x16.millpond.v1.ScramKeys\"3\n\tScramKeys\x12\x12\n\nstored_key\x18\x01 \x01(\x0c\x12\x12\n\nserver_key\x18\x02 \x01(\x0c\"Y\n\rScramVerifier\x12\x0c\n\x04salt\x18\x01 \x01(\x0c\x12\x12\n\niterations\x18\x02 \x01(\r\x12\x12\n\nstored_key\x18\x03 \x01(\x0c\x12\x12\n\nserver_key\x18\x04 \x01(\x0c\"\x12\n\x10ListUsersRequest\"3\n\x11ListUsersResponse\x12\r\n\x05names\x18\x01 \x03(\t\x12\x0f\n\x07version\x18\x02 \x01(\x03\"!\n\x11\x44\x65leteUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t2\x99\x04\n\rAccessService\x12G\n\x08Identify\x12\x1c.millpond.v1.IdentifyRequest\x1a\x1d.millpond.v1.IdentifyResponse\x12J\n\x0b\x43reateToken\x12\x1f.millpond.v1.CreateTokenRequest\x1a\x1a.millpond.v1.AccessChanged\x12M\n\nListTokens\x12\x1e.millpond.v1.ListTokensRequest\x1a\x1f.millpond.v1.ListTokensResponse\x12J\n\x0bRevokeToken\x12\x1f.millpond.v1.RevokeTokenRequest\x1a\x1a.millpond.v1.AccessChanged\x12\x42\n\x07SetUser\x12\x1b.millpond.v1.SetUserRequest\x1a\x1a.millpond.v1.AccessChanged\x12J\n\tListUsers\x12\x1d.millpond.v1.ListUsersRequest\x1a\x1e.millpond.v1.ListUsersResponse\x12H\n\nDeleteUser\x12\x1e.millpond.v1.DeleteUserRequest\x1a\x1a.millpond.v1.AccessChangedb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -47,16 +47,18 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TOKEN']._serialized_end=472
   _globals['_REVOKETOKENREQUEST']._serialized_start=474
   _globals['_REVOKETOKENREQUEST']._serialized_end=506
-  _globals['_SETUSERREQUEST']._serialized_start=508
-  _globals['_SETUSERREQUEST']._serialized_end=600
-  _globals['_SCRAMVERIFIER']._serialized_start=602
-  _globals['_SCRAMVERIFIER']._serialized_end=691
-  _globals['_LISTUSERSREQUEST']._serialized_start=693
-  _globals['_LISTUSERSREQUEST']._serialized_end=711
-  _globals['_LISTUSERSRESPONSE']._serialized_start=713
-  _globals['_LISTUSERSRESPONSE']._serialized_end=764
-  _globals['_DELETEUSERREQUEST']._serialized_start=766
-  _globals['_DELETEUSERREQUEST']._serialized_end=799
-  _globals['_ACCESSSERVICE']._serialized_start=802
-  _globals['_ACCESSSERVICE']._serialized_end=1339
+  _globals['_SETUSERREQUEST']._serialized_start=509
+  _globals['_SETUSERREQUEST']._serialized_end=645
+  _globals['_SCRAMKEYS']._serialized_start=647
+  _globals['_SCRAMKEYS']._serialized_end=698
+  _globals['_SCRAMVERIFIER']._serialized_start=700
+  _globals['_SCRAMVERIFIER']._serialized_end=789
+  _globals['_LISTUSERSREQUEST']._serialized_start=791
+  _globals['_LISTUSERSREQUEST']._serialized_end=809
+  _globals['_LISTUSERSRESPONSE']._serialized_start=811
+  _globals['_LISTUSERSRESPONSE']._serialized_end=862
+  _globals['_DELETEUSERREQUEST']._serialized_start=864
+  _globals['_DELETEUSERREQUEST']._serialized_end=897
+  _globals['_ACCESSSERVICE']._serialized_start=900
+  _globals['_ACCESSSERVICE']._serialized_end=1437
 # @@protoc_insertion_point(module_scope)

@@ -71,14 +71,24 @@ class RevokeTokenRequest(_message.Message):
     def __init__(self, id: _Optional[str] = ...) -> None: ...
 
 class SetUserRequest(_message.Message):
-    __slots__ = ("name", "verifier", "exists")
+    __slots__ = ("name", "verifier", "exists", "other_keys")
     NAME_FIELD_NUMBER: _ClassVar[int]
     VERIFIER_FIELD_NUMBER: _ClassVar[int]
     EXISTS_FIELD_NUMBER: _ClassVar[int]
+    OTHER_KEYS_FIELD_NUMBER: _ClassVar[int]
     name: str
     verifier: ScramVerifier
     exists: bool
-    def __init__(self, name: _Optional[str] = ..., verifier: _Optional[_Union[ScramVerifier, _Mapping]] = ..., exists: bool = ...) -> None: ...
+    other_keys: _containers.RepeatedCompositeFieldContainer[ScramKeys]
+    def __init__(self, name: _Optional[str] = ..., verifier: _Optional[_Union[ScramVerifier, _Mapping]] = ..., exists: bool = ..., other_keys: _Optional[_Iterable[_Union[ScramKeys, _Mapping]]] = ...) -> None: ...
+
+class ScramKeys(_message.Message):
+    __slots__ = ("stored_key", "server_key")
+    STORED_KEY_FIELD_NUMBER: _ClassVar[int]
+    SERVER_KEY_FIELD_NUMBER: _ClassVar[int]
+    stored_key: bytes
+    server_key: bytes
+    def __init__(self, stored_key: _Optional[bytes] = ..., server_key: _Optional[bytes] = ...) -> None: ...
 
 class ScramVerifier(_message.Message):
     __slots__ = ("salt", "iterations", "stored_key", "server_key")

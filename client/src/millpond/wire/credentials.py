@@ -2,7 +2,7 @@
 
 A token is `mpt_ID_SECRET`. Its id is not secret: lists and logs show it. The secret has 192 random bits, so
 that one round of SHA-256 protects it. Of a password brokers keep the verifier of SCRAM-SHA-256 (RFC 5802 and
-7677), with which other protocols can check it without getting it.
+7677) and some other keys, with which other protocols can check it without getting it.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import hmac
 import re
 import stringprep
 import unicodedata
+from itertools import product
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import InvalidRequest
@@ -27,6 +28,8 @@ ITERATIONS_MIN: Final = 4096
 ITERATIONS_MAX: Final = 1_000_000
 """The most PBKDF2 iterations: half a second of work for the process that checks the password."""
 KEY_BYTES: Final = 32
+HASHES: Final = {KEY_BYTES: "sha256", 64: "sha512"}
+"""SCRAM's hash functions, by the length of their keys and proofs."""
 PASSWORD_CHARACTERS_MAX: Final = 1024
 
 _TOKEN: Final = re.compile(rf"mpt_([a-z0-9-]{{1,40}})_[0-9a-f]{{{2 * SECRET_BYTES}}}", re.ASCII)
@@ -76,14 +79,35 @@ class Verifier(NamedTuple):
     server_key: bytes
 
 
+class ScramKeys(NamedTuple):
+    """What checks one form of a password with one hash function."""
+
+    stored_key: bytes
+    server_key: bytes
+
+
 def verifier_of(password: str, salt: bytes, iterations: int = ITERATIONS) -> Verifier:
     """Return the SCRAM verifier of a password. Takes some milliseconds. Raises InvalidRequest if the password
     is empty, too long, or has prohibited characters.
     """
-    salted = hashlib.pbkdf2_hmac("sha256", _saslprep(password).encode(), salt, iterations)
-    client_key = hmac.digest(salted, b"Client Key", "sha256")
-    server_key = hmac.digest(salted, b"Server Key", "sha256")
-    return Verifier(salt, iterations, hashlib.sha256(client_key).digest(), server_key)
+    return Verifier(salt, iterations, *_keys_of(_saslprep(password), "sha256", salt, iterations))
+
+
+def other_keys_of(password: str, verifier: Verifier) -> tuple[ScramKeys, ...]:
+    """Return the keys that a password needs beside its verifier: those for SHA-512, and those for Kafka's
+    clients, most of which hash a password as it is, without SASLprep.
+    """
+    forms = dict.fromkeys((_saslprep(password), password))
+    _, *others = product(forms, HASHES.values())  # the verifier has the first
+    return tuple(_keys_of(form, name, verifier.salt, verifier.iterations) for form, name in others)
+
+
+def _keys_of(password: str, hash_name: str, salt: bytes, iterations: int) -> ScramKeys:
+    salted = hashlib.pbkdf2_hmac(hash_name, password.encode(), salt, iterations)
+    client_key = hmac.digest(salted, b"Client Key", hash_name)
+    return ScramKeys(
+        hashlib.new(hash_name, client_key).digest(), hmac.digest(salted, b"Server Key", hash_name)
+    )
 
 
 def _saslprep(password: str) -> str:

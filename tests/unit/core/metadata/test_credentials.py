@@ -6,13 +6,14 @@ import json
 
 import pytest
 
-from millpond.wire.credentials import Verifier
+from millpond.wire.credentials import ScramKeys, Verifier
 from millpond.wire.errors import ErrorCode
 from millpond_broker.core.access.credentials import Token
 from millpond_broker.core.metadata import credentials
 from millpond_broker.core.metadata.apply import digest, from_snapshot, to_snapshot
 from millpond_broker.core.metadata.commands import (
     ACCESS_LEVEL,
+    OTHER_KEYS_LEVEL,
     Command,
     DeleteUser,
     RevokeToken,
@@ -30,6 +31,18 @@ VERIFIER = Verifier(b"s" * 16, 15_000, b"k" * 32, b"v" * 32)
 @pytest.fixture
 def c() -> Cluster:
     return at_level(ACCESS_LEVEL)
+
+
+def test_the_other_keys_of_a_password_wait_for_their_level_and_end_with_the_password() -> None:
+    keys = (ScramKeys(b"k" * 64, b"v" * 64),)
+    at_level(OTHER_KEYS_LEVEL - 1).refused(SetUser("anna", *VERIFIER, keys))
+    c = at_level(OTHER_KEYS_LEVEL)
+    for wrong in (keys * 4, (ScramKeys(b"k" * 64, b"v" * 32),), (ScramKeys(b"", b""),)):
+        assert c.refused(SetUser("anna", *VERIFIER, wrong)).code is ErrorCode.INVALID_REQUEST
+    c.must(SetUser("anna", *VERIFIER, keys))
+    assert from_snapshot(json.loads(json.dumps(to_snapshot(c.image)))).access.users["anna"].other_keys == keys
+    c.must(SetUser("anna", *VERIFIER))
+    assert c.image.access.users["anna"].other_keys == ()
 
 
 def test_a_token_and_a_user_come_and_go_and_leave_no_trace_in_snapshots(c: Cluster) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from millpond.wire.credentials import Verifier
+from millpond.wire.credentials import ScramKeys, Verifier
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,3 +27,10 @@ class User:
     """A principal that signs in with a password."""
 
     verifier: Verifier
+    other_keys: tuple[ScramKeys, ...] = ()
+    """More keys of the same password. Those set before feature level 9, or by older clients, have none."""
+
+    @property
+    def keys(self) -> tuple[ScramKeys, ...]:
+        """All keys that a SCRAM proof may match."""
+        return ScramKeys(self.verifier.stored_key, self.verifier.server_key), *self.other_keys

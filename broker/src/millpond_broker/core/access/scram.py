@@ -1,7 +1,8 @@
-"""The broker's side of SCRAM-SHA-256 (RFC 5802 and 7677), which checks a password without receiving it.
+"""The broker's side of SCRAM (RFC 5802 and 7677), which checks a password without receiving it.
 
 A client's proof reveals its client key to the broker, and that key can only be derived from the password. A
-gateway then presents the key on the client's behalf.
+gateway then presents the key on the client's behalf. All keys of a user have the same salt, so the challenge
+is the same for SHA-256 and SHA-512, and the length of the proof says which one the client has used.
 """
 
 from __future__ import annotations
@@ -12,8 +13,9 @@ import hmac
 import re
 from typing import Final, NamedTuple
 
-from millpond.wire.credentials import ITERATIONS, KEY_BYTES, SALT_BYTES, Verifier
+from millpond.wire.credentials import HASHES, ITERATIONS, KEY_BYTES, SALT_BYTES, Verifier
 from millpond.wire.errors import InvalidRequest, Unauthenticated
+from millpond_broker.core.access.credentials import User
 
 MESSAGE_CHARACTERS_MAX: Final = 2000
 WRONG: Final = "the name or the password is wrong"
@@ -57,23 +59,23 @@ def _unescape_name(text: str) -> str:
     return text.replace("=2C", ",").replace("=3D", "=")
 
 
-def unknown(name: str, key: bytes) -> Verifier:
-    """Return a decoy verifier for a user that does not exist. No proof matches it. Its salt is the same on
+def unknown(name: str, key: bytes) -> User:
+    """Return a decoy for a user that does not exist. No proof matches it. Its salt is the same on
     every attempt, like that of a real user.
     """
     salt = hmac.digest(key, name.encode(errors="replace"), "sha256")[:SALT_BYTES]
-    return Verifier(salt, ITERATIONS, bytes(KEY_BYTES), bytes(KEY_BYTES))
+    return User(Verifier(salt, ITERATIONS, bytes(KEY_BYTES), bytes(KEY_BYTES)))
 
 
 class Exchange:
     """One SCRAM authentication attempt. `nonce` must be random, and new for each attempt."""
 
-    def __init__(self, first: ClientFirst, verifier: Verifier, nonce: str) -> None:
+    def __init__(self, first: ClientFirst, user: User, nonce: str) -> None:
         self._first = first
-        self._verifier = verifier
+        self._user = user
         self._nonce = first.nonce + nonce
-        salt = base64.b64encode(verifier.salt).decode()
-        self.challenge: Final = f"r={self._nonce},s={salt},i={verifier.iterations}"
+        salt = base64.b64encode(user.verifier.salt).decode()
+        self.challenge: Final = f"r={self._nonce},s={salt},i={user.verifier.iterations}"
         """The broker's first message."""
 
     def finish(self, text: str) -> ExchangeResult:
@@ -82,20 +84,27 @@ class Exchange:
         if found is None:
             raise InvalidRequest(reason="expected the last message of SCRAM")
         header, proof = _decode_base64(found[2]), _decode_base64(found[4])
-        if header != self._first.header.encode() or found[3] != self._nonce or len(proof) != KEY_BYTES:
+        # librdkafka before 2.6.1 repeats its own nonce. That allows no replay: the proof covers ours.
+        nonces = self._nonce, self._first.nonce + self._nonce
+        if header != self._first.header.encode() or found[3] not in nonces or len(proof) not in HASHES:
             raise InvalidRequest(reason="the last message of SCRAM does not belong to the first")
-        messages = f"{self._first.bare},{self.challenge},{found[1]}".encode()
-        signature = hmac.digest(self._verifier.stored_key, messages, "sha256")
-        client_key = bytes(a ^ b for a, b in zip(proof, signature, strict=True))
-        if not is_key_of(self._verifier, client_key):
-            raise Unauthenticated(reason=WRONG)
-        signature = hmac.digest(self._verifier.server_key, messages, "sha256")
-        return ExchangeResult(client_key, f"v={base64.b64encode(signature).decode()}")
+        messages, hash_name = f"{self._first.bare},{self.challenge},{found[1]}".encode(), HASHES[len(proof)]
+        for stored_key, server_key in self._user.keys:
+            signature = hmac.digest(stored_key, messages, hash_name)
+            client_key = bytes(a ^ b for a, b in zip(proof, signature, strict=True))
+            if _hashes_to(client_key, stored_key):
+                signature = hmac.digest(server_key, messages, hash_name)
+                return ExchangeResult(client_key, f"v={base64.b64encode(signature).decode()}")
+        raise Unauthenticated(reason=WRONG)
 
 
-def is_key_of(verifier: Verifier, client_key: bytes) -> bool:
-    """Whether `client_key` was derived from the password of this verifier."""
-    return hmac.compare_digest(hashlib.sha256(client_key).digest(), verifier.stored_key)
+def is_key_of(user: User, client_key: bytes) -> bool:
+    """Whether `client_key` was derived from the password of this user."""
+    return len(client_key) in HASHES and any(_hashes_to(client_key, keys.stored_key) for keys in user.keys)
+
+
+def _hashes_to(client_key: bytes, stored_key: bytes) -> bool:
+    return hmac.compare_digest(hashlib.new(HASHES[len(client_key)], client_key).digest(), stored_key)
 
 
 def _decode_base64(text: str) -> bytes:

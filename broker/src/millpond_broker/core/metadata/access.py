@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, Final
 
-from millpond.wire.credentials import Verifier
+from millpond.wire.credentials import ScramKeys, Verifier
 from millpond_broker.core.access import stored
 from millpond_broker.core.access.credentials import Token, User
 from millpond_broker.core.access.rules import NO_RIGHTS, Rights
@@ -69,10 +69,12 @@ def _to_token(values: list[Any]) -> Token:
 
 def _user_values(user: User) -> list[Any]:
     salt, iterations, stored_key, server_key = user.verifier
-    return [salt.hex(), iterations, stored_key.hex(), server_key.hex()]
+    others = ([key.hex() for key in keys] for keys in user.other_keys)
+    return [salt.hex(), iterations, stored_key.hex(), server_key.hex(), *others]
 
 
 def _to_user(values: list[Any]) -> User:
-    salt, iterations, stored_key, server_key = values
+    salt, iterations, stored_key, server_key, *others = values
     keys = bytes.fromhex(stored_key), bytes.fromhex(server_key)
-    return User(Verifier(bytes.fromhex(salt), iterations, *keys))
+    other_keys = tuple(ScramKeys(*map(bytes.fromhex, pair)) for pair in others)
+    return User(Verifier(bytes.fromhex(salt), iterations, *keys), other_keys)

@@ -27,6 +27,7 @@ from millpond_broker.core.metadata.commands import (
     FEATURE_LEVEL,
     ID_BYTES,
     LEAVING_LEVEL,
+    OTHER_KEYS_LEVEL,
     QUEUE_SETTINGS_LEVEL,
     REPLICAS_LEVEL,
     REPLICATION_LEVEL,
@@ -224,6 +225,8 @@ def level_of(command: Command | Undecodable) -> int:
             return 0
         case RegisterBroker():
             return REPLICATION_LEVEL
+        case SetUser(other_keys=(_, *_)):
+            return OTHER_KEYS_LEVEL
         case SetTopicConfig(replicas=int()):
             return REPLICAS_LEVEL
         case SetTopicConfig():

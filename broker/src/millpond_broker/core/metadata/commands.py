@@ -10,6 +10,8 @@ import enum
 from dataclasses import dataclass
 from typing import Final
 
+from millpond.wire.credentials import ScramKeys
+
 ID_BYTES: Final = 16
 """Length of the ids of clusters, topics, incarnations and proposers."""
 FEATURE_LEVEL: Final = 9
@@ -29,6 +31,7 @@ next one. What each level adds:
   batches; scheduled messages have owners; a principal's rights end when it leaves its tenant.
 - 9: topics choose the hash of their keys, and have notes;
   notes beside offsets have up to 4,096 characters; any text can name a consumer group.
+  Passwords have keys for SCRAM-SHA-512, and for clients that do not normalise them.
 """
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
@@ -102,6 +105,8 @@ GROUP_NAMES_LEVEL: Final = 9
 """The feature level from which any text can name a consumer group, in rules too: older brokers would refuse
 its members.
 """
+OTHER_KEYS_LEVEL: Final = 9
+"""The feature level from which `SetUser` may have `other_keys`."""
 
 Pairs = tuple[tuple[str, str], ...]
 """Settings as pairs of key and text, with unique keys."""
@@ -507,13 +512,14 @@ class RevokeToken:
 
 @dataclass(frozen=True, slots=True)
 class SetUser:
-    """Adds a user, or changes the password of one. The other fields are its `Verifier`."""
+    """Adds a user, or changes the password of one. The middle fields are its `Verifier`."""
 
     name: str
     salt: bytes
     iterations: int
     stored_key: bytes
     server_key: bytes
+    other_keys: tuple[ScramKeys, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

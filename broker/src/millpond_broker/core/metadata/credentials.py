@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Final
 
 from millpond.wire.credentials import (
+    HASHES,
     ITERATIONS_MAX,
     ITERATIONS_MIN,
     KEY_BYTES,
@@ -29,6 +30,8 @@ from millpond_broker.core.metadata.results import Applied
 
 TOKENS_MAX: Final = 10_000
 """The maximum number of tokens, and also of users. Every image holds all of them."""
+OTHER_KEYS_MAX: Final = 3
+"""A password has two forms and two hash functions, and its verifier has the first pair of keys."""
 FORGOTTEN_MS: Final = 30 * 24 * 3_600_000
 """Creating a token removes the tokens that expired at least this long ago."""
 
@@ -69,7 +72,12 @@ def set_user(image: MetadataImage, _index: int, command: SetUser) -> tuple[Metad
     )
     keys = verifier.stored_key, verifier.server_key
     _require(all(len(key) == KEY_BYTES for key in keys), f"the keys of a verifier have {KEY_BYTES} bytes")
-    users = {**image.access.users, command.name: User(verifier)}
+    _require(
+        len(command.other_keys) <= OTHER_KEYS_MAX
+        and all(len(stored) == len(server) in HASHES for stored, server in command.other_keys),
+        f"a password has up to {OTHER_KEYS_MAX} other pairs of keys, of SHA-256 or SHA-512",
+    )
+    users = {**image.access.users, command.name: User(verifier, command.other_keys)}
     _require(len(users) <= TOKENS_MAX, f"the cluster has {TOKENS_MAX} users, the most allowed")
     return _with_access(image, users=users), Applied()
 

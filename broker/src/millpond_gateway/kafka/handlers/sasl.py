@@ -21,6 +21,12 @@ from millpond_gateway.shared.credential import TOKEN_PREFIX, Credential, credent
 MESSAGE_BYTES_MAX: Final = 8192
 ANSWER_SECONDS: Final = 5.0
 """How long the cluster may take to say whether it knows a client."""
+SHA_512: Final = "SCRAM-SHA-512"
+SET_AGAIN: Final = (
+    "; if the password is right, set it again: SCRAM-SHA-512 needs one that was set with a current client"
+    " after all brokers were upgraded"
+)
+"""Said to every client that fails with SHA-512, so that it does not reveal which users exist."""
 
 
 class SaslStep(NamedTuple):
@@ -38,6 +44,7 @@ class SignIn:
         want to be understood by such brokers.
         """
         self.is_bare: Final = is_bare
+        self.mechanism: Final = mechanism
         self.take: Final = _MECHANISMS[mechanism]
         self.exchange: ScramExchange | None = None
         self.name = ""
@@ -120,7 +127,7 @@ async def _bearer_step(_: Caller, _sign_in: SignIn, data: bytes) -> SaslStep:
 
 
 async def _scram_step(caller: Caller, sign_in: SignIn, data: bytes) -> SaslStep:
-    """Handle one message of SCRAM-SHA-256 (RFC 7677). A broker checks the proof, so the gateway never sees
+    """Handle one message of SCRAM (RFC 5802). A broker checks the proof, so the gateway never sees
     the password.
     """
     text = _decode_utf8(data)
@@ -131,10 +138,14 @@ async def _scram_step(caller: Caller, sign_in: SignIn, data: bytes) -> SaslStep:
         sign_in.name = next((part[2:] for part in text.split(",") if part.startswith("n=")), "")
         return SaslStep((await exchange.challenge(text)).encode())
     name = sign_in.name.replace("=2C", ",").replace("=3D", "=")
-    answer, user = await sign_in.exchange.finish(name, text)
+    try:
+        answer, user = await sign_in.exchange.finish(name, text)
+    except (Unauthenticated, InvalidRequest) as error:  # an older broker finds a proof of SHA-512 invalid
+        hint = SET_AGAIN if sign_in.mechanism == SHA_512 else ""
+        raise Unauthenticated(reason=f"user {name!r}: {error.reason}{hint}") from None
     return SaslStep(answer.encode(), Credential(user=user))
 
 
 _MECHANISMS: Final[Mapping[str, Callable[[Caller, SignIn, bytes], Awaitable[SaslStep]]]] = MappingProxyType(
-    {"PLAIN": _plain_step, "SCRAM-SHA-256": _scram_step, "OAUTHBEARER": _bearer_step}
+    {"PLAIN": _plain_step, "SCRAM-SHA-256": _scram_step, SHA_512: _scram_step, "OAUTHBEARER": _bearer_step}
 )

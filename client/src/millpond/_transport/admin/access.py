@@ -7,7 +7,7 @@ from typing import Any, Final
 from millpond._core.retry import Deadline
 from millpond._transport.connection import Connection
 from millpond.v1 import access_pb2 as pb
-from millpond.wire.credentials import Verifier
+from millpond.wire.credentials import ScramKeys, Verifier
 from millpond.wire.errors import InvalidRequest
 
 ACCESS: Final = pb.DESCRIPTOR.services_by_name["AccessService"]
@@ -69,11 +69,18 @@ async def revoke_token(connection: Connection, token_id: str, deadline: Deadline
 
 
 async def set_user(
-    connection: Connection, name: str, verifier: Verifier, deadline: Deadline, *, exists: bool
+    connection: Connection,
+    name: str,
+    verifier: Verifier,
+    other_keys: tuple[ScramKeys, ...],
+    deadline: Deadline,
+    *,
+    exists: bool,
 ) -> None:
     """Add a user, or change the password of one."""
     kept = pb.ScramVerifier(**verifier._asdict())
-    request = pb.SetUserRequest(name=name, verifier=kept, exists=exists)
+    others = [pb.ScramKeys(**keys._asdict()) for keys in other_keys]
+    request = pb.SetUserRequest(name=name, verifier=kept, other_keys=others, exists=exists)
     await _apply_change(connection, "SetUser", request, deadline)
 
 
