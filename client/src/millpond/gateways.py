@@ -86,6 +86,7 @@ class Question(NamedTuple):
     partition: int
     timestamp: int | None = None
     is_uncommitted: bool = False
+    with_size: bool = False
 
 
 def view_of(client: Client) -> ClusterView:
@@ -112,7 +113,11 @@ async def ask_offsets(
     for each in questions:
         key = TopicPartition(each.topic.name, each.partition)
         by_topic.setdefault(key.topic, {})[key] = OffsetQuestion(
-            each.topic, each.partition, each.timestamp, uncommitted=each.is_uncommitted
+            each.topic,
+            each.partition,
+            each.timestamp,
+            uncommitted=each.is_uncommitted,
+            with_size=each.with_size,
         )
     answers: dict[TopicPartition, OffsetAnswer | MillpondError] = {}
     # One request per topic, because a request for several partitions reports only one error.

@@ -234,6 +234,30 @@ def test_the_records_of_a_leader_end_where_the_next_one_began(client: RawClient,
     assert ask(f"{topic}-not", epoch) == (ErrorCode.unknown_topic_or_partition, -1)
 
 
+def test_the_gateways_together_list_each_partition_once_with_its_size(
+    gateways, client: RawClient, topic: str
+):
+    def sizes(topics: Any) -> list[int]:
+        found = []
+        for address in gateways:
+            with RawClient(address) as one:
+                (directory,) = one.ask(35, 4, "DescribeLogDirs", topics=topics).results
+            found += [
+                each.partition_size
+                for row in directory.topics
+                if row.name == topic
+                for each in row.partitions
+            ]
+        return found
+
+    write(client, topic, batch(b"a"))
+    (before,) = sizes(None)
+    write(client, topic, batch(bytes(50_000)))
+    (after,) = sizes((part(35, 4, "DescribableLogDirTopic", topic=topic, partitions=(0, 7, -1)),))
+    assert 50_000 < after - before < 50_200
+    assert sizes(()) == []
+
+
 # --- what no client would send ---------------------------------------------------------------------------
 
 

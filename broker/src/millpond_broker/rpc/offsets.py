@@ -67,6 +67,7 @@ class OffsetService:
                 if query.with_replicas
                 else None
             )
+            size_bytes = self._broker.topics().size_bytes(*asked) if query.with_size else None
         except MillpondError as error:
             return offsets_pb2.PartitionOffsets(error=error_detail(error))
         return offsets_pb2.PartitionOffsets(
@@ -81,6 +82,7 @@ class OffsetService:
             replica_ends=replica_ends,
             held_records=counter.held(),
             next_record=next_record,
+            size_bytes=size_bytes,
         )
 
     def _write_times(self, query: offsets_pb2.OffsetQuery, offset: int) -> offsets_pb2.WrittenTimes:

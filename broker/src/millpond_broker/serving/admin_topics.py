@@ -258,6 +258,10 @@ class Topics:
         """Return each replica's end offset by broker id, for a partition that this broker leads."""
         return self._local.find(topic_id, number).leading()[1].replica_ends()
 
+    def size_bytes(self, topic_id: bytes, number: int) -> int:
+        """Return the size of the log of a partition that this broker leads."""
+        return self._local.find(topic_id, number).leading()[0].size_bytes
+
     async def compact(
         self, topic_id: bytes, numbers: Sequence[int], stable_ends: Mapping[int, int], *, is_dry: bool
     ) -> dict[int, tuple[PassResult, int]]:

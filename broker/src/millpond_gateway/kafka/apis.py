@@ -10,6 +10,7 @@ from millpond_gateway.kafka.calls import Api
 from millpond_gateway.kafka.groups.apis import GROUP_APIS
 from millpond_gateway.kafka.handlers.configs import alter_configs, describe_configs, incremental_alter_configs
 from millpond_gateway.kafka.handlers.fetch import fetch
+from millpond_gateway.kafka.handlers.log_dirs import describe_log_dirs
 from millpond_gateway.kafka.handlers.metadata import describe_cluster, metadata
 from millpond_gateway.kafka.handlers.offsets import list_offsets, offset_for_leader_epoch
 from millpond_gateway.kafka.handlers.produce import produce
@@ -36,6 +37,7 @@ _ALL: Final = (
     Api(21, 0, 2, delete_records),
     Api(32, 1, 4, describe_configs),
     Api(33, 0, 2, alter_configs),
+    Api(35, 1, 4, describe_log_dirs),
     Api(37, 0, 3, create_partitions),
     Api(44, 0, 1, incremental_alter_configs),
     Api(17, 0, 1, sasl_handshake, before_login=True),

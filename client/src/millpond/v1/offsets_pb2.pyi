@@ -14,7 +14,7 @@ class ListOffsetsRequest(_message.Message):
     def __init__(self, queries: _Optional[_Iterable[_Union[OffsetQuery, _Mapping]]] = ...) -> None: ...
 
 class OffsetQuery(_message.Message):
-    __slots__ = ("topic_id", "partition", "timestamp", "next_offset", "written", "uncommitted", "with_replicas", "shift")
+    __slots__ = ("topic_id", "partition", "timestamp", "next_offset", "written", "uncommitted", "with_replicas", "shift", "with_size")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
@@ -23,6 +23,7 @@ class OffsetQuery(_message.Message):
     UNCOMMITTED_FIELD_NUMBER: _ClassVar[int]
     WITH_REPLICAS_FIELD_NUMBER: _ClassVar[int]
     SHIFT_FIELD_NUMBER: _ClassVar[int]
+    WITH_SIZE_FIELD_NUMBER: _ClassVar[int]
     topic_id: bytes
     partition: int
     timestamp: int
@@ -31,7 +32,8 @@ class OffsetQuery(_message.Message):
     uncommitted: bool
     with_replicas: bool
     shift: int
-    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., timestamp: _Optional[int] = ..., next_offset: _Optional[int] = ..., written: _Optional[_Iterable[int]] = ..., uncommitted: bool = ..., with_replicas: bool = ..., shift: _Optional[int] = ...) -> None: ...
+    with_size: bool
+    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., timestamp: _Optional[int] = ..., next_offset: _Optional[int] = ..., written: _Optional[_Iterable[int]] = ..., uncommitted: bool = ..., with_replicas: bool = ..., shift: _Optional[int] = ..., with_size: bool = ...) -> None: ...
 
 class ListOffsetsResponse(_message.Message):
     __slots__ = ("offsets",)
@@ -40,7 +42,7 @@ class ListOffsetsResponse(_message.Message):
     def __init__(self, offsets: _Optional[_Iterable[_Union[PartitionOffsets, _Mapping]]] = ...) -> None: ...
 
 class PartitionOffsets(_message.Message):
-    __slots__ = ("log_start", "high_watermark", "log_end", "offset", "error", "waiting_ms", "written", "waiting_records", "last_stable", "replica_ends", "held_records", "next_record")
+    __slots__ = ("log_start", "high_watermark", "log_end", "offset", "error", "waiting_ms", "written", "waiting_records", "last_stable", "replica_ends", "held_records", "next_record", "size_bytes")
     class ReplicaEndsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -60,6 +62,7 @@ class PartitionOffsets(_message.Message):
     REPLICA_ENDS_FIELD_NUMBER: _ClassVar[int]
     HELD_RECORDS_FIELD_NUMBER: _ClassVar[int]
     NEXT_RECORD_FIELD_NUMBER: _ClassVar[int]
+    SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     log_start: int
     high_watermark: int
     log_end: int
@@ -72,7 +75,8 @@ class PartitionOffsets(_message.Message):
     replica_ends: _containers.ScalarMap[int, int]
     held_records: int
     next_record: int
-    def __init__(self, log_start: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_end: _Optional[int] = ..., offset: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ..., waiting_ms: _Optional[int] = ..., written: _Optional[_Iterable[_Union[WrittenTimes, _Mapping]]] = ..., waiting_records: _Optional[int] = ..., last_stable: _Optional[int] = ..., replica_ends: _Optional[_Mapping[int, int]] = ..., held_records: _Optional[int] = ..., next_record: _Optional[int] = ...) -> None: ...
+    size_bytes: int
+    def __init__(self, log_start: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_end: _Optional[int] = ..., offset: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ..., waiting_ms: _Optional[int] = ..., written: _Optional[_Iterable[_Union[WrittenTimes, _Mapping]]] = ..., waiting_records: _Optional[int] = ..., last_stable: _Optional[int] = ..., replica_ends: _Optional[_Mapping[int, int]] = ..., held_records: _Optional[int] = ..., next_record: _Optional[int] = ..., size_bytes: _Optional[int] = ...) -> None: ...
 
 class WrittenTimes(_message.Message):
     __slots__ = ("received_ms", "appended_us", "acknowledged_us")

@@ -42,6 +42,7 @@ class OffsetQuestion(NamedTuple):
     uncommitted: bool = False
     with_replicas: bool = False
     shift: int | None = None
+    with_size: bool = False
 
 
 class WrittenTimes(NamedTuple):
@@ -77,6 +78,8 @@ class OffsetAnswer(NamedTuple):
     """The offset up to which there is no record from `next_offset` on. None if not asked for, or if the
     broker is too old.
     """
+    size_bytes: int | None = None
+    """The size of the leader's log. None without `with_size`, or if the broker is too old."""
 
     @property
     def stable_end(self) -> int:
@@ -148,6 +151,7 @@ async def _ask_leader(
                 uncommitted=question.uncommitted,
                 with_replicas=question.with_replicas,
                 shift=question.shift,
+                with_size=question.with_size,
             )
             for question in group.values()
         ]
@@ -182,6 +186,7 @@ async def _ask_leader(
                 dict(told.replica_ends),
                 told.held_records,
                 told.next_record if told.HasField("next_record") else None,
+                told.size_bytes if told.HasField("size_bytes") else None,
             )
     return answers, failed
 
