@@ -246,6 +246,7 @@ def test_a_port_that_is_taken_is_one_line_with_whose_it_would_have_been(tmp_path
 def test_a_gateway_serves_all_protocols_beside_the_brokers_and_comes_back(tmp_path: Path) -> None:
     first = row_of_ports()
     with up(tmp_path, "--gateway", "--ephemeral", "--brokers", "1", "--port", str(first)) as one:
+        assert all(is_taken(f"127.0.0.1:{first + offset}") for offset in (5, 6, 7)), "they listen at once"
         gateway = one.event("gateway_ready")
         assert gateway["http"] == f"127.0.0.1:{first + 5}"
         with urllib.request.urlopen(f"http://{gateway['http']}/readyz", timeout=DEADLINE_SECONDS) as answer:

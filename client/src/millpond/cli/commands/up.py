@@ -155,9 +155,11 @@ class _UpCommand:
         self._wants_gateway = gateway
         self._is_restarting = options.restart
         self._gateway: asyncio.Task[None] | None = None
+        self._held: list[tuple[str, Mapping[str, Any]]] = []
+        """The event "ready" and the events that follow from it, while the gateway does not listen yet."""
         self._output = output
         self._port = options.port
-        self._supervisor = Supervisor(options, self._print_event)
+        self._supervisor = Supervisor(options, self._on_event)
         self._screen = Screen(colours=shows_colours(STDERR))
         self._task: asyncio.Task[int] | None = None
         self._signals = 0
@@ -212,13 +214,13 @@ class _UpCommand:
             keeping = supervise_gateway(
                 (f"--http={address}", *self._other_protocol_options()),
                 bootstrap,
-                self._print_event,
+                self._on_event,
                 restart=self._is_restarting,
                 environment=environment,
             )
             self._gateway = self._tasks.create_task(keeping, name="gateway")
             return
-        self._print_event("gateway_not_started", {"reason": reason})
+        self._on_event("gateway_not_started", {"reason": reason})
 
     def _other_protocol_options(self) -> list[str]:
         """The options with which the gateway serves other protocols, too, if it can."""
@@ -228,7 +230,7 @@ class _UpCommand:
             if is_missing(protocol):
                 continue
             if self._port and is_taken(address):
-                self._print_event("protocol_not_served", {"protocol": protocol, "taken": address})
+                self._on_event("protocol_not_served", {"protocol": protocol, "taken": address})
                 continue
             options += [f"--{protocol}={address}", f"--{protocol}-on-demand"]
         return options
@@ -255,6 +257,21 @@ class _UpCommand:
 
     # --- messages ------------------------------------------------------------------------------------
 
+    def _on_event(self, event: str, facts: Mapping[str, Any]) -> None:
+        """Print an event. "ready" waits until the gateway listens, or it is clear that there will be none."""
+        if event == "ready" and self._wants_gateway:
+            self._held.append((event, facts))
+            self._start_gateway(facts["bootstrap"], facts.get("ca"))
+            return
+        if event == "protocol_not_served":
+            self._held.append((event, facts))
+            return
+        is_given_up = event == "gateway_ended" and facts["restart_in_seconds"] is None
+        if is_given_up or event in ("gateway_ready", "gateway_not_started"):
+            while self._held:
+                self._print_event(*self._held.pop(0))
+        self._print_event(event, facts)
+
     def _print_event(self, event: str, facts: Mapping[str, Any]) -> None:
         if event == "starting":
             self._screen.follow(self._supervisor.logs)
@@ -265,8 +282,6 @@ class _UpCommand:
             self._say_ready(facts)
         else:
             self._say(_describe_event(event, facts))
-        if event == "ready" and self._wants_gateway:
-            self._start_gateway(facts["bootstrap"], facts.get("ca"))
 
     def _say(self, text: str) -> None:
         self._screen.say(f"millpond up: {text}")
