@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from millpond._core.cluster_view import ClusterView, PartitionView, TopicView
 from millpond._core.durations import Duration, in_seconds
+from millpond._core.gateways.partition_fetcher import is_hole
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders
 from millpond._transport.gateways.consumer import GroupDelegate, GroupOffset
 from millpond._transport.gateways.consumer import committed_offsets as _committed_offsets
@@ -67,6 +68,7 @@ __all__ = [
     "epoch_ends",
     "find_topic",
     "group_delegate",
+    "is_hole",
     "read_to_end",
     "scram",
     "set_offsets",
@@ -145,12 +147,17 @@ def batch_writer(client: Client) -> BatchWriter:
     return BatchWriter(client.connection)
 
 
-def batch_reader(client: Client, *, buffer_bytes: int, is_uncommitted: bool) -> BatchReader:
+def batch_reader(
+    client: Client, *, buffer_bytes: int, is_uncommitted: bool, is_as_stored: bool = False
+) -> BatchReader:
     """Return a reader of encoded batches for one client of a gateway.
 
-    `is_uncommitted`: also read the batches of open and aborted transactions.
+    `is_uncommitted`: also read the batches of open and aborted transactions. `is_as_stored`: aborted batches
+    keep their records, and batches without records come together with what follows them.
     """
-    return BatchReader(client.connection, buffer_bytes=buffer_bytes, is_uncommitted=is_uncommitted)
+    return BatchReader(
+        client.connection, buffer_bytes=buffer_bytes, is_uncommitted=is_uncommitted, is_as_stored=is_as_stored
+    )
 
 
 def group_delegate(

@@ -616,6 +616,14 @@ class Partition:
             for each in stored
         ]
 
+    def aborted_among(self, stored: Sequence[StoredBatch]) -> tuple[int, ...]:
+        """Return the base offsets of those batches that belong to aborted transactions."""
+        if self.log is None or not (transactions := self.log.producers.transactions).aborted:
+            return ()
+        return tuple(
+            each.batch.header.base_offset for each in stored if transactions.is_aborted(each.batch.header)
+        )
+
     def bounds(self, high_watermark: int | None = None) -> Bounds:
         """Return the bounds of the partition, for a reader with another high watermark if that is given.
         Raises the errors of `leading`.

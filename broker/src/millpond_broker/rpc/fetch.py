@@ -53,6 +53,7 @@ class FetchService:
                         leader_epoch,
                         is_uncommitted=start.uncommitted,
                         follows=follows,
+                        is_as_stored=start.as_stored,
                     )
                 if request.credit_bytes:
                     session.grant(request.credit_bytes)
@@ -87,4 +88,6 @@ def _encode_fetched(fetched: Fetched) -> fetch_pb2.Fetched:
         diverged_at=fetched.diverged_at,
         compacted_to=fetched.compacted_to or None,
         hidden_offsets=fetched.hidden_offsets or None,
+        ends=None if fetched.ends is None else fetch_pb2.PartitionEnds(**fetched.ends._asdict()),
+        aborted=fetched.aborted or None,
     )

@@ -40,6 +40,13 @@ class FetchLimits:
     """The size that is read from one partition per turn, and the size of a message."""
 
 
+class Ends(NamedTuple):
+    """Where a partition ends for readers of committed records, and for the others."""
+
+    last_stable_offset: int
+    high_watermark: int
+
+
 class Fetched(NamedTuple):
     """A response for one subscription. An error ends the subscription, and so does `diverged_at`."""
 
@@ -53,6 +60,10 @@ class Fetched(NamedTuple):
     """A reader that stops before this offset may lack keys (rule 24)."""
     hidden_offsets: int = 0
     """How many of the offsets between the subscription and a later log start held no records."""
+    ends: Ends | None = None
+    """Only for a subscription that reads batches as they are stored, like `aborted`."""
+    aborted: tuple[int, ...] = ()
+    """The base offsets of the batches that belong to aborted transactions."""
 
 
 class FetchMessage(NamedTuple):
@@ -71,12 +82,14 @@ class Subscription:
     __slots__ = (
         "follows",
         "handle",
+        "is_as_stored",
         "is_ready",
         "is_uncommitted",
         "next_offset",
         "partition",
         "session",
         "told",
+        "told_ends",
     )
 
     def __init__(
@@ -88,6 +101,7 @@ class Subscription:
         *,
         is_uncommitted: bool = False,
         follows: int | None = None,
+        is_as_stored: bool = False,
     ) -> None:
         """`follows`: for reads from a follower, the leader epoch that it must follow. None: this replica must
         be the leader.
@@ -98,9 +112,11 @@ class Subscription:
         self.partition = partition
         self.next_offset = next_offset
         self.is_uncommitted = is_uncommitted
+        self.is_as_stored = is_as_stored
         self.is_ready = False
         # The bounds that were last sent. None before the first response, which is sent even without records.
         self.told: Bounds | None = None
+        self.told_ends: Ends | None = None
 
     def wake(self) -> None:
         self.session.ready(self)
@@ -150,12 +166,13 @@ class FetchSession:
         *,
         is_uncommitted: bool = False,
         follows: int | None = None,
+        is_as_stored: bool = False,
     ) -> None:
         """Subscribe to a partition from the given offset on. An invalid request ends only this subscription.
         `leader_epoch`: the epoch of the latest record that the consumer has read, if that is known.
         `is_uncommitted`: the consumer also wants records of transactions that are open or were aborted (rule
         21).
-        `follows`: see `Subscription`.
+        `follows`: see `Subscription`. `is_as_stored`: the consumer skips aborted batches itself.
 
         Raises InvalidRequest if the handle is not greater than all previous ones, since two subscriptions
         could then share a handle.
@@ -179,7 +196,13 @@ class FetchSession:
             self._end_subscription(handle, None, diverged_at)
             return
         subscription = Subscription(
-            self, handle, partition, offset, is_uncommitted=is_uncommitted, follows=follows
+            self,
+            handle,
+            partition,
+            offset,
+            is_uncommitted=is_uncommitted,
+            follows=follows,
+            is_as_stored=is_as_stored,
         )
         self._subscriptions[handle] = subscription
         self.ready(subscription)
@@ -295,13 +318,15 @@ class FetchSession:
             )
             self._end_subscription(subscription.handle, error, hidden_offsets=hidden)
             return None
+        ends = Ends(partition.stable_end, partition.high_watermark) if subscription.is_as_stored else None
+        told_ends, subscription.told_ends = subscription.told_ends, ends
         if not stored:
             partition.watch(subscription)
-            if subscription.told is not None:
+            if subscription.told is not None and ends == told_ends:
                 return None
             subscription.told = bounds
-            return Fetched(subscription.handle, b"", bounds, None)
-        if subscription.is_uncommitted:
+            return Fetched(subscription.handle, b"", bounds, None, ends=ends)
+        if subscription.is_uncommitted or subscription.is_as_stored:
             batches = b"".join([item.batch.data for item in stored])
         else:
             batches = b"".join(partition.without_aborted(stored))
@@ -319,6 +344,9 @@ class FetchSession:
             None,
             None,
             min(_compacted_to(partition), bounds.high_watermark),
+            0,
+            ends,
+            partition.aborted_among(stored) if ends is not None and not subscription.is_uncommitted else (),
         )
 
     def close(self) -> None:

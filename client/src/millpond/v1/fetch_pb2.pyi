@@ -20,7 +20,7 @@ class FetchRequest(_message.Message):
     def __init__(self, credit_bytes: _Optional[int] = ..., start: _Optional[_Iterable[_Union[FetchStart, _Mapping]]] = ..., stop: _Optional[_Iterable[int]] = ..., ping: _Optional[int] = ...) -> None: ...
 
 class FetchStart(_message.Message):
-    __slots__ = ("handle", "topic_id", "partition", "offset", "leader_epoch", "uncommitted", "follows")
+    __slots__ = ("handle", "topic_id", "partition", "offset", "leader_epoch", "uncommitted", "follows", "as_stored")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
@@ -28,6 +28,7 @@ class FetchStart(_message.Message):
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     UNCOMMITTED_FIELD_NUMBER: _ClassVar[int]
     FOLLOWS_FIELD_NUMBER: _ClassVar[int]
+    AS_STORED_FIELD_NUMBER: _ClassVar[int]
     handle: int
     topic_id: bytes
     partition: int
@@ -35,7 +36,8 @@ class FetchStart(_message.Message):
     leader_epoch: int
     uncommitted: bool
     follows: int
-    def __init__(self, handle: _Optional[int] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., uncommitted: bool = ..., follows: _Optional[int] = ...) -> None: ...
+    as_stored: bool
+    def __init__(self, handle: _Optional[int] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., uncommitted: bool = ..., follows: _Optional[int] = ..., as_stored: bool = ...) -> None: ...
 
 class FetchResponse(_message.Message):
     __slots__ = ("fetched", "pong")
@@ -46,7 +48,7 @@ class FetchResponse(_message.Message):
     def __init__(self, fetched: _Optional[_Iterable[_Union[Fetched, _Mapping]]] = ..., pong: _Optional[int] = ...) -> None: ...
 
 class Fetched(_message.Message):
-    __slots__ = ("handle", "batches", "high_watermark", "log_start", "error", "diverged_at", "compacted_to", "hidden_offsets")
+    __slots__ = ("handle", "batches", "high_watermark", "log_start", "error", "diverged_at", "compacted_to", "hidden_offsets", "ends", "aborted")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
@@ -55,6 +57,8 @@ class Fetched(_message.Message):
     DIVERGED_AT_FIELD_NUMBER: _ClassVar[int]
     COMPACTED_TO_FIELD_NUMBER: _ClassVar[int]
     HIDDEN_OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    ENDS_FIELD_NUMBER: _ClassVar[int]
+    ABORTED_FIELD_NUMBER: _ClassVar[int]
     handle: int
     batches: bytes
     high_watermark: int
@@ -63,4 +67,14 @@ class Fetched(_message.Message):
     diverged_at: int
     compacted_to: int
     hidden_offsets: int
-    def __init__(self, handle: _Optional[int] = ..., batches: _Optional[bytes] = ..., high_watermark: _Optional[int] = ..., log_start: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ..., diverged_at: _Optional[int] = ..., compacted_to: _Optional[int] = ..., hidden_offsets: _Optional[int] = ...) -> None: ...
+    ends: PartitionEnds
+    aborted: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, handle: _Optional[int] = ..., batches: _Optional[bytes] = ..., high_watermark: _Optional[int] = ..., log_start: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ..., diverged_at: _Optional[int] = ..., compacted_to: _Optional[int] = ..., hidden_offsets: _Optional[int] = ..., ends: _Optional[_Union[PartitionEnds, _Mapping]] = ..., aborted: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class PartitionEnds(_message.Message):
+    __slots__ = ("last_stable_offset", "high_watermark")
+    LAST_STABLE_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
+    last_stable_offset: int
+    high_watermark: int
+    def __init__(self, last_stable_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ...) -> None: ...

@@ -13,7 +13,7 @@ from kio.schema.errors import ErrorCode
 import millpond
 from millpond import TopicPartition
 from millpond.errors import CorruptBatch, MillpondError, OffsetOutOfRange, UnsupportedFormat
-from millpond.gateways import Batch, BatchReader, Read, batch_reader
+from millpond.gateways import BatchReader, Read, batch_reader
 from millpond_gateway.kafka.calls import Call, Caller
 from millpond_gateway.kafka.handlers.fetch_sessions import NONE as NO_SESSION
 from millpond_gateway.kafka.handlers.fetch_sessions import (
@@ -25,8 +25,8 @@ from millpond_gateway.kafka.handlers.fetch_sessions import (
 )
 from millpond_gateway.kafka.handlers.metadata import TopicIds
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
+from millpond_gateway.kafka.protocol.fetched import FetchedRecords
 from millpond_gateway.kafka.protocol.messages import NO_TIME
-from millpond_gateway.kafka.protocol.records import to_kafka
 
 BUFFER_BYTES: Final = 4 << 20
 """How much is read ahead for one client."""
@@ -55,7 +55,7 @@ class ClientReaders:
         """Return the reader for an isolation level, and create it on first use."""
         if is_uncommitted not in self._readers:
             self._readers[is_uncommitted] = batch_reader(
-                client, buffer_bytes=BUFFER_BYTES, is_uncommitted=is_uncommitted
+                client, buffer_bytes=BUFFER_BYTES, is_uncommitted=is_uncommitted, is_as_stored=True
             )
         return self._readers[is_uncommitted]
 
@@ -115,24 +115,37 @@ def _has_changed(session: Session, place: PartitionKey, read: Read | None) -> bo
     if read is None:
         return True
     has_more = bool(read.batches) or read.error is not None
-    return session.should_include(place, read.log_start, read.high_watermark, has_more=has_more)
+    return session.should_include(place, read.log_start, _ends_of(read), has_more=has_more)
+
+
+def _ends_of(read: Read) -> tuple[int, int]:
+    """Return the last stable offset and the high watermark. Older brokers tell only the reader's own end."""
+    return read.ends or (read.high_watermark, read.high_watermark)
 
 
 async def _partition_response(call: Call, number: int, read: Read | None) -> Any:
-    code, records, end, start = ErrorCode.unknown_topic_id, b"", -1, -1
+    code, records, (stable_end, end), start = ErrorCode.unknown_topic_id, b"", (-1, -1), -1
+    converted = FetchedRecords(has_zstd=call.version >= ZSTD_VERSION)
     if read is not None:
-        end, start = read.high_watermark, read.log_start
+        (stable_end, end), start = _ends_of(read), read.log_start
         code = NONE if read.error is None else _read_error_code(read.error)
-        records, failed = await _convert_batches(read.batches, has_zstd=call.version >= ZSTD_VERSION)
+        failed = await _convert_batches(read, converted)
+        records = converted.finish()
         if failed is not None and not records:
             code = code_of(failed)
+    aborted = None
+    if call.request.isolation_level != UNCOMMITTED and code is NONE:
+        aborted = tuple(
+            call.types.AbortedTransaction(producer_id=producer_id, first_offset=offset)
+            for producer_id, offset in converted.aborted
+        )
     return call.types.PartitionData(
         partition_index=number,
         error_code=code,
         high_watermark=end,
-        last_stable_offset=end,
+        last_stable_offset=stable_end,
         log_start_offset=start,
-        aborted_transactions=(),
+        aborted_transactions=aborted,
         preferred_read_replica=-1,
         records=records,
     )
@@ -145,17 +158,16 @@ def _read_error_code(error: MillpondError) -> ErrorCode:
     return code_of(error)
 
 
-async def _convert_batches(batches: list[Batch], *, has_zstd: bool) -> tuple[bytes, MillpondError | None]:
-    """Convert batches up to the first unreadable one, and return its error too."""
-    records = []
+async def _convert_batches(read: Read, converted: FetchedRecords) -> MillpondError | None:
+    """Convert batches up to the first unreadable one, and return its error."""
     since_turn = 0
-    for batch in batches:
+    for batch in read.batches:
         try:
-            records.append(to_kafka(batch, has_zstd=has_zstd))
+            converted.add(batch, is_aborted=batch.header.base_offset in read.aborted)
         except (CorruptBatch, UnsupportedFormat) as error:
-            return b"".join(records), error
+            return error
         since_turn += batch.header.record_count
         if since_turn > YIELD_RECORDS:
             since_turn = 0
             await asyncio.sleep(0)
-    return b"".join(records), None
+    return None

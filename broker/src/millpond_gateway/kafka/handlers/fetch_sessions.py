@@ -48,22 +48,22 @@ def _topic_of(topic: Any) -> Any:
 
 
 class Session:
-    """One fetch session: its partitions, and the log start and high watermark last sent for each."""
+    """One fetch session: its partitions, and the offsets last sent for each."""
 
     def __init__(self, partitions: dict[PartitionKey, Any]) -> None:
         self.id: Final = 1 + secrets.randbelow(ID_MAX)
         self.epoch = 1
         """The epoch that the next request must have."""
         self.partitions = partitions
-        self._told: dict[PartitionKey, tuple[int, int]] = {}
-        """The log start and high watermark that were last sent for each partition."""
+        self._told: dict[PartitionKey, tuple[int, object]] = {}
+        """The log start and the ends that were last sent for each partition."""
 
     def forget(self, place: PartitionKey) -> None:
         """Remove a partition. If the client adds it again, the next response includes it."""
         self.partitions.pop(place, None)
         self._told.pop(place, None)
 
-    def should_include(self, place: PartitionKey, start: int, end: int, *, has_more: bool) -> bool:
+    def should_include(self, place: PartitionKey, start: int, end: object, *, has_more: bool) -> bool:
         """Record a partition's offsets, and return whether the response has to include it. `has_more`: there
         are records, or an error.
         """

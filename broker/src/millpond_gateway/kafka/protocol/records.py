@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from functools import cache
 from itertools import repeat
 from time import time
 from typing import Any, Final, NamedTuple
@@ -18,7 +19,6 @@ from crc32c import crc32c
 
 from millpond.errors import CorruptBatch, InvalidRecord, UnsupportedFormat
 from millpond.gateways import (
-    Attributes,
     Batch,
     BatchProducer,
     Codec,
@@ -188,16 +188,14 @@ def _to_kafka_headers(headers: Headers) -> list[tuple[str, bytes | None]]:
     return pairs
 
 
-def to_kafka(batch: Batch, *, has_zstd: bool = True) -> bytes:
-    """Convert a stored batch to Kafka's format, at the same offsets. Transaction markers and aborted records
-    become a batch without records, which clients skip.
+def to_kafka(batch: Batch, *, has_zstd: bool = True, is_ordinary: bool = False) -> bytes:
+    """Convert a stored batch with records to Kafka's format, at the same offsets. `is_ordinary`: do not mark
+    it as part of a transaction.
 
     Raises CorruptBatch, and UnsupportedFormat for what a later version has written.
     """
     header = batch.header
-    attributes = header.attributes & LOG_APPEND_TIME
-    if header.attributes & Attributes.CONTROL or not header.record_count:
-        return _build_kafka_batch(batch, attributes, b"", 0, 0)
+    attributes = header.attributes & (LOG_APPEND_TIME if is_ordinary else LOG_APPEND_TIME | TRANSACTIONAL)
     decoded = decode_batch(batch)
     body = _encode_kafka_records(decoded, header.base_offset)
     codec = int(header.codec)
@@ -205,8 +203,43 @@ def to_kafka(batch: Batch, *, has_zstd: bool = True) -> bytes:
         codec = LZ4
     if codec:
         body = pack(codec, body)
-    first, latest = decoded.timestamps[0], max(decoded.timestamps)
-    return _build_kafka_batch(batch, attributes | codec, body, first, latest)
+    converted = Header(*header)._replace(
+        attributes=attributes | codec,
+        base_timestamp=decoded.timestamps[0],
+        max_timestamp=max(decoded.timestamps),
+    )
+    return _seal(converted, body)
+
+
+def control_batch(batch: Batch, *, is_committed: bool) -> bytes:
+    """Return Kafka's marker of a transaction, at the last offset of a stored batch without records."""
+    header = batch.header
+    converted = Header(*header)._replace(
+        base_offset=header.next_offset - 1,
+        attributes=TRANSACTIONAL | CONTROL,
+        last_offset_delta=0,
+        base_timestamp=header.max_timestamp,
+        producer_id=max(0, header.producer_id),
+        producer_epoch=max(0, header.producer_epoch),
+        base_sequence=-1,
+        record_count=1,
+    )
+    return _seal(converted, _control_record(is_committed))
+
+
+@cache
+def _control_record(is_committed: bool) -> bytes:
+    """The key has a version and the outcome. The value has a version and the coordinator's epoch."""
+    builder = DefaultRecordBatchBuilder(MAGIC, 0, 0, -1, -1, -1, 1 << 10)
+    builder.append(0, 0, struct.pack(">hh", 0, is_committed), struct.pack(">hi", 0, 0), [])
+    return bytes(memoryview(builder.build())[HEADER.size :])
+
+
+def extended_to(data: bytes, next_offset: int) -> bytes:
+    """Return a batch of Kafka's that also covers the offsets up to this one, as after compaction."""
+    header = Header._make(HEADER.unpack_from(data))
+    delta = min(next_offset - 1 - header.base_offset, (1 << 31) - 1)
+    return _seal(header._replace(last_offset_delta=delta), data[HEADER.size :])
 
 
 def _encode_kafka_records(decoded: DecodedBatch, base_offset: int) -> bytes:
@@ -221,25 +254,8 @@ def _encode_kafka_records(decoded: DecodedBatch, base_offset: int) -> bytes:
     return bytes(memoryview(builder.build())[HEADER.size :])
 
 
-def _build_kafka_batch(batch: Batch, attributes: int, body: bytes, first: int, latest: int) -> bytes:
-    """Return a batch in Kafka's format, without a producer id. Only filtering transactions would need one,
-    and brokers have already removed aborted records.
-    """
-    ours = batch.header
-    header = Header(
-        base_offset=ours.base_offset,
-        batch_length=HEADER.size - LENGTH_END + len(body),
-        leader_epoch=ours.leader_epoch,
-        magic=MAGIC,
-        crc=0,
-        attributes=attributes,
-        last_offset_delta=ours.last_offset_delta,
-        base_timestamp=first,
-        max_timestamp=latest,
-        producer_id=-1,
-        producer_epoch=-1,
-        base_sequence=-1,
-        record_count=ours.record_count if body else 0,
-    )
+def _seal(header: Header, body: bytes) -> bytes:
+    """Return a batch in Kafka's format, with its length, magic and checksum."""
+    header = header._replace(batch_length=HEADER.size - LENGTH_END + len(body), magic=MAGIC)
     checked = HEADER.pack(*header)[CRC_END:]
     return HEADER.pack(*header._replace(crc=crc32c(body, crc32c(checked)))) + body

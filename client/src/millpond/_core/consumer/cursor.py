@@ -5,6 +5,7 @@ Only `fetcher` changes them. Times are seconds of the clock that it is given.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -86,6 +87,8 @@ class Cursor:
     log_start: int = 0
     high_watermark: int = -1
     """The last value from the leader; -1 if there is none yet."""
+    ends: tuple[int, int] | None = None
+    """The last `FetchedPart.ends`."""
 
     @property
     def fetched_all(self) -> bool:
@@ -133,6 +136,10 @@ class FetchedPart(NamedTuple):
     """See `Cursor.compacted_to`."""
     hidden_offsets: int = 0
     """With OffsetOutOfRange: how many offsets before the log start were markers, or aborted."""
+    ends: tuple[int, int] | None = None
+    """The last stable offset and the high watermark, if batches are read as they are stored."""
+    aborted: Sequence[int] = ()
+    """The base offsets of aborted batches, likewise."""
 
 
 @dataclass(slots=True, eq=False)

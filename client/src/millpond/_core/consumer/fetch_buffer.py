@@ -21,6 +21,8 @@ class FetchedBatch(NamedTuple):
     stop: int | None
     unreadable: MillpondError | None = None
     """Why the batch cannot be decoded, if that is already known."""
+    is_aborted: bool = False
+    """Only readers of batches as they are stored are told."""
 
     @property
     def next_offset(self) -> int:

@@ -362,6 +362,7 @@ class Fetcher:
             cursor.high_watermark = max(cursor.high_watermark, part.high_watermark)
             return
         cursor.high_watermark, cursor.log_start = part.high_watermark, part.log_start
+        cursor.ends = part.ends
         if self._rack and cursor.place is not None and cursor.confirmed_in != cursor.place.leader_epoch:
             cursor.confirmed_in = cursor.place.leader_epoch
             self.replan = True
@@ -395,6 +396,7 @@ class Fetcher:
 
     def _buffer_batches(self, session: Session, cursor: Cursor, part: FetchedPart, now: float) -> None:
         data = memoryview(part.batches)
+        aborted = frozenset(part.aborted)
         at = 0
         while at < len(data):
             try:
@@ -417,6 +419,7 @@ class Fetcher:
                 cursor.fetch_offset,
                 cursor.stop_at,
                 unreadable,
+                header.base_offset in aborted,
             )
             self.buffer.push(fetched)
             session.buffered_bytes += len(batch.data)

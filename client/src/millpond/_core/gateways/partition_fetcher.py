@@ -15,7 +15,17 @@ from millpond._core.consumer.fetch_buffer import FetchBuffer, Fetched, FetchedBa
 from millpond._core.consumer.fetcher import Fetcher
 from millpond.wire.batch import Batch
 from millpond.wire.errors import MillpondError
+from millpond.wire.header import Attributes
 from millpond.wire.record import TopicPartition
+
+EMPTY_BATCHES_MAX: Final = 1000
+"""How many batches without records are held back while records follow. They count against the buffer."""
+
+
+def is_hole(batch: Batch) -> bool:
+    """Whether a batch only covers offsets: it has no records, and is not the marker of a transaction."""
+    marker = Attributes.CONTROL | Attributes.TRANSACTIONAL
+    return not batch.header.record_count and batch.header.attributes & marker != marker
 
 
 class PartitionBuffer(FetchBuffer):
@@ -63,9 +73,11 @@ class PartitionFetcher(Fetcher):
 
     buffer: PartitionBuffer
 
-    def __init__(self, *, buffer_bytes: int, jitter: Callable[[], float]) -> None:
+    def __init__(self, *, buffer_bytes: int, jitter: Callable[[], float], skips_holes: bool = False) -> None:
+        """`skips_holes`: hand out batches without records together with what follows them."""
         super().__init__(buffer_bytes=buffer_bytes, raise_on_gap=True, jitter=jitter)
         self.buffer = PartitionBuffer()
+        self._skips_holes: Final = skips_holes
         self._buffer_limit: Final = buffer_bytes
         self._wanted_at: dict[TopicPartition, float] = {}
 
@@ -110,14 +122,30 @@ class PartitionFetcher(Fetcher):
             if not isinstance(item, FetchedBatch):
                 return size or None
             size += len(item.batch.data)
-        return size
+        return 0 if cursor is not None and self._is_inside_hole(cursor) else size
 
-    def take(self, key: TopicPartition, bytes_max: int) -> list[Batch]:
+    def _is_inside_hole(self, cursor: Cursor) -> bool:
+        """Whether only batches without records have arrived, and more are on their way."""
+        items = self.buffer.of(cursor)
+        if (
+            not self._skips_holes
+            or cursor.fetch_offset >= cursor.high_watermark
+            or len(items) > EMPTY_BATCHES_MAX
+        ):
+            return False
+        return all(isinstance(item, FetchedBatch) and is_hole(item.batch) for item in items)
+
+    def take(self, key: TopicPartition, bytes_max: int, aborted: set[int] | None = None) -> list[Batch]:
         """Return the next batches of a partition, up to `bytes_max` but at least one; none if nothing has
-        arrived yet. Raises the error that prevents further reading.
+        arrived yet. The base offsets of aborted ones are added to `aborted`.
+
+        Raises the error that prevents further reading.
         """
         cursor = self.cursors[key]
         batches: list[Batch] = []
+        if self._is_inside_hole(cursor):
+            return batches
+        has_enough = False
         while items := self.buffer.of(cursor):
             item = next(iter(items))
             if not isinstance(item, FetchedBatch):
@@ -134,11 +162,14 @@ class PartitionFetcher(Fetcher):
                 self._resubscribe(cursor)
                 raise item.unreadable
             size = len(item.batch.data)
-            if item.unreadable is not None or (batches and size > bytes_max):
+            if item.unreadable is not None or (has_enough and size > bytes_max):
                 break
             bytes_max -= size
             self._take_from_buffer(cursor)
             batches.append(item.batch)
+            has_enough = has_enough or not (self._skips_holes and is_hole(item.batch))
+            if item.is_aborted and aborted is not None:
+                aborted.add(item.batch.header.base_offset)
             cursor.next_offset = item.next_offset
         return batches
 

@@ -42,8 +42,12 @@ class FetchStreams:
         progress: Callable[[], None],
         *,
         is_uncommitted: bool = False,
+        is_as_stored: bool = False,
     ) -> None:
-        """`is_uncommitted`: also fetch records of transactions that are open or were aborted."""
+        """`is_uncommitted`: also fetch records of transactions that are open or were aborted. `is_as_stored`:
+        aborted batches keep their records, and are marked.
+        """
+        self._is_as_stored = is_as_stored
         self._is_uncommitted = is_uncommitted
         self._connection = connection
         self._fetcher = fetcher
@@ -165,6 +169,8 @@ class FetchStreams:
                 part.diverged_at if part.HasField("diverged_at") else None,
                 part.compacted_to,
                 part.hidden_offsets,
+                (part.ends.last_stable_offset, part.ends.high_watermark) if part.HasField("ends") else None,
+                part.aborted if self._is_as_stored else (),
             )
             for part in response.fetched
         ]
@@ -182,11 +188,13 @@ class FetchStreams:
             yield (
                 None
                 if ask is None
-                else _encode_request(ask, is_uncommitted=self._is_uncommitted).SerializeToString()
+                else _encode_request(
+                    ask, is_uncommitted=self._is_uncommitted, is_as_stored=self._is_as_stored
+                ).SerializeToString()
             )
 
 
-def _encode_request(ask: FetchAsk, *, is_uncommitted: bool) -> fetch_pb2.FetchRequest:
+def _encode_request(ask: FetchAsk, *, is_uncommitted: bool, is_as_stored: bool) -> fetch_pb2.FetchRequest:
     return fetch_pb2.FetchRequest(
         credit_bytes=ask.credit_bytes,
         start=[
@@ -198,6 +206,7 @@ def _encode_request(ask: FetchAsk, *, is_uncommitted: bool) -> fetch_pb2.FetchRe
                 leader_epoch=each.leader_epoch,
                 uncommitted=is_uncommitted,
                 follows=each.follows,
+                as_stored=is_as_stored,
             )
             for each in ask.start
         ],

@@ -29,15 +29,25 @@ class Read(NamedTuple):
     log_start: int
     high_watermark: int
     error: MillpondError | None = None
+    ends: tuple[int, int] | None = None
+    """The last stable offset and the high watermark, whichever the reader stops at. None unless it reads
+    batches as they are stored, from a broker that can send them so.
+    """
+    aborted: Collection[int] = ()
+    """The base offsets of aborted batches, if it reads only to the last stable offset."""
 
 
 class BatchReader:
     """Serves the repeated fetch requests of one gateway client. It closes with its connection."""
 
-    def __init__(self, connection: Connection, *, buffer_bytes: int, is_uncommitted: bool) -> None:
+    def __init__(
+        self, connection: Connection, *, buffer_bytes: int, is_uncommitted: bool, is_as_stored: bool = False
+    ) -> None:
         self._connection = connection
         self._loop = asyncio.get_running_loop()
-        self._fetcher = PartitionFetcher(buffer_bytes=buffer_bytes, jitter=random.random)
+        self._fetcher = PartitionFetcher(
+            buffer_bytes=buffer_bytes, jitter=random.random, skips_holes=is_as_stored
+        )
         self._ready = asyncio.Event()
         self._fetching = FetchStreams(
             connection,
@@ -45,6 +55,7 @@ class BatchReader:
             self._forget_deleted_topics,
             self._ready.set,
             is_uncommitted=is_uncommitted,
+            is_as_stored=is_as_stored,
         )
         self._fetching.start()
         self._is_closed = False
@@ -135,19 +146,25 @@ class BatchReader:
         if key not in self._fetcher.cursors:
             return Read([], -1, -1, UnknownTopic(topic=key.topic))
         try:
-            return self._result_with_bounds(key, self._fetcher.take(key, bytes_max))
+            aborted: set[int] = set()
+            batches = self._fetcher.take(key, bytes_max, aborted)
+            return self._result_with_bounds(key, batches, aborted=aborted)
         except MillpondError as error:
             return self._result_with_bounds(key, [], error)
 
     def _result_with_bounds(
-        self, key: TopicPartition, batches: list[Batch], error: MillpondError | None = None
+        self,
+        key: TopicPartition,
+        batches: list[Batch],
+        error: MillpondError | None = None,
+        aborted: Collection[int] = (),
     ) -> Read:
         cursor = self._fetcher.cursors.get(key)
         if cursor is None:
             return Read(batches, -1, -1, error)
         if not batches and error is None and cursor.trouble is not None and cursor.high_watermark < 0:
             error = cursor.trouble
-        return Read(batches, cursor.log_start, cursor.high_watermark, error)
+        return Read(batches, cursor.log_start, cursor.high_watermark, error, cursor.ends, aborted)
 
     async def close(self, timeout: float | None = None) -> None:
         """Close the fetch streams and drop the buffered batches."""
