@@ -45,10 +45,10 @@ class PartitionLog:
         self.batches.append(Batch(header, batch.data))
         self.producers.observe(header)
 
-    def write(self, batch: Batch, value: str) -> bool:
+    def write(self, batch: Batch, value: str, first_epoch: int | None = None) -> bool:
         """Whether it is there, by this attempt or an earlier one."""
         try:
-            if self.producers.check(batch.header) is None:
+            if self.producers.check(batch.header, first_epoch) is None:
                 transaction = core_log.Transaction(batch.header.producer_id, batch.header.producer_epoch)
                 assert transaction not in self.ended, "a record after its marker"
                 self.append(batch, value)
@@ -68,7 +68,7 @@ class PartitionLog:
         for batch in self.batches:
             rebuilt.observe(batch.header)
         assert rebuilt.transactions.snapshot() == snapshot[1]
-        self.producers = Producers.restore(*snapshot)
+        self.producers = Producers.restore(*snapshot, self.producers.sequences_snapshot())
 
     def forget(self) -> None:
         """All producers were silent for long, and others have taken their places."""
@@ -312,9 +312,9 @@ class World:
             assert partition.end - hidden == len(read), "lag counts records, and nothing else"
 
 
-def run(seed: int, steps: int = 150) -> World:
+def run(seed: int, steps: int = 150, kind: type[World] = World) -> World:
     """One life of such a world."""
-    world = World(seed)
+    world = kind(seed)
     for _ in range(steps):
         world.step()
     world.settle()

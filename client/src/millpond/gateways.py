@@ -22,6 +22,12 @@ from millpond._transport.gateways.epochs import EpochQuestion
 from millpond._transport.gateways.epochs import epoch_ends as _epoch_ends
 from millpond._transport.gateways.producer import TransactionDelegate, TransactionName
 from millpond._transport.gateways.reading import BatchReader, Read
+from millpond._transport.gateways.transactions import (
+    ActiveProducer,
+    DelegatedTransaction,
+    DelegatedTransactions,
+    TransactionStatus,
+)
 from millpond._transport.gateways.writing import Acks, BatchWriter, Written
 from millpond._transport.sign_in import ScramExchange
 from millpond._transport.tls import ClientTls, tls_files
@@ -37,6 +43,7 @@ from millpond.wire.record import Headers, TopicPartition
 
 __all__ = [
     "Acks",
+    "ActiveProducer",
     "Attributes",
     "Batch",
     "BatchProducer",
@@ -45,6 +52,8 @@ __all__ = [
     "ClusterView",
     "Codec",
     "DecodedBatch",
+    "DelegatedTransaction",
+    "DelegatedTransactions",
     "EpochQuestion",
     "GroupDelegate",
     "GroupOffset",
@@ -57,6 +66,7 @@ __all__ = [
     "TopicView",
     "TransactionDelegate",
     "TransactionName",
+    "TransactionStatus",
     "Written",
     "ask_offsets",
     "batch_reader",
@@ -64,6 +74,7 @@ __all__ = [
     "committed_offsets",
     "decode_batch",
     "decode_times",
+    "delegated_transactions",
     "encode_batch",
     "epoch_ends",
     "find_topic",
@@ -214,6 +225,11 @@ async def set_offsets(
     """
     timeout = in_seconds(timeout)
     await _set_offsets(client.connection, group, offsets, timeout=timeout)
+
+
+def delegated_transactions(client: Client) -> DelegatedTransactions:
+    """Return the calls for transactions of third-party producers whose state is in the cluster."""
+    return DelegatedTransactions(client.connection)
 
 
 def transaction_delegate(

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 from confluent_kafka import KafkaException, Producer
 
-from millpond.testing import LocalCluster
+from tests.integration.kafka.deployment import deployed
 from tests.integration.kafka.processes import Client
 from tests.support.gateway import running
 from tests.support.waiting import block_until
@@ -67,28 +67,22 @@ def test_a_producer_fences_the_one_before(gateways, client, name):
     assert values(client, name) == [b"new"]
 
 
-def test_a_producer_aborts_and_goes_on_after_its_gateway_was_replaced(name):
-    with (
-        LocalCluster() as cluster,
-        cluster.sync_client() as client,
-    ):  # no other gateway may have its transaction
-        client.admin.create_topic(name, partitions=1)
-        with running(cluster.bootstrap, "--kafka", "127.0.0.1:0") as gateway:
-            address = gateway.ready["kafka"]
-            writer = producer(address, name, **{"reconnect.backoff.max.ms": 500})
-            writer.begin_transaction()
-            writer.produce(name, b"lost")
-            writer.flush(CALL_SECONDS)
-        with running(cluster.bootstrap, "--kafka", address):
-            writer.produce(name, b"lost, too")
-            with pytest.raises(KafkaException) as error:
-                writer.commit_transaction(CALL_SECONDS)
-            assert error.value.args[0].txn_requires_abort()
-            writer.abort_transaction(CALL_SECONDS)
-            writer.begin_transaction()
-            writer.produce(name, b"kept")
-            writer.commit_transaction(CALL_SECONDS)
-            assert values(client, name) == [b"kept"]
+def test_a_transaction_outlives_its_gateway_and_a_broker(name):
+    with deployed() as kafka:
+        kafka.create_topics(name, partitions=1)
+        writer = producer(kafka.address, name, **{"reconnect.backoff.max.ms": 500})
+        writer.begin_transaction()
+        for value, fault in (
+            (b"before a restart", kafka.restart_gateway),
+            (b"before a fail-over", lambda: kafka.kill_leader(name)),
+            (b"before a kill", lambda: kafka.restart_gateway(kill=True)),
+        ):
+            writer.produce(name, value)
+            assert writer.flush(CALL_SECONDS) == 0
+            fault()
+        writer.commit_transaction(CALL_SECONDS)
+        with kafka.cluster.sync_client() as client:
+            assert values(client, name) == [b"before a restart", b"before a fail-over", b"before a kill"]
 
 
 def test_a_copy_is_exact_whoever_is_killed(kafka_cluster, client, name):

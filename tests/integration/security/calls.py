@@ -213,6 +213,18 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     ),
     "TransactionService/End": _end,
     "TransactionService/EndEach": _end,
+    "TransactionService/Delegate": lambda _: transactions_pb2.DelegateRequest(
+        transactional_id=f"acme.{uuid.uuid4().hex}", timeout_ms=60_000
+    ),
+    "TransactionService/Add": lambda made: transactions_pb2.AddToTransactionRequest(
+        transactional_id="acme.none", partitions=_end(made).written
+    ),
+    "TransactionService/Finish": lambda _: transactions_pb2.FinishTransactionRequest(
+        transactional_id="acme.none"
+    ),
+    "TransactionService/ListProducers": lambda made: transactions_pb2.ListProducersRequest(
+        topic_id=made.topic_id
+    ),
     "TransactionService/List": lambda _: transactions_pb2.ListTransactionsRequest(),
     "TransactionService/Abort": lambda _: transactions_pb2.AbortTransactionRequest(
         transactional_id="acme.none"

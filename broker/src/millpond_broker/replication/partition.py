@@ -375,7 +375,9 @@ class Partition:
 
     # --- writing --------------------------------------------------------------------------------------
 
-    def produce(self, data: bytes, acks: Acks, answer: AckReceiver | None) -> Appended:
+    def produce(
+        self, data: bytes, acks: Acks, answer: AckReceiver | None, first_epoch: int | None = None
+    ) -> Appended:
         """Append a batch, or recognize a duplicate. Unless the result is settled, `answer` is called later.
 
         Raises the errors of `admit`, `Producers.check`, `Log.append` and `leading`, and NotEnoughReplicas.
@@ -394,7 +396,7 @@ class Partition:
                 raise UnsupportedFormat(what="transactional batch: some brokers have no transactions yet")
             if acks is not Acks.ALL:
                 raise InvalidRequest(reason="records of a transaction need acks=all")
-        seen, append_time = log.producers.check(header), None
+        seen, append_time = log.producers.check(header, first_epoch), None
         if seen is None:
             if self.options.batches is not AS_SENT:
                 batch = self._apply_batch_settings(batch)

@@ -16,6 +16,7 @@ from google.protobuf.message import Message
 NAMES: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
     {
         "AbortTransactionRequest": ("transactional_id",),
+        "AddToTransactionRequest": ("transactional_id", "groups"),
         "AlterQueueRequest": ("topic", "group"),
         "AcknowledgeInTransactionRequest": ("group",),
         "AcknowledgedMessages": ("group",),
@@ -26,6 +27,7 @@ NAMES: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "CommitInTransactionRequest": ("group",),
         "CommitUnsubscribedRequest": ("group",),
         "CreateTopicRequest": ("name", "companion_of"),
+        "DelegateRequest": ("transactional_id",),
         "DeleteGroupRequest": ("group",),
         "DeleteQueueRequest": ("topic", "group"),
         "DeleteSchemasRequest": ("subject",),
@@ -38,6 +40,7 @@ NAMES: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "EndTransactionRequest": ("transactional_id", "groups"),
         "ExtendRequest": ("group",),
         "FindSchemaRequest": ("subject",),
+        "FinishTransactionRequest": ("transactional_id",),
         "GetSchemaVersionRequest": ("subject",),
         "GroupListing": ("group",),
         "GroupMember": ("topics",),

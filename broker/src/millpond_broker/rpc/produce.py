@@ -69,7 +69,10 @@ class ProduceService:
                         return None
                     its.take(WRITE_RATE, sum(len(item.batch) for item in request.batches))
                 for item in request.batches:
-                    session.offer(Batch(item.id, item.topic_id, item.partition, item.batch), acks)
+                    first_epoch = item.first_epoch if item.HasField("first_epoch") else None
+                    session.offer(
+                        Batch(item.id, item.topic_id, item.partition, item.batch, first_epoch), acks
+                    )
                 # Without answers to delay, a caller is slowed down by not reading from it.
                 return None if is_answered or its is None else its.wait_seconds(WRITE_RATE)
 

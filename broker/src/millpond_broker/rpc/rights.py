@@ -55,6 +55,7 @@ _SEES_ALL: Final = MethodRights((RequiredRight(_READ, Kind.CLUSTER),))
 _END_TRANSACTION: Final = MethodRights(
     (_group(_READ, "groups"), _group(_READ, "acknowledged.group")), each=_WRITE
 )
+_OWN_ID_NOTE: Final = "only with the caller's own transactional id"
 _FILTERED_NOTE: Final = "shows what the caller may see"
 _SUBJECT_NOTE: Final = "the subject `orders-value` has the rights of `orders`"
 _DEAD_LETTER_NOTE: Final = "to make dead letters: write to the topic or to its dead letters"
@@ -160,6 +161,10 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "TransactionService/Take": MethodRights(note="an id belongs to the first principal that uses it"),
         "TransactionService/End": _END_TRANSACTION,
         "TransactionService/EndEach": _END_TRANSACTION,
+        "TransactionService/Delegate": MethodRights(note="as `Take`"),
+        "TransactionService/Add": MethodRights((_group(_READ, "groups"),), each=_WRITE, note=_OWN_ID_NOTE),
+        "TransactionService/Finish": MethodRights(note=_OWN_ID_NOTE),
+        "TransactionService/ListProducers": MethodRights((_topic(_READ, "topic_id"),)),
         "TransactionService/List": MethodRights(note="without `read` for the cluster: the caller's own"),
         "TransactionService/Abort": _ADMINISTRATOR,
     }

@@ -39,6 +39,10 @@ class TransactionService:
             "EndEach": bidi(self._end_each),
             "List": unary(pb.ListTransactionsRequest, self._list),
             "Abort": unary(pb.AbortTransactionRequest, self._abort),
+            "Delegate": unary(pb.DelegateRequest, self._delegate),
+            "Add": unary(pb.AddToTransactionRequest, self._add),
+            "Finish": unary(pb.FinishTransactionRequest, self._finish),
+            "ListProducers": unary(pb.ListProducersRequest, self._list_producers),
         }
 
     @property
@@ -85,7 +89,7 @@ class TransactionService:
             # This broker would mistake a new topic for a deleted one, and never write its markers.
             raise BrokerNotReady(reason="this broker does not know the latest topics yet")
         transactions, name = self._transactions, request.transactional_id
-        transaction = Transaction(request.transaction.producer_id, request.transaction.producer_epoch)
+        transaction = _transaction_of(request.transaction)
         coordinator = transactions.of(name)
         for topic in request.written:
             for partition, records in zip(topic.partitions, topic.records, strict=False):
@@ -117,6 +121,56 @@ class TransactionService:
         )
         return pb.EndTransactionResponse(next=None if following is None else _transaction_name(following))
 
+    async def _delegate(self, request: pb.DelegateRequest) -> pb.DelegateResponse:
+        transactions, name = self._transactions, request.transactional_id
+        identity = await transactions.of(name).delegate(
+            r.Delegate(
+                name,
+                request.timeout_ms,
+                transactions.new_producer_id(name),
+                _transaction_of(request.before) if request.HasField("before") else None,
+                _owner_name(),
+                current().client_id,
+                current().address,
+            )
+        )
+        return pb.DelegateResponse(identity=_transaction_name(identity))
+
+    async def _add(self, request: pb.AddToTransactionRequest) -> pb.AddToTransactionResponse:
+        admit, name = topics_admitted(), request.transactional_id
+        if not request.is_check and request.metadata_version > self._broker.metadata().version:
+            raise BrokerNotReady(reason="this broker does not know the latest topics yet")
+        for topic in () if request.is_check else request.partitions:
+            check_not_internal(topic.topic_id)
+            if admit is not None:
+                admit(topic.topic_id)
+        found = await self._transactions.of(name).add(
+            r.Add(
+                name,
+                _transaction_of(request.identity),
+                _owner_name(),
+                tuple(Part(topic.topic_id.hex(), tuple(topic.partitions)) for topic in request.partitions),
+                tuple(request.groups),
+                request.metadata_version,
+                request.is_check,
+            )
+        )
+        return pb.AddToTransactionResponse(
+            transaction=_transaction_name(found.transaction), first_epoch=found.first_epoch
+        )
+
+    async def _finish(self, request: pb.FinishTransactionRequest) -> pb.FinishTransactionResponse:
+        transactions, name = self._transactions, request.transactional_id
+        identity = _transaction_of(request.identity)
+        await transactions.of(name).finish(
+            r.Finish(name, identity, _owner_name(), request.commit, transactions.new_producer_id(name))
+        )
+        return pb.FinishTransactionResponse()
+
+    async def _list_producers(self, request: pb.ListProducersRequest) -> pb.ListProducersResponse:
+        found = self._transactions.producers(request.topic_id, request.partition)
+        return pb.ListProducersResponse(producers=[pb.ActiveProducer(**each._asdict()) for each in found])
+
     async def _list(self, _request: pb.ListTransactionsRequest) -> pb.ListTransactionsResponse:
         found = await self._transactions.list()
         sees_all, own = sees_cluster(), _owner_name()
@@ -136,7 +190,7 @@ class TransactionService:
             r.Abort(
                 name,
                 transactions.new_producer_id(name),
-                None if open_now is None else Transaction(open_now.producer_id, open_now.producer_epoch),
+                None if open_now is None else _transaction_of(open_now),
             )
         )
         return pb.AbortTransactionResponse()
@@ -146,6 +200,10 @@ def _owner_name() -> str:
     """Return the principal that owns the caller's transactional ids; empty without security."""
     principal = current().principal
     return "" if principal is ANONYMOUS else principal.name
+
+
+def _transaction_of(name: pb.TransactionName) -> Transaction:
+    return Transaction(name.producer_id, name.producer_epoch)
 
 
 def _transaction_name(transaction: Transaction) -> pb.TransactionName:
@@ -164,6 +222,12 @@ def _transactional_id_message(listed: r.Listed) -> pb.TransactionalId:
         last=listed.last,
         reason=listed.reason,
         untold=listed.untold,
+        identity=None if listed.identity is None else _transaction_name(listed.identity),
+        added=[
+            pb.WrittenPartitions(topic_id=bytes.fromhex(part.topic_id), partitions=part.partitions)
+            for part in listed.contents.parts
+        ],
+        began_ms=listed.contents.began_ms if listed.contents.is_open else None,
     )
 
 

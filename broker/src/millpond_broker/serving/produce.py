@@ -34,6 +34,8 @@ class Batch(NamedTuple):
     topic_id: bytes
     partition: int
     data: bytes
+    first_epoch: int | None = None
+    """See `Producers.check`."""
 
 
 class Result(NamedTuple):
@@ -231,7 +233,7 @@ class ProduceSession:
                 raise reason
             partition = self._partition_of(batch)
             self._check_room(partition, batch.data)
-            appended = partition.produce(batch.data, acks, waiting)
+            appended = partition.produce(batch.data, acks, waiting, batch.first_epoch)
         except MillpondError as error:
             refused = self._metrics.refused
             refused[error.code] = refused.get(error.code, 0) + 1

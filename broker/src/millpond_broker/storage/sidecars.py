@@ -84,6 +84,8 @@ def save_producers(files: Files, directory: Path, producers: Producers, log_end:
     content: dict[str, Any] = {"producers": producers.snapshot()}
     if producers.transactions:
         content["transactions"] = producers.transactions.snapshot()
+    if sequences := producers.sequences_snapshot():
+        content["sequences"] = sequences
     write_document(files, path, _PRODUCERS, content)
     for offset in _producer_snapshots(files, directory)[:-2]:
         files.unlink(directory / (segment_name(offset) + _PRODUCERS_SUFFIX))
@@ -105,7 +107,9 @@ def load_producers(files: Files, directory: Path, segments: list[Segment], log_s
             continue
         content = _read_snapshot_if_intact(files, path)
         if content is not None:
-            producers = Producers.restore(content["producers"], content.get("transactions"))
+            producers = Producers.restore(
+                content["producers"], content.get("transactions"), content.get("sequences", ())
+            )
             offset = candidate
             break
     if stale:  # otherwise a snapshot could reappear after a crash, when the log has grown past it

@@ -22,6 +22,7 @@ from millpond_broker.core.groups.requests import EndStaged
 from millpond_broker.core.metadata.commands import TRANSACTIONS_LEVEL
 from millpond_broker.core.metadata.replicas import running
 from millpond_broker.core.metadata.results import Refused
+from millpond_broker.core.storage.producer_state import ActiveProducer
 from millpond_broker.core.transactions import messages as m
 from millpond_broker.core.transactions import requests as r
 from millpond_broker.core.transactions.log import Transaction
@@ -165,7 +166,7 @@ class TransactionCoordinator:
         """
         await self._ask_and_await_check(request)
 
-    async def _ask_and_await_check(self, request: r.Take | r.Abort) -> Transaction:
+    async def _ask_and_await_check(self, request: r.Take | r.Delegate | r.Abort) -> Transaction:
         """Serve the request, and wait up to POLL_SECONDS_MAX until the aborted transaction no longer blocks
         consumers.
         """
@@ -180,9 +181,33 @@ class TransactionCoordinator:
         """
         self._used[request.name] = None
         following: Transaction | None = await self._ask(request._replace(told=self._next_announced()))
-        if (telling := self._announcing.get(request.transaction)) is not None:
-            await asyncio.wait([telling], timeout=TELL_SECONDS_MAX)
+        await self._wait_for_markers(request.transaction)
         return following
+
+    async def _wait_for_markers(self, transaction: Transaction) -> None:
+        if (telling := self._announcing.get(transaction)) is not None:
+            await asyncio.wait([telling], timeout=TELL_SECONDS_MAX)
+
+    async def delegate(self, request: r.Delegate) -> Transaction:
+        """Claim a transactional id for a gateway's client, and return the client's identity."""
+        self._used[request.name] = None
+        holder = self._machine.state.holders.get(request.name)
+        left_open = None if holder is None else holder.transaction
+        identity = await self._ask_and_await_check(request)
+        if left_open is not None:
+            await self._wait_for_markers(left_open)
+        return identity
+
+    async def add(self, request: r.Add) -> r.Current:
+        """Add to a delegated producer's transaction, or check what it has, and return its name."""
+        self._used[request.name] = None
+        current: r.Current = await self._ask(request)
+        return current
+
+    async def finish(self, request: r.Finish) -> None:
+        """Commit or abort a delegated producer's transaction. Waits for markers as `end` does."""
+        self._used[request.name] = None
+        await self._wait_for_markers(await self._ask(request._replace(told=self._next_announced())))
 
     async def list(self) -> Sequence[r.Listed]:
         """Return the transactional ids of this coordinator."""
@@ -386,6 +411,10 @@ class Transactions:
     def has_topics(self, topic_ids: Sequence[bytes]) -> bool:
         """Whether all of these topics exist, as far as this broker knows."""
         return all(topic_id in self._metadata.image.topics for topic_id in topic_ids)
+
+    def producers(self, topic_id: bytes, number: int) -> Sequence[ActiveProducer]:
+        """Return the producers that a partition remembers. Raises NotLeader if another broker leads it."""
+        return self._partitions.find(topic_id, number).leading()[0].producers.describe()
 
     def check_sure(self, topic_id: bytes, number: int) -> None:
         """Raise BrokerNotReady while a new leader does not know the partition's last stable offset."""

@@ -28,6 +28,8 @@ class Peer(NamedTuple):
     host: str
     port: int
     rack: str = ""
+    shares_transactions: bool = True
+    """False for an older gateway, which keeps open transactions in its memory."""
 
     def to_heartbeat(self) -> bytes:
         """Encode this gateway's heartbeat."""
@@ -44,7 +46,13 @@ def decode_heartbeat(value: bytes) -> Peer | None:
     """Decode a heartbeat. Returns None for an unknown format, which a later version may write."""
     try:
         found = json.loads(value)
-        return Peer(int(found["id"]), str(found["host"]), int(found["port"]), str(found.get("rack", "")))
+        return Peer(
+            int(found["id"]),
+            str(found["host"]),
+            int(found["port"]),
+            str(found.get("rack", "")),
+            bool(found.get("shares_transactions")),
+        )
     except (ValueError, TypeError, KeyError):
         return None
 

@@ -31,7 +31,8 @@ next one. What each level adds:
   batches; scheduled messages have owners; a principal's rights end when it leaves its tenant.
 - 9: topics choose the hash of their keys, and have notes;
   notes beside offsets have up to 4,096 characters; any text can name a consumer group.
-  Passwords have keys for SCRAM-SHA-512, and for clients that do not normalise them.
+  Passwords have keys for SCRAM-SHA-512, and for clients that do not normalise them;
+  coordinators know the open transactions of gateways.
 """
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
@@ -91,6 +92,8 @@ OWN_RIGHTS_LEVEL: Final = 8
 store who has scheduled them."""
 LENDING_LEVEL: Final = 8
 """A broker that supports this level lends batches to damaged replicas, whatever the level of its cluster."""
+DELEGATION_LEVEL: Final = 9
+"""The feature level from which coordinators store what delegated transactions contain (rule 26)."""
 WITHDRAWALS_LEVEL: Final = 8
 """The feature level from which the metadata remember that access was withdrawn, which a restore must not
 undo.

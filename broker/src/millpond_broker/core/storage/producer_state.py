@@ -47,14 +47,33 @@ class SeenBatch(NamedTuple):
     timestamp: int
 
 
+class NextSequence(NamedTuple):
+    """The sequence number that follows a producer's latest transactional batch, and that batch's epoch."""
+
+    epoch: int
+    sequence: int
+
+
+class ActiveProducer(NamedTuple):
+    """A producer's latest batch in a partition, and the first offset of its open transaction."""
+
+    producer_id: int
+    epoch: int
+    last_sequence: int
+    timestamp: int
+    transaction_offset: int | None
+
+
 class ProducerState:
     """The epoch of one producer in one partition, and its last batches, oldest first."""
 
-    __slots__ = ("batches", "epoch")
+    __slots__ = ("batches", "before_marker", "epoch")
 
     def __init__(self, epoch: int, batches: Iterable[SeenBatch] = ()) -> None:
         self.epoch = epoch
         self.batches = tuple(batches)[-BATCHES_REMEMBERED:]
+        self.before_marker: NextSequence | None = None
+        """Where the producer's sequence stood at its latest marker, if that is known."""
 
 
 class Producers:
@@ -77,9 +96,25 @@ class Producers:
         """Return the state of a producer, or None if there is none."""
         return self._states.get(producer_id) or self._keyed.get(producer_id)
 
-    def check(self, header: BatchHeader) -> SeenBatch | None:
+    def describe(self) -> list[ActiveProducer]:
+        """Return the producers that the partition remembers, without idempotency keys."""
+        began: dict[int, int] = {}
+        for transaction, offsets in self.transactions.open.items():
+            began.setdefault(transaction.producer_id, next(iter(offsets)).start)
+        found = []
+        for producer_id, state in self._states.items():
+            last, epoch = state.batches[-1], state.epoch
+            sequence = last.last_sequence
+            if _ends_with_marker(state) and state.before_marker is not None:
+                epoch = state.before_marker.epoch
+                sequence = (state.before_marker.sequence - 1) % _SEQUENCE_MODULUS
+            found.append(ActiveProducer(producer_id, epoch, sequence, last.timestamp, began.get(producer_id)))
+        return found
+
+    def check(self, header: BatchHeader, first_epoch: int | None = None) -> SeenBatch | None:
         """Check whether a batch may be appended next (rules 17 and 18). Return None, or the earlier batch
-        that it repeats.
+        that it repeats. `first_epoch`: the producer's sequence runs on through its transactions since this
+        epoch (rule 26).
 
         Raises OutOfOrderSequence, ProducerFenced. The state does not change before `observe`, which is called
         after the append.
@@ -99,9 +134,25 @@ class Producers:
                 if seen.first_sequence == first and seen.last_sequence == last:
                     return seen
             expected = (state.batches[-1].last_sequence + 1) % _SEQUENCE_MODULUS
+        if first_epoch is not None and (header.producer_epoch > state.epoch or _ends_with_marker(state)):
+            following = self.next_sequence(header.producer_id)
+            if following is None:
+                return None  # as for an unknown producer
+            expected = following.sequence if following.epoch >= first_epoch else 0
         if first != expected:
             raise OutOfOrderSequence(producer_id=header.producer_id, sequence=first, expected=expected)
         return None
+
+    def next_sequence(self, producer_id: int) -> NextSequence | None:
+        """Return what follows a producer's latest transactional batch, or None if that is not known."""
+        state = self._states.get(producer_id)
+        if state is None:
+            return None
+        if _ends_with_marker(state):
+            return state.before_marker
+        if not self._has_open_transaction(producer_id, state):
+            return None  # compaction has made these batches ordinary ones, and may have removed later ones
+        return NextSequence(state.epoch, (state.batches[-1].last_sequence + 1) % _SEQUENCE_MODULUS)
 
     def observe(self, header: BatchHeader) -> None:
         """Record a batch that is in the log. Without a producer id, only empty batches matter."""
@@ -112,10 +163,11 @@ class Producers:
                 self.transactions.observe_empty(header)
             return
         if header.attributes & Attributes.TRANSACTIONAL:
-            self.transactions.observe(header)
             if header.attributes & Attributes.CONTROL:
-                self._end_epoch(header)
+                self._end_epoch(header)  # first, while the transaction counts as open
+                self.transactions.observe(header)
                 return
+            self.transactions.observe(header)
         table = self._states if header.producer_id < KEYED_ID_MIN else self._keyed
         state = table.pop(header.producer_id, None)
         if state is None or state.epoch != header.producer_epoch:
@@ -136,11 +188,13 @@ class Producers:
         Batches of the transaction that are still in flight then have an old epoch, and are refused.
         """
         epoch = marker.producer_epoch + 1
+        following = self.next_sequence(marker.producer_id)
         state = self._states.pop(marker.producer_id, None)
         if state is None or state.epoch < epoch:
             state = ProducerState(
                 epoch, [SeenBatch(_OF_MARKER, _OF_MARKER, marker.base_offset, self._latest)]
             )
+            state.before_marker = following
         self._states[marker.producer_id] = state
         self._evict_longest_silent()
 
@@ -204,9 +258,22 @@ class Producers:
             for producer_id, state in sorted((*self._states.items(), *self._keyed.items()))
         ]
 
+    def sequences_snapshot(self) -> list[list[int]]:
+        """Return where sequences stood at the latest markers: [[producer id, epoch, sequence], …]."""
+        return [
+            [producer_id, *state.before_marker]
+            for producer_id, state in sorted(self._states.items())
+            if state.before_marker is not None
+        ]
+
     @classmethod
-    def restore(cls, snapshot: list[Any], transactions: dict[str, Any] | None = None) -> Producers:
-        """Restore the state from a snapshot of the producers, and one of the transactions."""
+    def restore(
+        cls,
+        snapshot: list[Any],
+        transactions: dict[str, Any] | None = None,
+        sequences: Iterable[list[int]] = (),
+    ) -> Producers:
+        """Restore the state from the snapshots of the producers, the transactions and the sequences."""
         table = cls()
         if transactions is not None:
             table.transactions = LogTransactions.restore(transactions)
@@ -220,4 +287,11 @@ class Producers:
                 state = ProducerState(epoch, [SeenBatch(*batch) for batch in batches])
                 (table._states if producer_id < KEYED_ID_MIN else table._keyed)[producer_id] = state
                 table._latest = max(table._latest, state.batches[-1].timestamp)
+        for producer_id, epoch, sequence in sequences:
+            if producer_id in table._states:
+                table._states[producer_id].before_marker = NextSequence(epoch, sequence)
         return table
+
+
+def _ends_with_marker(state: ProducerState) -> bool:
+    return state.batches[-1].last_sequence == _OF_MARKER

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from millpond_broker.core.coordination import EventCodec
+from millpond_broker.core.metadata.commands import DELEGATION_LEVEL
 
 
 class Taken(NamedTuple):
@@ -21,6 +22,29 @@ class Taken(NamedTuple):
     principal: str
     client_id: str
     address: str
+    at_ms: int
+
+
+class Delegated(NamedTuple):
+    """The producer that has just claimed the id keeps one identity for all its transactions (rule 26)."""
+
+    name: str
+    producer_id: int
+    epoch: int
+    first_epoch: int
+    """The epoch of its first transaction."""
+    replaced: str = ""
+    """The instance that has asked for this identity in place of its own, and may ask again."""
+
+
+class Added(NamedTuple):
+    """Partitions of one topic, or groups, have become part of a delegated producer's open transaction."""
+
+    name: str
+    topic_id: str
+    partitions: tuple[int, ...]
+    groups: tuple[str, ...]
+    metadata_version: int
     at_ms: int
 
 
@@ -86,6 +110,9 @@ CODEC: Final = EventCodec(
         "told": Told,
         "forgotten": Forgotten,
         "asked-in-vain": AskedInVain,
-    }
+        "delegated": Delegated,
+        "added": Added,
+    },
+    {"delegated": DELEGATION_LEVEL, "added": DELEGATION_LEVEL},
 )
 """The names of the events are stored in the log, and must not change."""

@@ -4,6 +4,9 @@ A transaction is decided by one event, `Ended`, and by nothing else. Its produce
 has written to, and names them when it commits. A participant that has had a transaction open for a long time
 asks the coordinator. The transaction is aborted if it is unknown or superseded, if it has timed out, or if
 its consumer's session has ended. So a producer that dies leaves nothing behind that has to be tracked.
+
+A *delegated* producer is a client of gateways, and may use another gateway for each request. So the
+coordinator stores its identity, and what it has added to its open transaction (rule 26).
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ IDS_MAX: Final = 10_000
 """The approximate limit of transactional ids on one coordinator. There are sixteen coordinators."""
 
 _FORGOTTEN: Final = "its transactional id had not been used for so long that the cluster forgot it"
+_NOT_DELEGATED: Final = "only the gateway at which it began knows its partitions"
 
 
 class TransactionMachine:
@@ -65,10 +69,7 @@ class TransactionMachine:
         events: list[Event] = []
         transaction = Transaction(request.new_producer_id, 0)
         if holder is not None:
-            if holder.principal and holder.principal != request.principal:
-                raise Forbidden(
-                    principal=request.principal, operation="use", resource=f"transactional id {name!r}"
-                )
+            _check_owner(name, holder, request.principal)
             if request.is_again and request.instance != holder.instance:
                 raise _fenced_error(name, holder)
             transaction = _next_transaction(holder.transaction, request.new_producer_id)
@@ -97,7 +98,7 @@ class TransactionMachine:
         own = [
             (holder.at_ms, name)
             for name, holder in self.state.holders.items()
-            if holder.principal == principal and name not in busy
+            if holder.principal == principal and name not in busy and not holder.contents.is_open
         ]
         if len(own) >= IDS_MAX // 2:
             yield e.Forgotten((min(own)[1],))
@@ -105,16 +106,14 @@ class TransactionMachine:
             raise InvalidRequest(reason="there are too many transactional ids")
 
     def _end_transaction(self, request: r.End, now_ms: int) -> Decision:
-        if sum(len(part.partitions) for part in request.written) > PARTITIONS_MAX:
-            raise InvalidRequest(reason=f"a transaction may have up to {PARTITIONS_MAX} partitions")
-        if len(request.groups) > GROUPS_MAX:
-            raise InvalidRequest(reason=f"a transaction may have up to {GROUPS_MAX} groups")
+        _check_size(request.written, request.groups)
         holder = self.state.holders.get(request.name)
         if holder is None:
             raise TransactionAborted(transactional_id=request.name, reason=_FORGOTTEN)
         if (repeated := self._answer_if_ended(holder, request)) is not None:
             return repeated
-        if holder.instance != request.instance or holder.transaction != request.transaction:
+        is_holder = holder.instance == request.instance and holder.delegated is None
+        if not is_holder or holder.transaction != request.transaction:
             raise _fenced_error(request.name, holder)
         refusal = request.refusal if request.is_committed else ""
         decision = s.Decision(
@@ -132,7 +131,7 @@ class TransactionMachine:
 
     def _answer_if_ended(self, holder: Holder, request: r.End) -> Decision | None:
         """Answer a repeated or late request for a transaction that has already ended. Else return None."""
-        is_holder = holder.instance == request.instance
+        is_holder = holder.instance == request.instance and holder.delegated is None
         last = holder.last
         if last is not None and last.transaction == request.transaction:
             if last.is_committed and not request.is_committed:
@@ -145,6 +144,96 @@ class TransactionMachine:
                 return Decision()  # the response was lost, and another producer has the id now
             raise _aborted_error(known)
         return None
+
+    # --- delegated producers ----------------------------------------------------------------------------
+
+    def _delegate(self, request: r.Delegate, now_ms: int) -> Decision:
+        holder, name = self.state.holders.get(request.name), request.name
+        replaced = "" if request.before is None else _instance_of(request.before)
+        if replaced and holder and holder.delegated and holder.delegated.replaced == replaced:
+            _check_owner(name, holder, request.principal)
+            return Decision(reply=_identity_of(holder))  # the first answer was lost
+        take = r.Take(
+            name,
+            replaced,
+            request.timeout_ms,
+            request.new_producer_id,
+            bool(replaced),
+            request.principal,
+            request.client_id,
+            request.address,
+        )
+        claim = self._claim_id(take, now_ms)
+        *events, taken = claim.events
+        assert isinstance(taken, e.Taken), "a claim ends with this event"
+        identity = first = Transaction(taken.producer_id, taken.epoch)
+        before = None if holder is None else _identity_of(holder)
+        if before is not None and before.producer_id == first.producer_id:
+            identity = Transaction(before.producer_id, before.epoch + 1)
+        effects = claim.effects
+        if holder is not None and holder.contents.is_open:
+            effects = [aborted := _decision_of(name, holder, is_committed=False)]
+            events += s.decision_events(aborted, first, now_ms)
+        events.append(taken._replace(instance=_instance_of(identity)))
+        return Decision([*events, e.Delegated(name, *identity, first.epoch, replaced)], identity, effects)
+
+    def _holder_with(self, name: str, identity: Transaction, principal: str) -> Holder:
+        """Return the holder of an id, if it has this identity. Raises Forbidden and ProducerFenced."""
+        holder = self.state.holders.get(name)
+        if holder is None:
+            raise ProducerFenced(producer_id=-1, epoch=-1, transactional_id=name)
+        _check_owner(name, holder, principal)
+        if holder.instance != _instance_of(identity):
+            raise _fenced_error(name, holder)
+        return holder
+
+    def _add(self, request: r.Add, now_ms: int) -> Decision:
+        name = request.name
+        holder = self._holder_with(name, request.identity, request.principal)
+        if (delegated := holder.delegated) is None:
+            if request.is_check and not request.parts and not _has_unreported_abort(holder):
+                return Decision(
+                    reply=r.Current(holder.transaction, 0)
+                )  # its gateway names the group at the end
+            raise TransactionAborted(transactional_id=name, reason=_NOT_DELEGATED)
+        if _has_unreported_abort(holder):
+            raise _fenced_error(name, holder)
+        known = holder.contents
+        parts = _missing_parts(request.parts, known.parts)
+        groups = tuple(group for group in dict.fromkeys(request.groups) if group not in known.groups)
+        if parts or groups:
+            if request.is_check:
+                raise InvalidRequest(
+                    reason=f"a partition or group was not added to the transaction of {name!r}"
+                )
+            _check_size(known.parts + parts, known.groups + groups)
+        has_first_id = holder.transaction.producer_id == delegated.producer_id
+        return Decision(
+            [*s.added_events(name, s.Contents(parts, groups, request.metadata_version, now_ms))],
+            r.Current(holder.transaction, delegated.first_epoch if has_first_id else 0),
+        )
+
+    def _finish(self, request: r.Finish, now_ms: int) -> Decision:
+        name = request.name
+        holder = self._holder_with(name, request.identity, request.principal)
+        delegated, last = holder.delegated, holder.last
+        if delegated is None:
+            if request.is_committed:
+                raise TransactionAborted(transactional_id=name, reason=_NOT_DELEGATED)
+            return self._abort(r.Abort(name, request.new_producer_id), now_ms)
+        if _has_unreported_abort(holder):
+            if request.is_committed:
+                raise _fenced_error(name, holder)
+            # Ending an empty transaction stores that the producer has given up the lost one.
+        elif not holder.contents.is_open:
+            has_ended_one = holder.transaction != (delegated.producer_id, delegated.first_epoch)
+            if not has_ended_one or last is None or last.is_committed != request.is_committed:
+                raise InvalidRequest(reason=f"{name!r} has no open transaction")
+            return Decision(reply=last.transaction)  # the first answer was lost
+        decision = _decision_of(name, holder, is_committed=request.is_committed)
+        following = _next_transaction(holder.transaction, request.new_producer_id)
+        events = [*_told_events(request.told), *s.decision_events(decision, following, now_ms)]
+        return Decision(events, decision.transaction, [decision])
 
     # --- participants with an open transaction ----------------------------------------------------------
 
@@ -172,9 +261,9 @@ class TransactionMachine:
                 outcomes.append(r.Outcome.ABORTED)
                 if transaction == holder.transaction:
                     reason = f"it was not committed within {holder.timeout_ms / 1000:g} s"
-                    if inquiry.is_abandoned:
+                    if _is_abandoned(holder, inquiry):
                         reason = f"its consumer is no longer a member of group {inquiry.group!r}"
-                    ended[transaction] = _abort_decision(name, holder, reason)
+                    ended[transaction] = _decision_of(name, holder, is_committed=False, reason=reason)
                     events += s.decision_events(
                         ended[transaction], _next_transaction(transaction, new_producer_id), now_ms
                     )
@@ -198,7 +287,11 @@ class TransactionMachine:
             return Decision(reply=holder.transaction)  # the transaction has ended, maybe by this same request
         if _has_unreported_abort(holder):  # the producer must learn of the earlier abort, not be fenced
             return Decision(reply=holder.transaction)
-        decision = _abort_decision(request.name, holder, "an administrator has aborted it")
+        if holder.delegated is not None and not holder.contents.is_open:
+            return Decision(reply=holder.transaction)
+        decision = _decision_of(
+            request.name, holder, is_committed=False, reason="an administrator has aborted it"
+        )
         events = s.decision_events(
             decision, _next_transaction(holder.transaction, request.new_producer_id), now_ms
         )
@@ -230,6 +323,8 @@ class TransactionMachine:
                     "" if holder.last is None else "committed" if holder.last.is_committed else "aborted",
                     "" if holder.last is None else holder.last.reason,
                     untold.get(name, 0),
+                    _identity_of(holder),
+                    holder.contents,
                 )
                 for name, holder in self.state.holders.items()
             )
@@ -238,6 +333,9 @@ class TransactionMachine:
     _handlers: ClassVar[Mapping[type, Callable[[TransactionMachine, Any, int], Decision]]] = {
         r.Take: _claim_id,
         r.End: _end_transaction,
+        r.Delegate: _delegate,
+        r.Add: _add,
+        r.Finish: _finish,
         r.Inquire: _inquire,
         r.Told: _decide_told,
         r.ListUnannounced: _list_untold,
@@ -255,7 +353,7 @@ def _next_transaction(transaction: Transaction, new_producer_id: int) -> Transac
 
 
 def _fenced_error(name: str, holder: Holder) -> ProducerFenced:
-    producer_id, epoch = holder.transaction
+    producer_id, epoch = _identity_of(holder) or holder.transaction
     return ProducerFenced(producer_id=producer_id, epoch=epoch, transactional_id=name)
 
 
@@ -292,11 +390,49 @@ def _has_unreported_abort(holder: Holder) -> bool:
 
 
 def _is_timed_out_or_abandoned(holder: Holder, inquiry: r.Inquiry) -> bool:
-    return inquiry.is_abandoned or inquiry.open_ms >= holder.timeout_ms
+    return _is_abandoned(holder, inquiry) or inquiry.open_ms >= holder.timeout_ms
 
 
-def _abort_decision(name: str, holder: Holder, reason: str) -> s.Decision:
-    return s.Decision(name, holder.transaction, False, (), (), 0, reason)
+def _is_abandoned(holder: Holder, inquiry: r.Inquiry) -> bool:
+    """A delegated producer outlives its group's member, which ends with a gateway."""
+    return inquiry.is_abandoned and not (inquiry.group and holder.delegated is not None)
+
+
+def _decision_of(name: str, holder: Holder, *, is_committed: bool, reason: str = "") -> s.Decision:
+    """Decide the holder's transaction, with the participants that the coordinator knows."""
+    parts, groups, metadata_version, _ = holder.contents
+    return s.Decision(name, holder.transaction, is_committed, parts, groups, metadata_version, reason)
+
+
+def _identity_of(holder: Holder) -> Transaction | None:
+    delegated = holder.delegated
+    return None if delegated is None else Transaction(delegated.producer_id, delegated.epoch)
+
+
+def _instance_of(identity: Transaction) -> str:
+    """Return a delegated producer's instance. Gateways that keep transactions in memory derive the same."""
+    return f"{identity.producer_id}.{identity.epoch}"
+
+
+def _missing_parts(wanted: Sequence[s.Part], known: Sequence[s.Part]) -> tuple[s.Part, ...]:
+    has = {part.topic_id: set(part.partitions) for part in known}
+    missing = (
+        s.Part(topic_id, tuple(number for number in numbers if number not in has.get(topic_id, ())))
+        for topic_id, numbers, _ in s.merge_parts(wanted)
+    )
+    return tuple(part for part in missing if part.partitions)
+
+
+def _check_owner(name: str, holder: Holder, principal: str) -> None:
+    if holder.principal and holder.principal != principal:
+        raise Forbidden(principal=principal, operation="use", resource=f"transactional id {name!r}")
+
+
+def _check_size(parts: Sequence[s.Part], groups: Sequence[str]) -> None:
+    if sum(len(part.partitions) for part in parts) > PARTITIONS_MAX:
+        raise InvalidRequest(reason=f"a transaction may have up to {PARTITIONS_MAX} partitions")
+    if len(groups) > GROUPS_MAX:
+        raise InvalidRequest(reason=f"a transaction may have up to {GROUPS_MAX} groups")
 
 
 def _told_events(told: r.Told) -> Sequence[Event]:

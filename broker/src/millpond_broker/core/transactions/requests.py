@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from millpond_broker.core.transactions.log import Transaction
-from millpond_broker.core.transactions.state import Part
+from millpond_broker.core.transactions.state import Contents, Part
 
 
 class Told(NamedTuple):
@@ -48,6 +48,50 @@ class End(NamedTuple):
     told: Told = Told()
     refusal: str = ""
     """If set, why the transaction must not be committed. Ignored if it is already committed."""
+
+
+class Delegate(NamedTuple):
+    """A gateway claims a transactional id for a client (rule 26). The reply is the client's identity."""
+
+    name: str
+    timeout_ms: int
+    new_producer_id: int
+    before: Transaction | None = None
+    """The client's identity so far. If set, it must not take the id from another producer."""
+    principal: str = ""
+    client_id: str = ""
+    address: str = ""
+
+
+class Add(NamedTuple):
+    """Add partitions and groups to a delegated producer's transaction. The reply is a `Current`."""
+
+    name: str
+    identity: Transaction
+    principal: str
+    parts: tuple[Part, ...] = ()
+    groups: tuple[str, ...] = ()
+    metadata_version: int = 0
+    is_check: bool = False
+    """Add nothing, and refuse unless the transaction has all of them."""
+
+
+class Current(NamedTuple):
+    """A delegated producer's open transaction, and the epoch since which its sequence numbers run."""
+
+    transaction: Transaction
+    first_epoch: int
+
+
+class Finish(NamedTuple):
+    """Commit or abort a delegated producer's transaction. The reply is the `Transaction` that has ended."""
+
+    name: str
+    identity: Transaction
+    principal: str
+    is_committed: bool
+    new_producer_id: int
+    told: Told = Told()
 
 
 class Outcome(enum.StrEnum):
@@ -118,3 +162,6 @@ class Listed(NamedTuple):
     reason: str
     untold: int
     """The number of ended transactions whose outcome some participant does not know yet."""
+    identity: Transaction | None = None
+    """The identity of a delegated producer."""
+    contents: Contents = Contents()

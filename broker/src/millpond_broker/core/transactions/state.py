@@ -5,7 +5,7 @@ changes them.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, NamedTuple
 
 from millpond_broker.core.coordination import Event
@@ -46,6 +46,20 @@ class Decision(NamedTuple):
     reason: str
 
 
+class Contents(NamedTuple):
+    """The partitions and groups that a delegated producer has added to its open transaction."""
+
+    parts: tuple[Part, ...] = ()
+    groups: tuple[str, ...] = ()
+    metadata_version: int = 0
+    began_ms: int = 0
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the transaction has begun."""
+        return bool(self.parts or self.groups)
+
+
 @dataclass(slots=True)
 class Holder:
     """The producer that holds a transactional id, and its current transaction."""
@@ -62,6 +76,10 @@ class Holder:
     """When the id was last used."""
     last: Decision | None = None
     """The latest transaction that has ended, kept to answer repeated requests."""
+    delegated: e.Delegated | None = None
+    """The producer's identity, if it is a gateway's client (rule 26)."""
+    contents: Contents = field(default_factory=Contents)
+    """Empty unless `delegated` is set."""
 
 
 class TransactionsState:
@@ -95,6 +113,21 @@ class TransactionsState:
             self.names.pop(known.transaction.producer_id, None)
         self.names[event.producer_id] = event.name
 
+    def _apply_delegated(self, event: e.Delegated) -> None:
+        self.holders[event.name].delegated = event
+
+    def _apply_added(self, event: e.Added) -> None:
+        holder = self.holders[event.name]
+        before = holder.contents
+        parts = [Part(event.topic_id, event.partitions)] if event.partitions else []
+        holder.contents = Contents(
+            merge_parts([*before.parts, *parts]),
+            before.groups + event.groups,
+            max(before.metadata_version, event.metadata_version),
+            before.began_ms if before.is_open else event.at_ms,
+        )
+        holder.at_ms = holder.contents.began_ms
+
     def _apply_wrote(self, event: e.Wrote) -> None:
         self._written.setdefault(event.name, []).append(Part(event.topic_id, event.partitions, event.group))
 
@@ -114,6 +147,7 @@ class TransactionsState:
         holder.transaction = Transaction(event.next_producer_id, event.next_epoch)
         self.names[event.next_producer_id] = event.name
         holder.at_ms = event.at_ms
+        holder.contents = Contents()
 
     def _apply_told(self, event: e.Told) -> None:
         for transaction in map(Transaction, event.producer_ids, event.epochs):
@@ -131,6 +165,8 @@ class TransactionsState:
 
     _handlers: ClassVar[Mapping[type, Callable[[TransactionsState, Any], None]]] = {
         e.Taken: _apply_taken,
+        e.Delegated: _apply_delegated,
+        e.Added: _apply_added,
         e.Wrote: _apply_wrote,
         e.Ended: _apply_ended,
         e.Told: _apply_told,
@@ -169,6 +205,18 @@ def _snapshot_events(
         if holder.last is not None and holder.last.transaction not in untold:
             transaction = holder.last.transaction
             yield e.Told((transaction.producer_id,), (transaction.epoch,))
+        if holder.delegated is not None:
+            yield holder.delegated
+            yield from added_events(name, holder.contents)
+
+
+def added_events(name: str, contents: Contents) -> Iterator[Event]:
+    """Yield the events that add these partitions and groups to a transaction."""
+    parts, groups, version, at_ms = contents
+    for part in parts:
+        yield e.Added(name, part.topic_id, part.partitions, (), version, at_ms)
+    if groups:
+        yield e.Added(name, "", (), groups, version, at_ms)
 
 
 def decision_events(decision: Decision, following: Transaction, at_ms: int) -> Iterator[Event]:

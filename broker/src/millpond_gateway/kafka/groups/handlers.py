@@ -14,7 +14,7 @@ from millpond_gateway.kafka.handlers.metadata import address_of
 from millpond_gateway.kafka.peers import Peer
 from millpond_gateway.kafka.protocol.errors import NONE
 from millpond_gateway.kafka.protocol.messages import NO_TIME
-from millpond_gateway.kafka.transactions.shared import TransactionDirectory
+from millpond_gateway.kafka.transactions.older_gateways import announce_client, required_gateway
 
 GROUP, TRANSACTION = 0, 1
 """The key types of FindCoordinator."""
@@ -32,7 +32,7 @@ async def find_coordinator(call: Call) -> Any:
         code = ErrorCode.coordinator_not_available
     elif kind == TRANSACTION:
         try:
-            await call.gateway.part(TransactionDirectory).register_client(call.caller.client_id)
+            await announce_client(call)
         except MillpondError:
             code = ErrorCode.coordinator_not_available
     found: list[dict[str, Any]] = []
@@ -50,9 +50,9 @@ async def find_coordinator(call: Call) -> Any:
 
 
 def _coordinator_of(call: Call, kind: int, key: str) -> Peer:
-    """Return the coordinator for a key. Transactions go by client id, since all batches must reach it too."""
+    """Return the coordinator for a key. Any gateway can serve a transaction, so this only spreads them."""
     if kind == TRANSACTION:
-        return call.gateway.part(TransactionDirectory).coordinator_of(call.caller.client_id)
+        return required_gateway(call) or call.gateway.peers.owner_of("transaction", key)
     return call.gateway.peers.owner_of("group", key)
 
 

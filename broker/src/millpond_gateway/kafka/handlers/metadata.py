@@ -22,7 +22,7 @@ from millpond_gateway.kafka.peers import Peer
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 from millpond_gateway.kafka.refused_topics import RefusedTopics
-from millpond_gateway.kafka.transactions.shared import TransactionDirectory
+from millpond_gateway.kafka.transactions.older_gateways import required_gateway
 
 FIND_SECONDS: Final = 5.0
 """How long to ask for topics that are not known yet."""
@@ -172,7 +172,7 @@ async def _find_or_create_topic(
 def _describe_topic(call: Call, topic: TopicView) -> Any:
     """Describe a topic. Its partitions have the brokers' leader epochs, which clients compare."""
     types, peers = call.types, call.gateway.peers
-    chosen = call.gateway.part(TransactionDirectory).gateway_for(call.caller.client_id)
+    chosen = required_gateway(call)
     partitions = []
     for partition in topic.partitions:
         owner = (chosen or peers.owner_of("partition", topic.name, partition.partition)).id

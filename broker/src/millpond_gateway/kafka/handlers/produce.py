@@ -15,13 +15,13 @@ from weakref import WeakKeyDictionary
 from kio.schema.errors import ErrorCode
 
 import millpond
-from millpond import TopicPartition
 from millpond.errors import InvalidRecord, MillpondError
 from millpond.gateways import (
     Acks,
     BatchProducer,
     BatchWriter,
     TopicView,
+    TransactionName,
     Written,
     batch_writer,
     find_topic,
@@ -36,8 +36,7 @@ from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 from millpond_gateway.kafka.protocol.reading import Malformed
 from millpond_gateway.kafka.protocol.records import from_kafka, header_of
-from millpond_gateway.kafka.transactions.handlers import stored_batch_identity
-from millpond_gateway.kafka.transactions.producer import Identity, Refused
+from millpond_gateway.kafka.transactions.batches import Refusal, RequestTransactions
 
 ACKS: Final[Mapping[int, Acks]] = MappingProxyType({0: "none", 1: "leader", -1: "all"})
 ANSWER_SECONDS_MAX: Final = 60.0
@@ -84,18 +83,20 @@ async def produce(call: Call) -> Any:
         )
     call.caller.wants_answers = acks != "none"
     client = await call.caller.cluster.client()
-    writer = call.gateway.part(Writers).of(client)
     names = call.gateway.part(TopicIds).of(client) if call.version >= 13 else {}
+    views = [await _resolve_topic(client, wanted, names) for wanted in request.topic_data]
+    transactions = RequestTransactions(
+        call, client, [each if isinstance(each, TopicView) else None for each in views]
+    )
     topics: list[list[Awaitable[Written] | _Outcome]] = []
     turn = Turn()
-    for wanted in request.topic_data:
-        found = await _resolve_topic(client, wanted, names)
+    for wanted, found in zip(request.topic_data, views, strict=True):
         topics.append([])
         for partition in wanted.partition_data:
             topics[-1].append(
                 found
                 if isinstance(found, _Outcome)
-                else await _start_write(call, client, writer, found, partition)
+                else await _start_write(call, client, found, partition, transactions)
             )
             await turn.give_way()
     if acks == "none":
@@ -131,7 +132,11 @@ async def _resolve_topic(
 
 
 async def _start_write(
-    call: Call, client: millpond.Client, writer: BatchWriter, topic: TopicView, partition: Any
+    call: Call,
+    client: millpond.Client,
+    topic: TopicView,
+    partition: Any,
+    transactions: RequestTransactions,
 ) -> Awaitable[Written] | _Outcome:
     """Convert one partition's batch and start writing it. Returns the pending write, or the error outcome."""
     try:
@@ -140,23 +145,22 @@ async def _start_write(
         name = BatchProducer(header.producer_id, header.producer_epoch, header.base_sequence)
         if header.producer_id < 0:
             name = NO_PRODUCER  # aiokafka counts its batches all the same
+        first_epoch = None
         if header.is_transactional:
-            key, identity = (
-                TopicPartition(topic.name, partition.index),
-                Identity(name.producer_id, name.epoch),
-            )
-            name = BatchProducer(*stored_batch_identity(call, client, key, identity, name.base_sequence))
+            found = await transactions.of(TransactionName(name.producer_id, name.epoch))
+            if isinstance(found, Refusal):
+                return _Outcome(found.code, text=found.text)
+            name, first_epoch = BatchProducer(*found.name, name.base_sequence), found.first_epoch
         convert = partial(from_kafka, data, header, name, view_of(client).batch_bytes_max)
         try:
             batch = convert(SMALL)
         except BatchTooLarge:
             batch = None
         batch = batch or await call.gateway.large.run(partial(convert, LARGEST))
-        answer = writer.write(topic, partition.index, batch, ACKS[call.request.acks])
+        writer = call.gateway.part(Writers).of(client)
+        answer = writer.write(topic, partition.index, batch, ACKS[call.request.acks], first_epoch)
     except BatchTooLarge as error:
         return _Outcome(ErrorCode.message_too_large, text=str(error))
-    except Refused as refused:
-        return _Outcome(ErrorCode(refused.code), text="the transaction does not have this batch")
     except MillpondError as error:
         return _error_outcome(error)
     answer.add_done_callback(_retrieve_exception)  # retrieves the error, in case nobody awaits it

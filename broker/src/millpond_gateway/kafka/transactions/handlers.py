@@ -1,19 +1,19 @@
-"""InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn, TxnOffsetCommit and EndTxn."""
+"""InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn, TxnOffsetCommit and EndTxn.
+
+The gateway keeps nothing about a transaction. Each request goes to the brokers' coordinator (rule 26).
+"""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Collection, Iterable, Mapping
-from functools import partial
-from typing import TYPE_CHECKING, Any, Final
-from weakref import WeakKeyDictionary
+from collections.abc import Collection, Iterable
+from typing import Any, Final
 
 from kio.schema.errors import ErrorCode
 
-import millpond
 from millpond import TopicPartition
-from millpond.errors import MillpondError, TransactionAborted
-from millpond.gateways import TransactionName, transaction_delegate, view_of
+from millpond.errors import InvalidRequest, MillpondError, ProducerFenced, TransactionAborted
+from millpond.gateways import TransactionName, delegated_transactions, view_of
 from millpond_gateway.kafka.calls import Api, Call, DeferredAnswer
 from millpond_gateway.kafka.groups.all_groups import groups_of
 from millpond_gateway.kafka.groups.members import Code as GroupCode
@@ -21,105 +21,30 @@ from millpond_gateway.kafka.groups.offsets import Codes, Commits, commit_respons
 from millpond_gateway.kafka.groups.served import is_kip848_member_id
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
-from millpond_gateway.kafka.transactions.producer import (
-    BatchIdentity,
-    Code,
-    Identity,
-    Refused,
-    TransactionalProducer,
+from millpond_gateway.kafka.transactions.errors import coordinator_code
+from millpond_gateway.kafka.transactions.listing import (
+    describe_producers,
+    describe_transactions,
+    list_transactions,
 )
-from millpond_gateway.kafka.transactions.producers import TransactionalProducers
-from millpond_gateway.kafka.transactions.shared import TransactionDirectory
-from millpond_gateway.shared.cluster import Cluster
-
-if TYPE_CHECKING:
-    from millpond_gateway.kafka.gateway import Gateway
+from millpond_gateway.kafka.transactions.older_gateways import announce_transaction, is_misrouted
 
 PRODUCER_ID_BITS: Final = 62
 """The size of random producer ids. Larger ids belong to idempotency keys."""
 EPOCH_MAX: Final = (1 << 15) - 1
-ABORTABLE_SINCE: Final = 11
-"""The version of Produce from which on a client can be told to abort."""
-_LOST: Final = (Code.UNKNOWN_PRODUCER_ID, Code.INVALID_TXN_STATE)
-"""Clients give up for good if offsets are refused with these, and abort if another request is."""
-_FENCED_SINCE: Final[Mapping[int, int]] = {22: 4, 24: 2, 25: 2, 26: 2, 28: 99}
-"""The first version of a request that can get PRODUCER_FENCED. Earlier ones blame the epoch."""
+TIMEOUT_MS_MIN: Final = 1000
+"""The shortest transaction timeout that brokers accept. Shorter ones are raised to it."""
+TIMEOUT_MS_MAX: Final = 15 * 60_000
+"""The longest transaction timeout, as on a Kafka broker."""
+FENCED_VERSION: Final = 2
+"""The first version of AddPartitionsToTxn, AddOffsetsToTxn and EndTxn that can get PRODUCER_FENCED."""
+INIT_FENCED_VERSION: Final = 4
+"""The same for InitProducerId."""
+NO_IDENTITY: Final = TransactionName(-1, -1)
 
 
-class _ProducersByCredential:
-    """The gateway's `TransactionalProducers`, one for each credential."""
-
-    def __init__(self, _gateway: Gateway) -> None:
-        self._by_cluster: WeakKeyDictionary[Cluster, TransactionalProducers] = WeakKeyDictionary()
-
-    def of(self, cluster: Cluster, client: millpond.Client) -> TransactionalProducers:
-        producers = self._by_cluster.get(cluster)
-        if producers is None:
-            producers = self._by_cluster[cluster] = TransactionalProducers(
-                partial(transaction_delegate, client)
-            )
-        return producers
-
-
-async def _producers_of(call: Call) -> TransactionalProducers:
-    client = await call.caller.cluster.client()
-    return call.gateway.part(_ProducersByCredential).of(call.caller.cluster, client)
-
-
-def _is_coordinator(call: Call) -> bool:
-    """Whether this gateway coordinates the transactions of a client."""
-    peers = call.gateway.peers
-    return call.gateway.part(TransactionDirectory).coordinator_of(call.caller.client_id).id == peers.own.id
-
-
-async def _find_producer(
-    call: Call, transactional_id: str, producer_id: int, epoch: int, *, begins: bool = False
-) -> TransactionalProducer:
-    """Return the producer with this transactional id and identity. `begins`: the request may begin a
-    transaction. Raises Refused.
-    """
-    try:
-        producer = (await _producers_of(call)).find(transactional_id, Identity(producer_id, epoch))
-    except Refused:
-        if not _is_coordinator(call):
-            raise Refused(Code.NOT_COORDINATOR) from None
-        if call.gateway.part(TransactionDirectory).is_discovering:
-            raise Refused(Code.COORDINATOR_LOAD_IN_PROGRESS) from None
-        raise
-    if (
-        begins and not producer.is_open and not _is_coordinator(call)
-    ):  # its batches go to another gateway by now
-        raise Refused(Code.NOT_COORDINATOR)
-    return producer
-
-
-def stored_batch_identity(
-    call: Call, client: millpond.Client, partition: TopicPartition, identity: Identity, sequence: int
-) -> BatchIdentity:
-    """Return the producer id, epoch and sequence with which a transactional batch is stored. Raises
-    Refused.
-    """
-    producers = call.gateway.part(_ProducersByCredential).of(call.caller.cluster, client)
-    try:
-        producer = producers.find(call.request.transactional_id or "", identity)
-    except Refused as refused:
-        shared = call.gateway.part(TransactionDirectory)
-        if not _is_coordinator(call) or shared.is_discovering:  # newer metadata tell where to write
-            shared.register_client_soon(call.caller.client_id)
-            raise Refused(Code.NOT_LEADER_OR_FOLLOWER) from None
-        if refused.code is not Code.UNKNOWN_PRODUCER_ID:
-            raise
-        # Clients would repeat the batch for minutes, because Kafka answers so when it has deleted records.
-        is_new = call.version >= ABORTABLE_SINCE
-        raise Refused(Code.TRANSACTION_ABORTABLE if is_new else Code.INVALID_TXN_STATE) from None
-    return producer.name_of(partition, sequence)
-
-
-def _code_for_version(call: Call, key: int, refused: Refused) -> ErrorCode:
-    """Return the error code of a refusal, in a form that this version of API `key` knows."""
-    if refused.code is Code.PRODUCER_FENCED and call.version < _FENCED_SINCE.get(key, 0):
-        return ErrorCode.invalid_producer_epoch
-    return ErrorCode(refused.code)
+def _identity_of(request: Any) -> TransactionName:
+    return TransactionName(getattr(request, "producer_id", -1), getattr(request, "producer_epoch", -1))
 
 
 async def init_producer_id(call: Call) -> Any:
@@ -128,23 +53,12 @@ async def init_producer_id(call: Call) -> Any:
 
 
 async def _handle_init(call: Call) -> Any:
-    request, types = call.request, call.types
-    before = Identity(getattr(request, "producer_id", -1), getattr(request, "producer_epoch", -1))
-    code, identity = NONE, Identity(-1, -1)
-    try:
-        if request.transactional_id is None:
-            identity = _plain_producer_identity(before)
-        elif not _is_coordinator(call):
-            code = ErrorCode.not_coordinator
-        else:
-            identity = await (await _producers_of(call)).take(
-                request.transactional_id,
-                round(request.transaction_timeout.total_seconds() * 1000),
-                before if before.producer_id >= 0 else None,
-            )
-    except Refused as refused:
-        code = _code_for_version(call, 22, refused)
-    return types.InitProducerIdResponse(
+    before = _identity_of(call.request)
+    if call.request.transactional_id is None:
+        code, identity = NONE, _plain_producer_identity(before)
+    else:
+        code, identity = await _take_transactional_id(call, before)
+    return call.types.InitProducerIdResponse(
         throttle_time=NO_TIME,
         error_code=code,
         producer_id=identity.producer_id,
@@ -152,17 +66,40 @@ async def _handle_init(call: Call) -> Any:
     )
 
 
-def _plain_producer_identity(before: Identity) -> Identity:
+async def _take_transactional_id(call: Call, before: TransactionName) -> tuple[ErrorCode, TransactionName]:
+    request = call.request
+    timeout_ms = round(request.transaction_timeout.total_seconds() * 1000)
+    if not request.transactional_id or (before.producer_id < 0) != (before.epoch < 0):
+        return ErrorCode.invalid_request, NO_IDENTITY
+    if not 0 < timeout_ms <= TIMEOUT_MS_MAX:
+        return ErrorCode.invalid_transaction_timeout, NO_IDENTITY
+    if is_misrouted(call):
+        return ErrorCode.not_coordinator, NO_IDENTITY
+    try:
+        return NONE, await delegated_transactions(await call.caller.cluster.client()).take(
+            request.transactional_id, max(timeout_ms, TIMEOUT_MS_MIN), None if before.epoch < 0 else before
+        )
+    except InvalidRequest:  # the id is too long: after other codes, clients ask again and again
+        return ErrorCode.transactional_id_authorization_failed, NO_IDENTITY
+    except ProducerFenced:
+        is_known = call.version >= INIT_FENCED_VERSION
+        return ErrorCode.producer_fenced if is_known else ErrorCode.invalid_producer_epoch, NO_IDENTITY
+    except MillpondError as error:
+        return coordinator_code(error, before, knows_fenced=True), NO_IDENTITY
+
+
+def _plain_producer_identity(before: TransactionName) -> TransactionName:
     """Return the identity of a producer without transactions: a random id, or its id with the next epoch."""
     if before.producer_id >= 0 and 0 <= before.epoch < EPOCH_MAX:
-        return Identity(before.producer_id, before.epoch + 1)
-    return Identity(random.getrandbits(PRODUCER_ID_BITS), 0)
+        return TransactionName(before.producer_id, before.epoch + 1)
+    return TransactionName(random.getrandbits(PRODUCER_ID_BITS), 0)
 
 
 async def add_partitions(call: Call) -> Any:
     """AddPartitionsToTxn: register the partitions that the producer is going to write to."""
     request, types = call.request, call.types
     topics = request.v3_and_below_topics
+    identity = TransactionName(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch)
     wanted = [TopicPartition(topic.name, number) for topic in topics for number in topic.partitions]
     code = NONE
     client = await call.caller.cluster.client()
@@ -172,24 +109,21 @@ async def add_partitions(call: Call) -> Any:
         for key in wanted
         if key.topic not in known or not 0 <= key.partition < len(known[key.topic].partitions)
     }
-    try:
-        producer = await _find_producer(
-            call,
-            request.v3_and_below_transactional_id,
-            request.v3_and_below_producer_id,
-            request.v3_and_below_producer_epoch,
-            begins=True,
-        )
-        if not unknown:
-            await producer.add_partitions(wanted)
-    except Refused as refused:
-        code = _code_for_version(call, 24, refused)
-    if code is NONE and unknown:  # all or none, as Kafka has it
+    if unknown:  # all or none, as Kafka has it
         code = ErrorCode.operation_not_attempted
+    elif is_misrouted(call):
+        code = ErrorCode.not_coordinator
+    else:
+        partitions = [(known[key.topic], key.partition) for key in wanted]
+        try:
+            await delegated_transactions(client).add(
+                request.v3_and_below_transactional_id, identity, partitions
+            )
+        except MillpondError as error:
+            code = coordinator_code(error, identity, knows_fenced=call.version >= FENCED_VERSION)
 
     def code_for(key: TopicPartition) -> ErrorCode:
-        is_missing = code is ErrorCode.operation_not_attempted and key in unknown
-        return ErrorCode.unknown_topic_or_partition if is_missing else code
+        return ErrorCode.unknown_topic_or_partition if key in unknown else code
 
     return types.AddPartitionsToTxnResponse(
         throttle_time=NO_TIME,
@@ -211,18 +145,16 @@ async def add_partitions(call: Call) -> Any:
 
 async def add_offsets(call: Call) -> Any:
     """AddOffsetsToTxn: register a group whose offsets the producer is going to commit."""
-    request, code = call.request, NONE
+    request, code, identity = call.request, NONE, _identity_of(call.request)
     try:
-        producer = await _find_producer(
-            call, request.transactional_id, request.producer_id, request.producer_epoch, begins=True
-        )
-        await producer.add_group(request.group_id)
-        name = producer.name_for_offsets(request.group_id)
-        client = await call.caller.cluster.client()
-        full_name = view_of(client).full_name(request.transactional_id)
-        await call.gateway.part(TransactionDirectory).publish(full_name, producer.identity, name)
-    except Refused as refused:
-        code = _code_for_version(call, 25, refused)
+        transactions = delegated_transactions(await call.caller.cluster.client())
+        if is_misrouted(call):
+            code = ErrorCode.not_coordinator
+        else:
+            found = await transactions.add(request.transactional_id, identity, groups=[request.group_id])
+            await announce_transaction(call, identity, found.name)
+    except MillpondError as error:
+        code = coordinator_code(error, identity, knows_fenced=call.version >= FENCED_VERSION)
     return call.types.AddOffsetsToTxnResponse(throttle_time=NO_TIME, error_code=code)
 
 
@@ -232,31 +164,15 @@ async def end_transaction(call: Call) -> Any:
 
 
 async def _handle_end(call: Call) -> Any:
-    request, code = call.request, NONE
+    request, code, identity = call.request, NONE, _identity_of(call.request)
     try:
-        if request.committed:
-            producer = await _find_producer(
-                call, request.transactional_id, request.producer_id, request.producer_epoch
-            )
-            await producer.end(commit=True)
-        else:
-            await _abort(call)
-    except Refused as refused:
-        code = _code_for_version(call, 26, refused)
+        transactions = delegated_transactions(await call.caller.cluster.client())
+        await transactions.end(request.transactional_id, identity, commit=request.committed)
+    except MillpondError as error:
+        code = coordinator_code(error, identity, knows_fenced=call.version >= FENCED_VERSION)
+        if code is ErrorCode.unknown_producer_id and is_misrouted(call):
+            code = ErrorCode.not_coordinator  # the older gateway that has the transaction may commit it
     return call.types.EndTxnResponse(throttle_time=NO_TIME, error_code=code)
-
-
-async def _abort(call: Call) -> None:
-    """Abort a transaction, including one that was begun at another gateway and cannot be committed here."""
-    request = call.request
-    producers = await _producers_of(call)
-    identity = Identity(request.producer_id, request.producer_epoch)
-    if not _is_coordinator(call):
-        producer = await _find_producer(call, request.transactional_id, *identity)
-    else:
-        producer = await producers.adopt(request.transactional_id, identity)
-    if producer.is_open:
-        await producer.end(commit=False)
 
 
 async def commit_offsets(call: Call) -> Any:
@@ -269,10 +185,6 @@ async def _commit_offsets(call: Call) -> Any:
     commits = commits_of(await call.caller.cluster.client(), request.topics)
     try:
         codes = await _commit_in_transaction(call, commits)
-    except Refused as refused:
-        codes = commits.codes_with(
-            ErrorCode.illegal_generation if refused.code in _LOST else _code_for_version(call, 28, refused)
-        )
     except MillpondError as error:
         codes = commits.codes_with(code_for_offsets(error))
     topics = commit_response_topics(call.types, "TxnOffsetCommitResponse", request.topics, codes)
@@ -291,7 +203,15 @@ async def _commit_in_transaction(call: Call, commits: Commits) -> Codes:
     request, groups = call.request, groups_of(call)
     if (refusal := groups.check_coordinator(request.group_id)) is not GroupCode.NONE:
         return commits.codes_with(ErrorCode(refusal))
-    name = await _find_transaction_name(call)
+    transactions, identity = delegated_transactions(await call.caller.cluster.client()), _identity_of(request)
+    try:
+        name, _ = await transactions.add(
+            request.transactional_id, identity, (), [request.group_id], is_check=True
+        )
+    except TransactionAborted:
+        raise
+    except MillpondError as error:
+        return commits.codes_with(coordinator_code(error, identity, knows_fenced=False))
     member = getattr(request, "member_id", ""), getattr(request, "group_instance_id", None)
     generation = getattr(request, "generation_id", -1)
     group = groups.find(request.group_id)
@@ -328,24 +248,13 @@ async def _commit_in_transaction(call: Call, commits: Commits) -> Codes:
     return commits.codes | dict.fromkeys(fenced, ErrorCode.illegal_generation)
 
 
-async def _find_transaction_name(call: Call) -> TransactionName:
-    """Return the brokers' name for the transaction, which may be open at another gateway. Raises Refused."""
-    request = call.request
-    identity = Identity(request.producer_id, request.producer_epoch)
-    try:
-        producer = (await _producers_of(call)).find(request.transactional_id, identity)
-    except Refused:
-        if _is_coordinator(call):
-            raise
-        full_name = view_of(await call.caller.cluster.client()).full_name(request.transactional_id)
-        return await call.gateway.part(TransactionDirectory).find(full_name, identity)
-    return producer.name_for_offsets(request.group_id)
-
-
 TRANSACTION_APIS: Final[Iterable[Api]] = (
     Api(22, 0, 4, init_producer_id),
     Api(24, 0, 3, add_partitions),
     Api(25, 0, 3, add_offsets),
     Api(26, 0, 3, end_transaction),
     Api(28, 0, 3, commit_offsets),
+    Api(61, 0, 0, describe_producers),
+    Api(65, 0, 0, describe_transactions),
+    Api(66, 0, 1, list_transactions),
 )

@@ -88,8 +88,10 @@ class BatchWriter:
         """Set whenever a stream has ended."""
         connection.adopt(self)
 
-    def write(self, topic: TopicView, partition: int, batch: bytes, acks: Acks) -> asyncio.Future[Written]:
-        """Send a batch to the leader.
+    def write(
+        self, topic: TopicView, partition: int, batch: bytes, acks: Acks, first_epoch: int | None = None
+    ) -> asyncio.Future[Written]:
+        """Send a batch to the leader. `first_epoch`: that of its `DelegatedTransaction`.
 
         Raises UnknownPartition, NotLeader while the partition has no leader, and BrokerNotReady while too
         much waits for it.
@@ -112,7 +114,13 @@ class BatchWriter:
         if acks == "none":
             stream.close_seconds = UNREAD_SECONDS
         self._last_id += 1
-        request = pb.ProduceBatch(id=self._last_id, topic_id=topic.topic_id, partition=partition, batch=batch)
+        request = pb.ProduceBatch(
+            id=self._last_id,
+            topic_id=topic.topic_id,
+            partition=partition,
+            batch=batch,
+            first_epoch=first_epoch,
+        )
         answer: asyncio.Future[Written] = self._loop.create_future()
         stream.waiting.append(_PendingWrite(request, acks, answer))
         stream.outbox.wake()
