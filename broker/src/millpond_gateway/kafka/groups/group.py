@@ -50,6 +50,8 @@ RETURN_SECONDS: Final = 12.0
 GUEST_SECONDS: Final = 2.0
 """How long the delegate stays in the group after a commit by a client that is not a member."""
 LOGGED_PARTITIONS_MAX: Final = 20
+STREAMS: Final = "stream"
+"""The assignor of Kafka Streams, which ends if it gets part of an assignment. It joins again instead."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -180,6 +182,9 @@ class Group:
         if is_assigning and self.delegate is not None:
             assignments, withheld = protocol.restrict_assignments(request.assignments, self.delegate.held)
             request = request._replace(assignments=assignments)
+            if withheld and self.machine.protocol == STREAMS:
+                self._log_withheld(withheld)
+                self.machine.rebalance(self._loop.time())
         self.machine.sync(waiter, request, self._loop.time())
         if is_assigning and self.machine.state is State.STABLE:
             self._withheld = withheld

@@ -291,3 +291,22 @@ async def test_what_is_withheld_is_logged(setting, caplog):
     assert member.reads == setting.held
     (line,) = caplog.messages
     assert "'billing' does not get 1 of the partitions that its leader assigned (orders-3)" in line
+
+
+async def test_kafka_streams_joins_again_until_it_can_get_its_whole_assignment(setting):
+    async def join_and_sync(member_id):
+        protocols = (Protocol("stream", metadata()),)
+        joined = await setting.group.join(
+            Join(member_id, None, "a", "here", 10, 60, "consumer", protocols, knows_ids=False)
+        )
+        plan = {joined.member_id: encode_assignment(sorted(PARTITIONS))}
+        return joined.member_id, await setting.group.sync(
+            Sync(joined.member_id, None, joined.generation, plan)
+        )
+
+    setting.held = {ONE, TWO, THREE}
+    member_id, synced = await join_and_sync("")
+    assert synced.code is Code.REBALANCE_IN_PROGRESS
+    setting.delegate.assign(*PARTITIONS)
+    _, synced = await join_and_sync(member_id)
+    assert decode_assignment(synced.assignment) == PARTITIONS
