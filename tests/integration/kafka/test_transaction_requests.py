@@ -193,3 +193,9 @@ def test_transactions_and_producers_are_listed(writer):
     assert writer.end(commit=True) is OK
     assert listed() == [(writer.topic, "CompleteCommit")]
     assert active() == (writer.identity[0], 1, -1)
+
+
+def test_a_transaction_without_records_times_out_too(writer):
+    assert writer.init(timeout_s=1) is writer.add() is OK
+    block_until(lambda: writer.describe().transaction_state == "CompleteAbort", "it has timed out")
+    assert writer.end(commit=True) is ErrorCode.producer_fenced

@@ -17,6 +17,7 @@ from millpond.wire.errors import BrokerNotReady, MillpondError
 from millpond.wire.partitioner import partition_for
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.topic import Coordinators
+from millpond_broker.coordinators.transaction_inquiry import TransactionInquiry
 from millpond_broker.core.cluster.internal_topics import GROUPS, TRANSACTIONS
 from millpond_broker.core.groups.requests import EndStaged
 from millpond_broker.core.metadata.commands import TRANSACTIONS_LEVEL
@@ -57,6 +58,8 @@ TOLD_MAX: Final = 500
 """The most transactions in one `Told` event."""
 FORGET_SECONDS: Final = 600.0
 """The time between two checks for unused transactional ids."""
+EXPIRE_SECONDS: Final = 2.0
+"""The time between two checks for delegated transactions that have timed out."""
 IDLE_MS_MAX: Final = 7 * 24 * 3_600_000
 """How long an unused transactional id is kept."""
 ASK_SECONDS_MAX: Final = 3.0
@@ -209,6 +212,12 @@ class TransactionCoordinator:
         self._used[request.name] = None
         await self._wait_for_markers(await self._ask(request._replace(told=self._next_announced())))
 
+    def open_delegated(self) -> Sequence[Transaction]:
+        """Return the open transactions of delegated producers."""
+        return [
+            holder.transaction for holder in self._machine.state.holders.values() if holder.contents.is_open
+        ]
+
     async def list(self) -> Sequence[r.Listed]:
         """Return the transactional ids of this coordinator."""
         found: Sequence[r.Listed] = await self._ask(r.List())
@@ -355,6 +364,7 @@ class Transactions:
         )
         self.open = OpenTransactions(partitions, clock, self.ask_coordinators)
         """The transactions that are open in partitions that this broker leads."""
+        self._delegated = TransactionInquiry(clock, self.ask_coordinators)
         self._tasks: asyncio.TaskGroup | None = None
 
         def start(partition: Partition) -> TransactionCoordinator:
@@ -377,8 +387,19 @@ class Transactions:
                 self._tasks.create_task(self._markers.run(), name="markers")
                 self._tasks.create_task(self._coordinators.run(), name="coordinators of transactions")
                 self._tasks.create_task(self.open.run(), name="open transactions")
+                self._tasks.create_task(self._expire_delegated(), name="time-outs of delegated transactions")
         finally:
             await self._others.close()
+
+    async def _expire_delegated(self) -> None:
+        """Ask about delegated transactions as a partition does, so that empty ones time out too."""
+        while True:
+            await asyncio.sleep(EXPIRE_SECONDS)
+            with suppress(MillpondError):  # a coordinator is loading
+                found = [
+                    each for coordinator in self._coordinators.here() for each in coordinator.open_delegated()
+                ]
+                await self._delegated.find_aborted(r.Inquiry(each, 0) for each in found)
 
     # --- producers and administrators -----------------------------------------------------------------
 
