@@ -150,6 +150,8 @@ async def add_offsets(call: Call) -> Any:
         transactions = delegated_transactions(await call.caller.cluster.client())
         if is_misrouted(call):
             code = ErrorCode.not_coordinator
+        elif call.gateway.peers.is_discovering:  # an older one would use the name of the transaction before
+            code = ErrorCode.coordinator_load_in_progress
         else:
             found = await transactions.add(request.transactional_id, identity, groups=[request.group_id])
             await announce_transaction(call, identity, found.name)
