@@ -136,8 +136,8 @@ deploy-check: $(VENV)/.installed-dev .tools/.installed ## the Helm chart and the
 	@$(MAKE) --no-print-directory .tools/.kubernetes || echo "NOT TESTED on Kubernetes' control plane: etcd and its servers cannot be had here"
 	PATH="$(CURDIR)/.tools/bin:$$PATH" $(BIN)/python -m pytest --quiet tests/deploy
 
-kafka-check: $(VENV)/.installed-dev .kafka/.installed .kafka/kcat/.installed ## Kafka's own tools, Kafka Connect and kcat against the Kafka gateway: needs Java 17 and Maven
-	KAFKA_JARS='$(CURDIR)/.kafka' $(BIN)/python -m pytest --quiet tests/integration/kafka/test_tools.py tests/integration/kafka/test_mirror_maker.py
+kafka-check: $(VENV)/.installed-dev .kafka/.installed .kafka/programs/.installed .kafka/kcat/.installed ## Kafka's own tools, Kafka Connect and kcat against the Kafka gateway: needs Java 17 and Maven
+	KAFKA_JARS='$(CURDIR)/.kafka' $(BIN)/python -m pytest --quiet tests/integration/kafka/test_tools.py tests/integration/kafka/test_java_programs.py tests/integration/kafka/test_mirror_maker.py
 
 upgrade: $(VENV)/.installed-dev ## three brokers of an earlier version, FROM=commit, get today's one by one under load, with an account of every record
 	$(BIN)/python -m tests.upgrade $(if $(FROM),--commit $(FROM))
@@ -260,6 +260,10 @@ CONTROL_PLANE := etcd kube-apiserver kube-controller-manager
 .kafka/.installed: bench/kafka.xml $(VENV)/.installed-dev
 	mvn --quiet --batch-mode --file $< dependency:copy-dependencies -DoutputDirectory='$(CURDIR)/.kafka'
 	$(BIN)/python $(PIP_INSTALL) 'confluent-kafka>=2.11,<3'
+	@touch $@
+
+.kafka/programs/.installed: tests/integration/kafka/programs/java/pom.xml
+	mvn --quiet --batch-mode --file $< dependency:copy-dependencies -DoutputDirectory='$(CURDIR)/.kafka/programs'
 	@touch $@
 
 # This machine's own, or else Debian's, which is only unpacked.

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 import pytest
+from confluent_kafka import Producer
 
 from tests.support.awake import awake
 
@@ -118,3 +119,19 @@ def test_kcat(gateways: tuple[str, str], name: str):
     assert f'topic "{name}"' in kcat("-L")
     assert kcat("-C", "-t", name, "-e", "-q", "-f", "%k %s %h\n") == "k one shop=acme\nk two shop=acme\n"
     assert kcat("-G", name, "-e", "-q", "-X", "auto.offset.reset=earliest", name) == "one\ntwo\n"
+
+
+def test_transactions(gateways: tuple[str, str], topic: str):
+    command = "org.apache.kafka.tools.TransactionsCommand"
+    writer = Producer({"bootstrap.servers": gateways[0], "transactional.id": topic})
+    writer.init_transactions(TOOL_SECONDS)
+    writer.begin_transaction()
+    writer.produce(topic, b"open")
+    assert writer.flush(TOOL_SECONDS) == 0
+    (listed,) = (line.split() for line in tool(gateways[0], command, "list").splitlines() if topic in line)
+    assert listed[3] == "Ongoing"
+    assert f"{topic}-0" in tool(gateways[1], command, "describe", "--transactional-id", topic)
+    told = tool(gateways[1], command, "describe-producers", "--topic", topic, "--partition", "0")
+    producer_id, *_, first_offset = told.splitlines()[1].split()
+    assert (producer_id, first_offset) == (listed[2], "0")
+    writer.abort_transaction(TOOL_SECONDS)
