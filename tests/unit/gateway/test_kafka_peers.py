@@ -65,12 +65,11 @@ def test_a_silent_gateway_is_gone_unless_this_one_was_cut_off_itself():
 
 def test_a_new_gateway_gives_those_that_were_there_a_moment_to_show():
     peers = Peers(ONE)
-    assert not peers.knows_all_peers
     peers.record_existing(key(TWO))
     peers.record_heartbeat(key(ONE), ONE.to_heartbeat(), 0.0)
-    assert not peers.knows_all_peers
+    assert peers.is_discovering
     peers.record_heartbeat(key(TWO), TWO.to_heartbeat(), 0.1)
-    assert peers.knows_all_peers
+    assert not peers.is_discovering
     cannot_write = Peers(ONE)
     cannot_write.record_existing(key(TWO))
     assert cannot_write.is_discovering
@@ -79,7 +78,7 @@ def test_a_new_gateway_gives_those_that_were_there_a_moment_to_show():
     others_are_gone = Peers(ONE)
     others_are_gone.record_existing(key(TWO))
     beat(others_are_gone, 2 * BEAT_SECONDS)
-    assert others_are_gone.knows_all_peers
+    assert not others_are_gone.is_discovering
 
 
 def test_values_of_gateways_that_never_come_back_are_deleted_once():
@@ -115,7 +114,7 @@ def test_a_restarted_gateway_does_not_wait_for_its_earlier_run():
     peers = Peers(ONE)
     peers.record_existing(key(ONE))
     peers.record_heartbeat(key(ONE), ONE.to_heartbeat(), 0.0)
-    assert peers.knows_all_peers
+    assert not peers.is_discovering
     beat(peers, FORGOTTEN_SECONDS)
     assert (peers.all, peers.forget_long_dead()) == ((ONE,), [])
 

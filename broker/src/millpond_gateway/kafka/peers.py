@@ -92,11 +92,6 @@ class Peers:
         )
 
     @property
-    def knows_all_peers(self) -> bool:
-        """Whether this gateway has joined, and knows all others that are alive."""
-        return self._members.joined_at is not None and not self.is_discovering
-
-    @property
     def is_discovering(self) -> bool:
         """Whether gateways that were found in the topic still have time to show that they are alive."""
         return self._members.clock < BEAT_SECONDS and not self._is_settled and self._members.has_unconfirmed
