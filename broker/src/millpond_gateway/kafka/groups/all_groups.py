@@ -35,7 +35,10 @@ GROUPS_MAX: Final = 5000
 class AllGroups:
     """The groups of the clients of one credential, which share a connection to the cluster."""
 
-    def __init__(self, cluster: Cluster, peers: Peers, background: Background) -> None:
+    def __init__(
+        self, cluster: Cluster, peers: Peers, background: Background, warn: Callable[[str], None]
+    ) -> None:
+        self._warn = warn
         self._cluster = cluster
         self._peers = peers
         self._background = background
@@ -95,7 +98,9 @@ class AllGroups:
                 await self.wait_for_leaving_delegates(name)  # otherwise the two would share the partitions
                 return await group_delegate(await self._cluster.client(), name, on_change=on_change)
 
-            group = self._groups[name] = Group(name, open_delegate, self._on_group_empty)
+            group = self._groups[name] = Group(name, open_delegate, self._on_group_empty, self._warn)
+        elif group is None:
+            self._warn(f"Kafka group {name[:250]!r} has to wait: its credential has {GROUPS_MAX} groups here")
         return group
 
     def expect_returning_member(self, name: str, member_id: str, generation: int) -> Group | None:
@@ -162,7 +167,9 @@ class _GroupsByCredential:
         groups = self._by_cluster.get(cluster)
         if groups is None:
             background = self._gateway.background
-            groups = self._by_cluster[cluster] = AllGroups(cluster, self._gateway.peers, background)
+            groups = self._by_cluster[cluster] = AllGroups(
+                cluster, self._gateway.peers, background, self._gateway.refusals.warn
+            )
             background.start(self._watch_groups(cluster, groups), "kafka-groups")
         return groups
 

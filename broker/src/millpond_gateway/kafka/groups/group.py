@@ -17,7 +17,6 @@ members commit what they have read, and join again.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import uuid
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
@@ -52,8 +51,6 @@ GUEST_SECONDS: Final = 2.0
 LOGGED_PARTITIONS_MAX: Final = 20
 STREAMS: Final = "stream"
 """The assignor of Kafka Streams, which ends if it gets part of an assignment. It joins again instead."""
-
-_log: Final = logging.getLogger("millpond")
 
 
 class Delegate(Protocol):
@@ -106,10 +103,16 @@ def code_of(error: MillpondError) -> Code:
 
 class Group:
     """Coordinates one classic group, by connecting its state machine to its delegate. `on_empty` is called
-    when the last member has gone, and `close` may follow.
+    when the last member has gone, and `close` may follow. `warn` logs what members do not get, and why.
     """
 
-    def __init__(self, name: str, open_delegate: OpenDelegate, on_empty: Callable[[Group], None]) -> None:
+    def __init__(
+        self,
+        name: str,
+        open_delegate: OpenDelegate,
+        on_empty: Callable[[Group], None],
+        warn: Callable[[str], None],
+    ) -> None:
         self.name: Final = name
         self.machine: Final = GroupMachine(lambda: uuid.uuid4().hex, protocol.is_same_subscription)
         self.delegate: Delegate | None = None
@@ -117,6 +120,7 @@ class Group:
         """Whether this object takes no more members. A later group of the same name is a new object."""
         self._open_delegate = open_delegate
         self._on_empty = on_empty
+        self._warn = warn
         self._opening = asyncio.Lock()
         self._loop: Final = asyncio.get_running_loop()
         self._moved = asyncio.Event()
@@ -151,7 +155,7 @@ class Group:
                 try:
                     await self._ensure_delegate()
                 except MillpondError as error:
-                    _log.warning("a Kafka client cannot join group %r: %s", self.name, error)
+                    self._warn(f"a Kafka client cannot join group {self.name[:250]!r}: {error}")
                     return JoinResult(code_of(error), request.member_id)
             if self.is_closed:
                 return JoinResult(Code.NOT_COORDINATOR, request.member_id)
@@ -214,12 +218,10 @@ class Group:
 
     def _log_withheld(self, withheld: Collection[TopicPartition]) -> None:
         some = ", ".join(f"{topic}-{number}" for topic, number in sorted(withheld)[:LOGGED_PARTITIONS_MAX])
-        _log.warning(
-            "Kafka group %r does not get %d of the partitions that its leader assigned (%s): they do not"
-            " exist, or belong to consumers of the SDK, of another gateway or with other credentials",
-            self.name,
-            len(withheld),
-            some,
+        self._warn(
+            f"Kafka group {self.name[:250]!r} does not get {len(withheld)} of the partitions that its leader"
+            " assigned, because they do not exist, or belong to consumers of the SDK, of another gateway or"
+            f" with other credentials: {some}"
         )
 
     async def _wait_for_answer(
@@ -357,7 +359,7 @@ class Group:
             code = Code.UNKNOWN_MEMBER_ID if delegate.failure is None else code_of(delegate.failure)
             if self.machine.members:
                 why = delegate.failure or "this gateway was out of touch with the brokers for too long"
-                _log.warning("the members of Kafka group %r lose their partitions: %s", self.name, why)
+                self._warn(f"the members of Kafka group {self.name[:250]!r} lose their partitions: {why}")
             delegate.is_fenced = False
             self._read = self._withheld = frozenset()
             self.machine.dismiss(code)

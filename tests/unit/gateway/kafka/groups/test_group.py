@@ -113,7 +113,8 @@ class Setting:
         self.error = None
         self.delegates = []
         self.ended = []
-        self.group = g.Group("billing", self.open, self.ended.append)
+        self.logged = []
+        self.group = g.Group("billing", self.open, self.ended.append, self.logged.append)
 
     async def open(self, on_change):
         if self.error is not None:
@@ -284,13 +285,14 @@ async def test_a_commit_waits_until_the_gateway_before_has_left(setting):
     assert not await committing
 
 
-async def test_what_is_withheld_is_logged(setting, caplog):
+async def test_what_is_withheld_is_logged(setting):
     setting.held = {ONE, TWO, THREE}
     member = Member(setting.group, "a")
     await member.join()
     assert member.reads == setting.held
-    (line,) = caplog.messages
-    assert "'billing' does not get 1 of the partitions that its leader assigned (orders-3)" in line
+    (line,) = setting.logged
+    assert "'billing' does not get 1 of the partitions that its leader assigned" in line
+    assert line.endswith(": orders-3")
 
 
 async def test_kafka_streams_joins_again_until_it_can_get_its_whole_assignment(setting):
