@@ -59,6 +59,8 @@ def test_an_idempotent_producer_writes_each_record_once_and_in_order_while_a_lea
     ):
         client.admin.create_topic(name, partitions=PARTITIONS)
         producer = Producer({"bootstrap.servers": gateway.ready["kafka"], "enable.idempotence": True})
+        (seen, *_) = producer.list_topics(name, WAIT_SECONDS).topics[name].partitions.values()
+        assert seen.replicas == [seen.leader] * 3, "programs copy this number to the topics that they create"
         for number in range(RECORDS):
             producer.produce(name, b"%d" % number, partition=number % PARTITIONS, on_delivery=told)
             if number % 50 == 0:

@@ -170,7 +170,11 @@ async def _find_or_create_topic(
 
 
 def _describe_topic(call: Call, topic: TopicView) -> Any:
-    """Describe a topic. Its partitions have the brokers' leader epochs, which clients compare."""
+    """Describe a topic. Its partitions have the brokers' leader epochs, which clients compare.
+
+    Clients know only gateways, so a partition's gateway stands for each of its replicas. Their number counts:
+    Quix Streams gives a changelog as many as it sees in the input topic.
+    """
     types, peers = call.types, call.gateway.peers
     chosen = required_gateway(call)
     partitions = []
@@ -182,8 +186,8 @@ def _describe_topic(call: Call, topic: TopicView) -> Any:
                 partition_index=partition.partition,
                 leader_id=owner,
                 leader_epoch=partition.leader_epoch,
-                replica_nodes=(owner,),
-                isr_nodes=(owner,),
+                replica_nodes=(owner,) * len(partition.target),
+                isr_nodes=(owner,) * min(len(partition.isr), len(partition.target)),
                 offline_replicas=(),
             )
         )
