@@ -355,3 +355,43 @@ def test_what_is_no_request_ends_its_connection_and_nothing_else(
         stranger.sendall(data)
         assert stranger.recv(100) == b""
     assert client.ask(METADATA, 1, "Metadata", topics=()).brokers
+
+
+def test_a_fetch_tells_the_ends_of_a_new_partition_although_another_has_records(
+    kafka_cluster, client: RawClient, topic: str
+):
+    """Faust takes the last stable offset of a changelog from such an answer."""
+    write(client, topic, batch(b"a"))
+    write(client, topic, batch(b"b"))
+    with kafka_cluster.sync_client() as ours:
+        ours.admin.create_topic(empty := f"{topic}-empty", partitions=1)
+    block_until(
+        lambda: (
+            not client.ask(3, 1, "Metadata", topics=(part(3, 1, "MetadataRequestTopic", name=empty),))
+            .topics[0]
+            .error_code
+        )
+    )
+
+    def fetch(offsets):
+        topics = tuple(
+            part(
+                FETCH,
+                4,
+                "FetchTopic",
+                topic=name,
+                partitions=(
+                    part(FETCH, 4, "FetchPartition", partition=0, fetch_offset=offset, partition_max_bytes=1),
+                ),
+            )
+            for name, offset in offsets.items()
+        )
+        fields = {"replica_id": -1, "max_wait": timedelta(seconds=5), "min_bytes": 1, "max_bytes": 1 << 20}
+        return client.ask(FETCH, 4, "Fetch", isolation_level=1, topics=topics, **fields).responses
+
+    fetch({topic: 0})  # the second batch is read ahead
+    (found,) = fetch({topic: 1, empty: 0})[1].partitions
+    assert (found.error_code, found.last_stable_offset) in (
+        (ErrorCode.none, 0),
+        (ErrorCode.not_leader_or_follower, -1),
+    )

@@ -133,6 +133,8 @@ async def _partition_response(call: Call, number: int, read: Read | None) -> Any
         records = converted.finish()
         if failed is not None and not records:
             code = code_of(failed)
+        elif code is NONE and end < 0:  # its leader has not answered, and clients would take -1 for the end
+            code = ErrorCode.not_leader_or_follower
     aborted = None
     if call.request.isolation_level != UNCOMMITTED and code is NONE:
         aborted = tuple(
