@@ -49,8 +49,8 @@ RETURN_SECONDS: Final = 12.0
 GUEST_SECONDS: Final = 2.0
 """How long the delegate stays in the group after a commit by a client that is not a member."""
 LOGGED_PARTITIONS_MAX: Final = 20
-STREAMS: Final = "stream"
-"""The assignor of Kafka Streams, which ends if it gets part of an assignment. It joins again instead."""
+ALL_OR_NOTHING: Final = frozenset({"stream", "faust"})
+"""The assignors of Kafka Streams and Faust, which end if they get part of an assignment. They join again."""
 
 
 class Delegate(Protocol):
@@ -186,7 +186,7 @@ class Group:
         if is_assigning and self.delegate is not None:
             assignments, withheld = protocol.restrict_assignments(request.assignments, self.delegate.held)
             request = request._replace(assignments=assignments)
-            if withheld and self.machine.protocol == STREAMS:
+            if withheld and self.machine.protocol in ALL_OR_NOTHING:
                 self._log_withheld(withheld)
                 self.machine.rebalance(self._loop.time())
         self.machine.sync(waiter, request, self._loop.time())

@@ -295,9 +295,10 @@ async def test_what_is_withheld_is_logged(setting):
     assert line.endswith(": orders-3")
 
 
-async def test_kafka_streams_joins_again_until_it_can_get_its_whole_assignment(setting):
+@pytest.mark.parametrize("assignor", ["stream", "faust"])
+async def test_a_stream_processor_joins_again_until_it_can_get_its_whole_assignment(setting, assignor):
     async def join_and_sync(member_id):
-        protocols = (Protocol("stream", metadata()),)
+        protocols = (Protocol(assignor, metadata()),)
         joined = await setting.group.join(
             Join(member_id, None, "a", "here", 10, 60, "consumer", protocols, knows_ids=False)
         )
