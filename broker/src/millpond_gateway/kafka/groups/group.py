@@ -288,7 +288,9 @@ class Group:
     ) -> Collection[TopicPartition]:
         """Commit for a client that need not be a member, in the transaction `name` if one is given."""
         with self._in_use():
-            if (delegate := await self._wait_for_partitions(offsets, GUEST_SECONDS)) is None:
+            # A refusal ends some transactional producers, so they wait until a dead gateway has left.
+            seconds = GUEST_SECONDS if name is None else RETURN_SECONDS
+            if (delegate := await self._wait_for_partitions(offsets, seconds)) is None:
                 return offsets.keys()
             self._guests_until = self._loop.time() + GUEST_SECONDS
             self._flush_answers()
