@@ -136,8 +136,10 @@ deploy-check: $(VENV)/.installed-dev .tools/.installed ## the Helm chart and the
 	@$(MAKE) --no-print-directory .tools/.kubernetes || echo "NOT TESTED on Kubernetes' control plane: etcd and its servers cannot be had here"
 	PATH="$(CURDIR)/.tools/bin:$$PATH" $(BIN)/python -m pytest --quiet tests/deploy
 
-kafka-check: $(VENV)/.installed-dev .kafka/.installed .kafka/programs/.installed .kafka/kcat/.installed ## Kafka's own tools, Kafka Connect and kcat against the Kafka gateway: needs Java 17 and Maven
-	KAFKA_JARS='$(CURDIR)/.kafka' $(BIN)/python -m pytest --quiet tests/integration/kafka/test_tools.py tests/integration/kafka/test_java_programs.py tests/integration/kafka/test_mirror_maker.py
+kafka-check: $(VENV)/.installed-dev .kafka/.installed .kafka/programs/.installed .kafka/kcat/.installed ## Kafka's own tools, Kafka Connect, kcat and other clients against the Kafka gateway: needs Java 17 and Maven, and uses Go and Node.js
+	@for kit in go node python; do $(MAKE) --no-print-directory .kafka/$$kit/.installed || \
+		echo "NOT TESTED: the programs in $(PROGRAMS)/$$kit, whose tools or libraries cannot be had here"; done
+	KAFKA_JARS='$(CURDIR)/.kafka' $(BIN)/python -m pytest --quiet tests/integration/kafka/test_programs.py tests/integration/kafka/test_tools.py tests/integration/kafka/test_java_programs.py tests/integration/kafka/test_mirror_maker.py
 
 upgrade: $(VENV)/.installed-dev ## three brokers of an earlier version, FROM=commit, get today's one by one under load, with an account of every record
 	$(BIN)/python -m tests.upgrade $(if $(FROM),--commit $(FROM))
@@ -271,6 +273,21 @@ CONTROL_PLANE := etcd kube-apiserver kube-controller-manager
 	@mkdir -p .kafka/kcat/bin
 	@command -v kcat >/dev/null || { cd .kafka/kcat && apt-get download kcat librdkafka1 libyajl2 && \
 		for package in *.deb; do dpkg -x "$$package" debian; done && ln -sf ../debian/usr/bin/kcat bin; }
+	@touch $@
+
+# Programs on other clients of Kafka, which tests/integration/kafka/test_programs.py runs if they are there.
+PROGRAMS := tests/integration/kafka/programs
+.kafka/go/.installed: $(wildcard $(PROGRAMS)/go/go.* $(PROGRAMS)/go/*/*.go)
+	cd $(PROGRAMS)/go && GOBIN='$(CURDIR)/.kafka/go' go install ./...
+	@touch $@
+
+.kafka/node/.installed: $(PROGRAMS)/node/package.json
+	mkdir -p $(@D) && cp $< $(@D) && npm install --prefix $(@D) --silent --no-audit --no-fund --ignore-scripts
+	@touch $@
+
+.kafka/python/.installed: $(PROGRAMS)/python/requirements.txt
+	'$(PYTHON)' -m venv --clear $(@D)
+	$(@D)/bin/python $(PIP_INSTALL) --requirement $<
 	@touch $@
 
 $(PROTO_VENV)/.installed: Makefile

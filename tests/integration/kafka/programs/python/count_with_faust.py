@@ -1,0 +1,29 @@
+"""Counts by key in a table of Faust. Arguments: ADDRESS GROUP INPUT OUTPUT GUARANTEE REPLICAS."""
+
+import sys
+
+import faust
+
+address, group, source, target, guarantee, replicas = sys.argv[1:]
+app = faust.App(
+    group,
+    broker=f"kafka://{address}",
+    processing_guarantee=guarantee.replace("-", "_"),
+    topic_partitions=3,
+    topic_replication_factor=int(replicas),
+    broker_session_timeout=10,  # the test kills it, and its successor waits this long
+)
+counts = app.Table("counts", default=int)
+output = app.topic(target, key_type=bytes, value_serializer="raw")
+
+
+@app.agent(app.topic(source, key_type=str, value_serializer="raw"))
+async def count(records):
+    async for key, value in records.items():
+        counts[key] += 1
+        await output.send(key=key.encode(), value=b"%s %d" % (value, counts[key]))
+
+
+if __name__ == "__main__":
+    sys.argv[1:] = ["worker", "--without-web", "--loglevel", "info"]
+    app.main()
