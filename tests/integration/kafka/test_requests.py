@@ -268,7 +268,7 @@ def damaged(data: bytes) -> bytes:
 @pytest.mark.parametrize(
     ("records", "code"),
     [
-        (b"", ErrorCode.corrupt_message),
+        (b"", ErrorCode.invalid_record),
         (bytes(70), ErrorCode.unsupported_for_message_format),
         (damaged(batch(b"a")), ErrorCode.corrupt_message),
         (batch(b"a")[:-1], ErrorCode.invalid_record),

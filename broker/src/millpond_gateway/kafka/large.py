@@ -61,11 +61,13 @@ class LargeWork:
         self._thread.shutdown(cancel_futures=True)
 
 
-async def each_of(work: Callable[[Item], Awaitable[T]], items: Iterable[Item]) -> list[T]:
+async def each_of(
+    work: Callable[[Item], Awaitable[T]], items: Iterable[Item], at_once: int = AT_ONCE_MAX
+) -> list[T]:
     """Do `work` for each item of a request, some at a time, and return the results in order."""
     results: list[T] = []
     left = iter(items)
-    while some := list(islice(left, AT_ONCE_MAX)):
+    while some := list(islice(left, at_once)):
         results += await asyncio.gather(*map(work, some))
     return results
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Mapping
+from functools import partial
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -18,6 +18,7 @@ from millpond_gateway.kafka.groups.group import Group
 from millpond_gateway.kafka.groups.members import Code, State
 from millpond_gateway.kafka.groups.offsets import commits_hiding_offsets
 from millpond_gateway.kafka.groups.protocol import CONSUMER, encode_assignment
+from millpond_gateway.kafka.large import each_of
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 
@@ -72,7 +73,7 @@ async def describe_groups(call: Call) -> Any:
 
 
 async def _describe_groups(call: Call) -> Any:
-    found = await asyncio.gather(*(_describe_group(call, name) for name in call.request.groups))
+    found = await each_of(partial(_describe_group, call), call.request.groups)
     return call.types.DescribeGroupsResponse(throttle_time=NO_TIME, groups=tuple(found))
 
 
@@ -159,7 +160,7 @@ async def delete_groups(call: Call) -> Any:
 
 async def _delete_groups(call: Call) -> Any:
     names = call.request.groups_names
-    codes = await asyncio.gather(*(_delete_group(call, name) for name in names))
+    codes = await each_of(partial(_delete_group, call), names)
     return call.types.DeleteGroupsResponse(
         throttle_time=NO_TIME,
         results=tuple(
@@ -195,13 +196,15 @@ async def _delete_offsets(call: Call) -> Any:
         for topic in request.topics
         for each in topic.partitions
     }
-    code = await _hide_offsets(call, request.group_id, wanted)
+    subscribed = _subscribed_topics(call, request.group_id)
+    code = await _hide_offsets(call, request.group_id, {key for key in wanted if key.topic not in subscribed})
     known = view_of(await call.caller.cluster.client()).topics if code is NONE else {}
 
     def partition_response(topic: str, number: int) -> Any:
         exists = topic in known and 0 <= number < len(known[topic].partitions)
+        code = ErrorCode.group_subscribed_to_topic if topic in subscribed else NONE
         return types.OffsetDeleteResponsePartition(
-            partition_index=number, error_code=NONE if exists else ErrorCode.unknown_topic_or_partition
+            partition_index=number, error_code=code if exists else ErrorCode.unknown_topic_or_partition
         )
 
     return types.OffsetDeleteResponse(
@@ -219,6 +222,14 @@ async def _delete_offsets(call: Call) -> Any:
             for topic in request.topics
         ),
     )
+
+
+def _subscribed_topics(call: Call, name: str) -> set[str]:
+    """Return the topics that a group's members at this gateway subscribe to."""
+    groups = groups_of(call)
+    classic, served = groups.find(name), groups.served.active.get(name)
+    topics = set(() if classic is None else classic.topics)
+    return topics.union(*(member.topics for member in (served.members.values() if served else ())))
 
 
 async def _hide_offsets(call: Call, name: str, partitions: Iterable[TopicPartition]) -> ErrorCode:

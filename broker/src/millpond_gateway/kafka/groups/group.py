@@ -143,6 +143,11 @@ class Group:
         self._asked_back: frozenset[TopicPartition] = frozenset()
         """The revoked partitions that members have been told to give up."""
 
+    @property
+    def topics(self) -> frozenset[str]:
+        """The topics that the members subscribe to."""
+        return self._topics if self.machine.members else frozenset()
+
     # --- members ----------------------------------------------------------------------------------------
 
     async def join(self, request: Join) -> JoinResult:

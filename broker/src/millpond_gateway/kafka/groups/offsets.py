@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
@@ -26,6 +25,7 @@ from millpond_gateway.kafka.groups.all_groups import groups_of
 from millpond_gateway.kafka.groups.group import COMMIT_SECONDS, Group
 from millpond_gateway.kafka.groups.members import Code
 from millpond_gateway.kafka.groups.served import is_kip848_member_id
+from millpond_gateway.kafka.large import each_of
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 
@@ -240,8 +240,8 @@ async def _handle_fetch(call: Call) -> Any:
             error_code=found.code,
             topics=_fetch_response_topics(types, found, "Topic", "Partition"),
         )
-    all_found = await asyncio.gather(
-        *(_fetch_group_offsets(call, each.group_id, each.topics) for each in request.groups)
+    all_found = await each_of(
+        lambda each: _fetch_group_offsets(call, each.group_id, each.topics), request.groups
     )
     return types.OffsetFetchResponse(
         throttle_time=NO_TIME,

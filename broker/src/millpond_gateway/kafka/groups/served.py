@@ -176,7 +176,7 @@ class ServedMember:
         """Check whether the member may commit with this epoch. Brokers check the partitions."""
         if epoch < self.first_epoch:
             return Code.STALE_MEMBER_EPOCH
-        return Code.NONE if epoch <= self.epoch else Code.FENCED_MEMBER_EPOCH
+        return Code.NONE if epoch <= self.epoch else Code.STALE_MEMBER_EPOCH
 
     async def commit(self, offsets: Mapping[TopicPartition, GroupOffset]) -> Collection[TopicPartition]:
         """Commit offsets, and return the partitions that were refused because the member has lost them."""

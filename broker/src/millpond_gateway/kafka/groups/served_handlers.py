@@ -44,6 +44,8 @@ async def consumer_group_heartbeat(call: Call) -> Any:
 
 async def _handle_heartbeat(call: Call) -> Any:
     request, groups = call.request, groups_of(call)
+    if not request.group_id:
+        return _error_response(call, Code.INVALID_REQUEST, "the group has no name")
     code = groups.check_coordinator(request.group_id)
     if code is not Code.NONE:
         return _error_response(call, code)
@@ -65,7 +67,7 @@ async def _handle_heartbeat(call: Call) -> Any:
         error_message=None,
         member_id=told.member_id,
         member_epoch=told.epoch,
-        heartbeat_interval=timedelta(seconds=told.beat_s),
+        heartbeat_interval=NO_TIME if told.epoch < 0 else timedelta(seconds=told.beat_s),
         assignment=None
         if told.partitions is None
         else call.types.Assignment(
@@ -179,7 +181,7 @@ def _describe_member(call: Call, member: ServedMember, ids: Mapping[str, UUID]) 
         client_id=member.client_id,
         client_host=member.host,
         subscribed_topic_names=tuple(sorted(member.names)),
-        subscribed_topic_regex=member.pattern or None,
+        subscribed_topic_regex=member.pattern or "",
         assignment=assignment(member.reads),
         target_assignment=assignment(() if member.delegate is None else member.delegate.held),
         member_type=CONSUMER_MEMBER,

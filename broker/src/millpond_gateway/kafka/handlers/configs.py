@@ -9,8 +9,9 @@ from typing import Any, Final
 from kio.schema.errors import ErrorCode
 
 from millpond.errors import InvalidConfig, MillpondError
-from millpond.gateways import TopicView, find_topic, view_of
+from millpond.gateways import TopicView, view_of
 from millpond_gateway.kafka.calls import Call
+from millpond_gateway.kafka.handlers.metadata import find_named_topic
 from millpond_gateway.kafka.handlers.topic_settings import (
     ConfigEntry,
     Type,
@@ -109,7 +110,7 @@ def _describe_setting(call: Call, setting: ConfigEntry, source: int, *, has_syno
 
 
 async def _find_topic(call: Call, name: str) -> TopicView:
-    return await find_topic(await call.caller.cluster.client(), name, TIMEOUT_SECONDS)
+    return await find_named_topic(await call.caller.cluster.client(), name, TIMEOUT_SECONDS)
 
 
 # --- changes ----------------------------------------------------------------------------------------------
@@ -172,7 +173,7 @@ async def _apply_operations(
         if operation == DELETE:
             deleted.append(name)
         elif value is None:
-            raise InvalidConfig(key=name, reason="has no value")
+            raise Refused(ErrorCode.invalid_request, f"{name} has no value")
         else:
             given[name] = value if operation == SET else _apply_list_operation(topic, operation, name, value)
     client = await call.caller.cluster.client()

@@ -24,7 +24,7 @@ from millpond_gateway.kafka.handlers.fetch_sessions import (
     requested_partitions,
 )
 from millpond_gateway.kafka.handlers.metadata import TopicIds
-from millpond_gateway.kafka.protocol.errors import NONE, code_of
+from millpond_gateway.kafka.protocol.errors import NONE, code_of, explained
 from millpond_gateway.kafka.protocol.fetched import FetchedRecords
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 
@@ -99,7 +99,10 @@ async def fetch(call: Call) -> Any:
     for place in list(partitions):
         read = found[keys[place]] if place in keys else None
         if session is None or _has_changed(session, place, read):
-            topics.setdefault(place.topic, []).append(await _partition_response(call, place.partition, read))
+            offset = partitions[place].fetch_offset
+            topics.setdefault(place.topic, []).append(
+                await _partition_response(call, place.partition, offset, read)
+            )
     return types.FetchResponse(
         throttle_time=NO_TIME,
         error_code=NONE,
@@ -123,18 +126,22 @@ def _ends_of(read: Read) -> tuple[int, int]:
     return read.ends or (read.high_watermark, read.high_watermark)
 
 
-async def _partition_response(call: Call, number: int, read: Read | None) -> Any:
+async def _partition_response(call: Call, number: int, offset: int, read: Read | None) -> Any:
     code, records, (stable_end, end), start = ErrorCode.unknown_topic_id, b"", (-1, -1), -1
     converted = FetchedRecords(has_zstd=call.version >= ZSTD_VERSION)
     if read is not None:
         (stable_end, end), start = _ends_of(read), read.log_start
         code = NONE if read.error is None else _read_error_code(read.error)
+        if offset < 0:
+            code = explained(ErrorCode.offset_out_of_range, f"offset {offset} is negative")
         failed = await _convert_batches(read, converted)
         records = converted.finish()
         if failed is not None and not records:
             code = code_of(failed)
         elif code is NONE and end < 0:  # its leader has not answered, and clients would take -1 for the end
             code = ErrorCode.not_leader_or_follower
+    if code is not NONE:
+        stable_end = end = start = -1
     aborted = None
     if call.request.isolation_level != UNCOMMITTED and code is NONE:
         aborted = tuple(
@@ -156,7 +163,7 @@ async def _partition_response(call: Call, number: int, read: Read | None) -> Any
 def _read_error_code(error: MillpondError) -> ErrorCode:
     """Return the code for a failed read. Transient errors become one after which clients ask again."""
     if error.retriable and not isinstance(error, OffsetOutOfRange):
-        return ErrorCode.not_leader_or_follower
+        return explained(ErrorCode.not_leader_or_follower, error)
     return code_of(error)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import logging
+import re
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 from uuid import UUID
@@ -12,14 +13,14 @@ from weakref import WeakKeyDictionary
 from kio.schema.errors import ErrorCode
 
 import millpond
-from millpond.errors import MillpondError, UnknownTopic
+from millpond.errors import InvalidTopicName, MillpondError, UnknownTopic
 from millpond.gateways import ClusterView, TopicView, find_topic, view_of
 from millpond_gateway.kafka.calls import Call
 from millpond_gateway.kafka.gateway import Gateway
 from millpond_gateway.kafka.handlers.topic_settings import new_topic
 from millpond_gateway.kafka.large import each_of
 from millpond_gateway.kafka.peers import Peer
-from millpond_gateway.kafka.protocol.errors import NONE, code_of
+from millpond_gateway.kafka.protocol.errors import NONE, code_of, explained
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 from millpond_gateway.kafka.refused_topics import RefusedTopics
 from millpond_gateway.kafka.transactions.older_gateways import required_gateway
@@ -32,8 +33,9 @@ INTERNAL: Final = "__"
 """What the names of internal topics begin with."""
 OF_GATEWAYS: Final = ("kafka.gateways", "kafka.refusals", "kafka.transactions")
 """The gateways' own topics. They are reported as internal, so that pattern subscriptions skip them."""
-BROKERS: Final = 1
-"""The type of endpoint that DescribeCluster tells of. Controllers are the other one."""
+BROKERS, CONTROLLERS = 1, 2
+"""The types of endpoints that DescribeCluster can ask for."""
+_VALID_NAME: Final = re.compile(r"(?!\.\.?$)[a-zA-Z0-9._-]{1,249}")
 
 _log: Final = logging.getLogger("millpond")
 
@@ -86,8 +88,13 @@ async def metadata(call: Call) -> Any:
 async def describe_cluster(call: Call) -> Any:
     """DescribeCluster: list the gateways as brokers."""
     types, peers = call.types, call.gateway.peers
-    if getattr(call.request, "endpoint_type", BROKERS) != BROKERS:
-        return types.error_response(ErrorCode.unsupported_endpoint_type)
+    if (kind := getattr(call.request, "endpoint_type", BROKERS)) != BROKERS:
+        code = (
+            ErrorCode.mismatched_endpoint_type if kind == CONTROLLERS else ErrorCode.unsupported_endpoint_type
+        )
+        return types.error_response(
+            explained(code, "gateways are brokers, and there are no controllers to ask")
+        )
     view = view_of(await call.caller.cluster.client())
     return types.DescribeClusterResponse(
         throttle_time=NO_TIME,
@@ -136,7 +143,7 @@ async def _describe_requested(
     async def describe_one(each: Any) -> Any:
         topic_id = getattr(each, "topic_id", None)
         name = each.name
-        if name is None and topic_id is not None:
+        if not name and topic_id is not None:  # Java's admin client sends an empty name beside an id
             name = names.get(topic_id)
         if name is None:
             return _topic_with_error(call, None, topic_id, ErrorCode.unknown_topic_id)
@@ -151,12 +158,24 @@ async def _describe_requested(
     return await each_of(describe_one, dict.fromkeys(wanted))
 
 
+async def find_named_topic(client: millpond.Client, name: str, timeout_s: float) -> TopicView:
+    """Return a topic. Raises UnknownTopic, or InvalidTopicName for a name that none could have."""
+    try:
+        return await find_topic(client, name, timeout_s)
+    except UnknownTopic:
+        if _VALID_NAME.fullmatch(name):
+            raise
+        raise InvalidTopicName(
+            topic=name, reason="must have 1 to 249 letters, digits, '.', '_' or '-'"
+        ) from None
+
+
 async def _find_or_create_topic(
     call: Call, client: millpond.Client, name: str, *, may_create: bool
 ) -> TopicView:
     """Look up a topic that is not in the cached metadata, and create it if that is allowed."""
     try:
-        return await find_topic(client, name, FIND_SECONDS)
+        return await find_named_topic(client, name, FIND_SECONDS)
     except UnknownTopic:
         if not (may_create and call.gateway.options.creates_topics):
             raise

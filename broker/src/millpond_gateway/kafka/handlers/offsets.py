@@ -228,6 +228,8 @@ async def offset_for_leader_epoch(call: Call) -> Any:
 
     def answer(topic: str, part: Any) -> Any:
         end = ends.get(TopicPartition(topic, part.partition))
+        if isinstance(end, int) and part.leader_epoch < 0:
+            end = -1  # no epoch has no end
         code = ErrorCode.unknown_topic_or_partition
         if end is not None:
             code = code_of(end) if isinstance(end, MillpondError) else NONE

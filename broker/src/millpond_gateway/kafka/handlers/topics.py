@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from datetime import timedelta
@@ -20,7 +19,8 @@ from millpond_gateway.kafka.handlers.topic_settings import (
     to_kafka,
     with_kafka_setting_name,
 )
-from millpond_gateway.kafka.protocol.errors import NONE, code_of
+from millpond_gateway.kafka.large import each_of
+from millpond_gateway.kafka.protocol.errors import NONE, code_of, explained
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 from millpond_gateway.kafka.refused_topics import RefusedTopics
 
@@ -72,13 +72,7 @@ NO_ERROR_FIELDS: Final[Mapping[str, Any]] = {"error_code": NONE, "error_message"
 
 async def map_concurrently(items: Iterable[T], change: Callable[[T], Awaitable[R]]) -> tuple[R, ...]:
     """Apply `change` to all items, up to TOGETHER at a time, and return the results in order."""
-    turns = asyncio.Semaphore(TOGETHER)
-
-    async def change_one(item: T) -> R:
-        async with turns:
-            return await change(item)
-
-    return tuple(await asyncio.gather(*map(change_one, items)))
+    return tuple(await each_of(change, items, TOGETHER))
 
 
 async def create_topics(call: Call) -> Any:
@@ -87,7 +81,7 @@ async def create_topics(call: Call) -> Any:
     names = Counter(topic.name for topic in request.topics)
 
     async def create(topic: Any) -> Any:
-        failed = {"name": topic.name, "topic_id": None, "configs": None, "topic_config_error_code": 0}
+        failed = {"name": topic.name, "topic_id": None, "configs": (), "topic_config_error_code": 0}
         try:
             if names[topic.name] > 1:
                 raise Refused(ErrorCode.invalid_request, "the request has this topic more than once")
@@ -189,6 +183,8 @@ async def delete_topics(call: Call) -> Any:
         name, topic_id = wanted
         answer = {"name": name, "topic_id": topic_id}
         try:
+            if times[wanted] > 1:
+                raise Refused(ErrorCode.invalid_request, "the request has this topic more than once")
             if name is None:
                 if topic_id not in names:
                     raise Refused(ErrorCode.unknown_topic_id, "no topic has this id")
@@ -202,7 +198,8 @@ async def delete_topics(call: Call) -> Any:
         wanted = [(topic.name, topic.topic_id) for topic in request.topics]
     else:
         wanted = [(name, None) for name in request.topic_names]
-    answers = await map_concurrently(dict.fromkeys(wanted), delete)
+    times = Counter(wanted)
+    answers = await map_concurrently(times, delete)
     return types.DeleteTopicsResponse(throttle_time=NO_TIME, responses=answers)
 
 
@@ -247,7 +244,7 @@ async def delete_records(call: Call) -> Any:
                 name, before="end" if offset == -1 else offset, partition=number, timeout=timeout
             )
         except (MillpondError, Refused) as error:
-            code = error_fields(error)["error_code"]
+            code = explained(error_fields(error)["error_code"], error)
             return types.DeleteRecordsPartitionResult(
                 partition_index=number, low_watermark=-1, error_code=code
             )

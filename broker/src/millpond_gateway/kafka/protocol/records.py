@@ -85,7 +85,7 @@ def header_of(data: bytes | memoryview) -> Header:
     if len(data) > LENGTH_END + 4 and data[16] < MAGIC:
         raise UnsupportedFormat(what=f"records of magic {data[16]}; clients since Kafka 0.11 write {MAGIC}")
     if len(data) < HEADER.size:
-        raise CorruptBatch(reason=f"{len(data)} bytes are not a batch of records")
+        raise InvalidRecord(reason=f"{len(data)} bytes are not a batch of records")
     header = Header._make(HEADER.unpack_from(data))
     if header.magic != MAGIC:
         raise UnsupportedFormat(what=f"records of magic {header.magic}")

@@ -98,7 +98,7 @@ class BatchWriter:
         """
         if self._is_closing:
             raise ClientClosed(what="writer")
-        if partition >= len(topic.partitions):
+        if not 0 <= partition < len(topic.partitions):
             raise UnknownPartition(topic=topic.name, partition=partition, partitions=len(topic.partitions))
         leader = self._connection.view.leader(topic.name, partition)
         if leader is None:
