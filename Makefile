@@ -139,7 +139,7 @@ deploy-check: $(VENV)/.installed-dev .tools/.installed ## the Helm chart and the
 kafka-check: $(VENV)/.installed-dev .kafka/.installed .kafka/programs/.installed .kafka/kcat/.installed ## Kafka's own tools, Kafka Connect, kcat and other clients against the Kafka gateway: needs Java 17 and Maven, and uses Go and Node.js
 	@for kit in go node python; do $(MAKE) --no-print-directory .kafka/$$kit/.installed || \
 		echo "NOT TESTED: the programs in $(PROGRAMS)/$$kit, whose tools or libraries cannot be had here"; done
-	KAFKA_JARS='$(CURDIR)/.kafka' $(BIN)/python -m pytest --quiet tests/integration/kafka/test_programs.py tests/integration/kafka/test_tools.py tests/integration/kafka/test_java_programs.py tests/integration/kafka/test_mirror_maker.py
+	KAFKA_JARS='$(CURDIR)/.kafka' $(BIN)/python -m pytest --quiet tests/integration/kafka/test_programs.py tests/integration/kafka/test_tools.py tests/integration/kafka/test_java_programs.py tests/integration/kafka/test_mirror_maker.py tests/integration/kafka/differential
 
 upgrade: $(VENV)/.installed-dev ## three brokers of an earlier version, FROM=commit, get today's one by one under load, with an account of every record
 	$(BIN)/python -m tests.upgrade $(if $(FROM),--commit $(FROM))
