@@ -33,7 +33,15 @@ from millpond._transport.sign_in import ScramExchange
 from millpond._transport.tls import ClientTls, tls_files
 from millpond.client import BOOTSTRAP_VARIABLE, Client
 from millpond.table import Table
-from millpond.wire.batch import Batch, DecodedBatch, decode_batch, decode_times, encode_batch
+from millpond.wire.batch import (
+    Batch,
+    DecodedBatch,
+    declared_body_bytes,
+    decode_batch,
+    decode_batch_parts,
+    decode_times,
+    encode_batch,
+)
 from millpond.wire.batch import Producer as BatchProducer
 from millpond.wire.compression import Codec
 from millpond.wire.credentials import without_secrets
@@ -72,7 +80,9 @@ __all__ = [
     "batch_reader",
     "batch_writer",
     "committed_offsets",
+    "declared_body_bytes",
     "decode_batch",
+    "decode_batch_parts",
     "decode_times",
     "delegated_transactions",
     "encode_batch",

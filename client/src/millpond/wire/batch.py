@@ -8,13 +8,13 @@ and consumers decode them.
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import pairwise, repeat
 from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
-from millpond.wire.columns import decode_columns, encode_columns
+from millpond.wire.columns import PART_BYTES, decode_column_parts, decode_columns, encode_columns
 from millpond.wire.columns import decode_times as decode_time_columns
 from millpond.wire.columns import decode_values as decode_value_column
 from millpond.wire.compression import Codec, compress, decompress
@@ -190,6 +190,26 @@ def decode_batch(batch: Batch) -> DecodedBatch:
         _timestamps(header, columns.timestamp_deltas),
         offsets_of(header, columns.offset_deltas),
     )
+
+
+def decode_batch_parts(batch: Batch) -> Iterator[DecodedBatch]:
+    """Decode a batch some records at a time. However many records and headers it has, this takes little more
+    memory than twice its body.
+
+    Raises CorruptBatch, and UnsupportedFormat for a record with more than 524,288 headers.
+    """
+    header = batch.header
+    if declared_body_bytes(batch) <= PART_BYTES:
+        yield decode_batch(batch)
+        return
+    last_offset = header.base_offset - 1
+    for part in decode_column_parts(header.attributes, header.record_count, unpacked_body(batch)):
+        offsets = offsets_of(header, part.offset_deltas)
+        if offsets[0] <= last_offset:
+            raise CorruptBatch(reason="offsets that do not increase")
+        last_offset = offsets[-1]
+        timestamps = _timestamps(header._replace(record_count=len(offsets)), part.timestamp_deltas)
+        yield DecodedBatch(part.values, part.keys, part.headers, timestamps, offsets)
 
 
 def decode_values(batch: Batch, positions: Sequence[int]) -> list[bytes | None]:

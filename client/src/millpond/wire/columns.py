@@ -13,13 +13,14 @@ from __future__ import annotations
 
 import sys
 from array import array
-from collections.abc import Iterable, Sequence
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
 from io import BytesIO
 from itertools import accumulate, chain
 from types import NoneType
 from typing import Any, Final, NamedTuple
 
-from millpond.wire.errors import CorruptBatch
+from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.header import Attributes
 from millpond.wire.record import NO_HEADERS, Headers
 
@@ -29,6 +30,12 @@ _ITEM_BYTES: Final = {_U32: 4, _I64: 8}
 _SWAP: Final = sys.byteorder == "big"
 assert array(_U32).itemsize == 4, "the type code means 32 bits here"
 assert array(_I64).itemsize == 8, "the type code means 64 bits here"
+
+PART_ITEMS: Final = 1 << 13
+PART_BYTES: Final = 1 << 20
+"""A part has at most this many records and headers, and bytes of keys and values, or else one record."""
+RECORD_HEADERS_MAX: Final = 1 << 19
+"""The limit for one record that is decoded as a part. Their lengths alone would fill a batch of 4 MiB."""
 
 
 class Columns(NamedTuple):
@@ -125,6 +132,64 @@ def decode_columns(flags: int, count: int, body: bytes) -> Columns:
         headers = _build_headers(header_counts, names, contents)
     reader.finish()
     return Columns(values, keys, headers, timestamp_deltas, offset_deltas)
+
+
+def decode_column_parts(flags: int, count: int, body: bytes) -> Iterator[Columns]:
+    """Decode `count` records some at a time, so that the objects of all never exist together.
+
+    Raises CorruptBatch as `decode_columns`, and UnsupportedFormat for a record with too many headers.
+    """
+    reader = _Reader(body)
+    value_lengths = reader.column(_U32, count)
+    key_lengths = reader.column(_U32, count if flags & Attributes.KEYS else 0)
+    null_keys = reader.bitmap(count) if flags & Attributes.NULL_KEYS else ()
+    null_values = reader.bitmap(count) if flags & Attributes.NULL_VALUES else ()
+    header_counts = reader.column(_U32, count if flags & Attributes.HEADERS else 0)
+    name_lengths, content_lengths = (reader.column(_U32, sum(header_counts)) for _ in range(2))
+    timestamp_deltas = reader.column(_I64, count if flags & Attributes.TIMESTAMP_DELTAS else 0)
+    offset_deltas = reader.column(_U32, count if flags & Attributes.OFFSET_DELTAS else 0)
+    keys, values, names, contents = map(
+        reader.section, (key_lengths, value_lengths, name_lengths, content_lengths)
+    )
+    reader.finish()
+    if null_keys and not key_lengths:
+        raise CorruptBatch(reason="null keys without keys")
+    if max(header_counts, default=0) > RECORD_HEADERS_MAX:
+        raise UnsupportedFormat(what=f"a record with more than {RECORD_HEADERS_MAX} headers")
+    pairs = slice(0, 0)
+    for part in _parts(key_lengths, value_lengths, header_counts):
+        pairs = slice(pairs.stop, pairs.stop + sum(header_counts[part]))
+        headers = _build_headers(
+            header_counts[part],
+            list(map(names.read, name_lengths[pairs])),
+            list(map(contents.read, content_lengths[pairs])),
+        )
+        yield Columns(
+            _with_nulls(list(map(values.read, value_lengths[part])), _within(null_values, part), "value"),
+            _with_nulls(list(map(keys.read, key_lengths[part])), _within(null_keys, part), "key") or None,
+            headers or None,
+            timestamp_deltas[part] or None,
+            offset_deltas[part] or range(part.start, part.stop),
+        )
+
+
+def _parts(key_lengths: array[int], value_lengths: array[int], header_counts: array[int]) -> Iterator[slice]:
+    """Divide the records into parts that are within PART_ITEMS and PART_BYTES."""
+    start, size = 0, PART_ITEMS
+    while start < len(value_lengths):
+        part = slice(start, min(start + size, len(value_lengths)))
+        part_bytes = sum(key_lengths[part]) + sum(value_lengths[part])
+        if size > 1 and (part_bytes > PART_BYTES or sum(header_counts[part]) > PART_ITEMS):
+            size //= 2
+        else:
+            yield part
+            start, size = part.stop, min(2 * size, PART_ITEMS)
+
+
+def _within(indexes: Sequence[int], part: slice) -> list[int]:
+    """Return the sorted indexes that fall into a part, counted from its start."""
+    inside = indexes[bisect_left(indexes, part.start) : bisect_left(indexes, part.stop)]
+    return [index - part.start for index in inside]
 
 
 _COLUMNS_BESIDES_VALUES: Final = (
@@ -251,13 +316,17 @@ class _Reader:
         return [index for index, bit in enumerate(reversed(f"{bits:b}")) if bit == "1"]
 
     def blobs(self, lengths: array[int]) -> list[bytes]:
+        return list(map(self.section(lengths).read, lengths))
+
+    def section(self, lengths: array[int]) -> BytesIO:
+        """Skip blobs of these lengths, and return a stream that stands at the first."""
         size, left = sum(lengths), self._size - self._at
         if size > left:
             raise CorruptBatch(reason=f"blobs of {size} bytes, {left} are left")
         source = BytesIO(self._body)  # it shares the bytes, and reads in a third of the time of slices
         source.seek(self._at)
         self._at += size
-        return list(map(source.read, lengths))
+        return source
 
     def finish(self) -> None:
         if self._at != self._size:
