@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gzip
 import json
 import random
@@ -16,14 +17,26 @@ import pytest
 import zstandard
 from kio.schema.errors import ErrorCode
 
+import millpond
+from millpond.gateways import (
+    Codec,
+    Headers,
+    batch_writer,
+    decode_batch,
+    decode_batch_parts,
+    encode_batch,
+    find_topic,
+)
 from millpond_gateway.kafka.large import ITEMS_MAX
 from millpond_gateway.kafka.protocol.batch_limits import LARGEST
 from millpond_gateway.kafka.protocol.compression import GZIP, LZ4, PIECES_MAX, ZSTD
 from millpond_gateway.kafka.protocol.messages import header_of, types_of
+from millpond_gateway.kafka.protocol.records import HEADER, LENGTH_END, Header
 from tests.integration.kafka.raw import RawClient, part
 from tests.integration.kafka.samples import NOW_MS, frame_of, record, request_classes, sample, sealed, varint
 from tests.integration.kafka.test_requests import METADATA, OK, read, write
 from tests.support.gateway import running
+from tests.support.waiting import block_until
 
 CHART_MIB = 512
 """The memory that the Helm chart gives a gateway."""
@@ -79,6 +92,11 @@ def test_a_record_without_a_time_gets_the_time_of_its_arrival(gateways, topic, c
         assert next(iter(consumer)).timestamp > NOW_MS
 
 
+def peak_mib(gateway) -> int:
+    status = Path(f"/proc/{gateway.process.pid}/status").read_text()
+    return int(status.partition("VmHWM:")[2].split()[0]) >> 10
+
+
 def packed(count: int, value: bytes, headers: int) -> bytes:
     body = record(0, value, headers) * count
     return sealed(zstandard.compress(body, 1), count, ZSTD)
@@ -118,5 +136,50 @@ def test_the_largest_requests_of_several_clients_stay_within_the_memory_of_the_c
         with pytest.raises(AssertionError, match="the connection has ended"):
             describe(ITEMS_MAX + 1)
         assert describe(1) == [topic]
-        status = Path(f"/proc/{gateway.process.pid}/status").read_text()
-    assert int(status.partition("VmHWM:")[2].split()[0]) < CHART_MIB << 10
+        assert peak_mib(gateway) < CHART_MIB
+
+
+def test_several_readers_of_the_largest_batches_stay_within_the_memory_of_the_chart(kafka_cluster, topic):
+    headers = Headers.from_items((("ab", b"cd"),) * 1000)
+    batches = [
+        encode_batch([b""] * 2500, NOW_MS, headers=[headers] * 2500, codec=Codec.ZSTD),
+        encode_batch([bytes(1 << 20)] * 60, NOW_MS, codec=Codec.ZSTD),
+        *[encode_batch([b""] * (1 << 20), NOW_MS, codec=Codec.LZ4)] * 3,
+    ]
+
+    async def store() -> list[int]:
+        async with millpond.connect(kafka_cluster.bootstrap) as client:
+            writer, view = batch_writer(client), await find_topic(client, topic, 10)
+            return [(await writer.write(view, 0, bytes(each.data), "all")).offset for each in batches]
+
+    offsets = asyncio.run(store())
+    with (
+        running(kafka_cluster.bootstrap, "--kafka", "127.0.0.1:0") as gateway,
+        ThreadPoolExecutor(8) as pool,
+    ):
+
+        def fetch(offset: int) -> list[int]:
+            with RawClient(gateway.ready["kafka"]) as client:
+                data, counts = block_until(lambda: read(client, topic, offset).records), []
+            while data:
+                header = Header._make(HEADER.unpack_from(data))
+                counts.append(header.record_count)
+                data = data[LENGTH_END + header.batch_length :]
+            return counts
+
+        first, *large, many = pool.map(fetch, [offsets[0], *[offsets[1]] * 6, offsets[2]])
+        assert first[0] == 2500
+        assert large == [[60]] * 6
+        assert many in ([1 << 20], [1 << 20] * 2)
+        assert peak_mib(gateway) < CHART_MIB
+
+
+def test_a_batch_has_the_same_records_whether_it_is_decoded_whole_or_in_parts():
+    chance, count = random.Random(1), 30_000
+    values, keys = ([chance.choice((None, b"", chance.randbytes(500))) for _ in range(count)] for _ in "vk")
+    headers = [Headers.from_items((("n", b"%d" % index),) * chance.randrange(4)) for index in range(count)]
+    times = [chance.randrange(NOW_MS) for _ in range(count)]
+    for batch in (encode_batch(values, times, keys=keys, headers=headers), encode_batch(values, NOW_MS)):
+        parts = [each.records("t", 0) for each in decode_batch_parts(batch)]
+        assert len(parts) > 1
+        assert [record for each in parts for record in each] == decode_batch(batch).records("t", 0)

@@ -5,7 +5,7 @@ What a client asks for next is mostly what follows, so the gateway reads ahead f
 
 from __future__ import annotations
 
-import asyncio
+from functools import partial
 from typing import Any, Final
 
 from kio.schema.errors import ErrorCode
@@ -13,7 +13,7 @@ from kio.schema.errors import ErrorCode
 import millpond
 from millpond import TopicPartition
 from millpond.errors import CorruptBatch, MillpondError, OffsetOutOfRange, UnsupportedFormat
-from millpond.gateways import BatchReader, Read, batch_reader
+from millpond.gateways import BatchReader, Read, batch_reader, declared_body_bytes
 from millpond_gateway.kafka.calls import Call, Caller
 from millpond_gateway.kafka.handlers.fetch_sessions import NONE as NO_SESSION
 from millpond_gateway.kafka.handlers.fetch_sessions import (
@@ -24,9 +24,11 @@ from millpond_gateway.kafka.handlers.fetch_sessions import (
     requested_partitions,
 )
 from millpond_gateway.kafka.handlers.metadata import TopicIds
+from millpond_gateway.kafka.large import LargeWork, Turn
 from millpond_gateway.kafka.protocol.errors import NONE, code_of, explained
 from millpond_gateway.kafka.protocol.fetched import FetchedRecords
 from millpond_gateway.kafka.protocol.messages import NO_TIME
+from millpond_gateway.kafka.protocol.records import is_large
 
 BUFFER_BYTES: Final = 4 << 20
 """How much is read ahead for one client."""
@@ -34,8 +36,10 @@ WAIT_SECONDS_MAX: Final = 30.0
 """The longest time that a client can ask to wait for."""
 ANSWER_BYTES_MAX: Final = 16 << 20
 """The largest answer, whatever a client asks for. A single batch may exceed it."""
-YIELD_RECORDS: Final = 5000
-"""Other tasks run after this many records have been converted."""
+UNPACKED_BYTES_MAX: Final = 32 << 20
+"""An answer gets no further batch once this much was unpacked for it, which bounds its time."""
+GROWTH_BYTES_MAX: Final = 4 << 20
+"""The same for the bytes that its batches have gained in Kafka's format, which bounds its memory."""
 UNCOMMITTED: Final = 0
 IDS_VERSION: Final = 13
 """From this version on topics have ids in place of names."""
@@ -62,6 +66,37 @@ class ClientReaders:
     def _close_readers(self) -> None:
         for reader in self._readers.values():
             self._caller.gateway.background.start(reader.close(), "kafka-reader")
+
+
+class _Conversion:
+    """Converts the batches of one answer. What does not fit is read again for the client's next request."""
+
+    def __init__(self, large: LargeWork) -> None:
+        self._large = large
+        self._turn = Turn()
+        self._unpacked_bytes = 0
+        self._growth_bytes = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the answer takes no further batch."""
+        return self._unpacked_bytes >= UNPACKED_BYTES_MAX or self._growth_bytes >= GROWTH_BYTES_MAX
+
+    async def add(self, read: Read, converted: FetchedRecords) -> MillpondError | None:
+        """Convert a partition's batches up to the first unreadable one, and return its error."""
+        for batch in read.batches:
+            if self.is_full:
+                break
+            add = partial(converted.add, batch, is_aborted=batch.header.base_offset in read.aborted)
+            try:
+                size = await self._large.run(add) if is_large(batch) else add()
+            except (CorruptBatch, UnsupportedFormat) as error:
+                return error
+            if batch.header.record_count:
+                self._unpacked_bytes += declared_body_bytes(batch)
+                self._growth_bytes += size - len(batch.data)
+            await self._turn.give_way()
+        return None
 
 
 async def fetch(call: Call) -> Any:
@@ -96,12 +131,15 @@ async def fetch(call: Call) -> Any:
         )
     )
     topics: dict[Any, list[Any]] = {}
+    conversion = _Conversion(call.gateway.large)
     for place in list(partitions):
         read = found[keys[place]] if place in keys else None
+        if read is not None and conversion.is_full:  # so the session serves this partition first next time
+            read = read._replace(batches=[])
         if session is None or _has_changed(session, place, read):
             offset = partitions[place].fetch_offset
             topics.setdefault(place.topic, []).append(
-                await _partition_response(call, place.partition, offset, read)
+                await _partition_response(call, place.partition, offset, read, conversion)
             )
     return types.FetchResponse(
         throttle_time=NO_TIME,
@@ -126,7 +164,9 @@ def _ends_of(read: Read) -> tuple[int, int]:
     return read.ends or (read.high_watermark, read.high_watermark)
 
 
-async def _partition_response(call: Call, number: int, offset: int, read: Read | None) -> Any:
+async def _partition_response(
+    call: Call, number: int, offset: int, read: Read | None, conversion: _Conversion
+) -> Any:
     code, records, (stable_end, end), start = ErrorCode.unknown_topic_id, b"", (-1, -1), -1
     converted = FetchedRecords(has_zstd=call.version >= ZSTD_VERSION)
     if read is not None:
@@ -134,7 +174,7 @@ async def _partition_response(call: Call, number: int, offset: int, read: Read |
         code = NONE if read.error is None else _read_error_code(read.error)
         if offset < 0:
             code = explained(ErrorCode.offset_out_of_range, f"offset {offset} is negative")
-        failed = await _convert_batches(read, converted)
+        failed = await conversion.add(read, converted)
         records = converted.finish()
         if failed is not None and not records:
             code = code_of(failed)
@@ -165,18 +205,3 @@ def _read_error_code(error: MillpondError) -> ErrorCode:
     if error.retriable and not isinstance(error, OffsetOutOfRange):
         return explained(ErrorCode.not_leader_or_follower, error)
     return code_of(error)
-
-
-async def _convert_batches(read: Read, converted: FetchedRecords) -> MillpondError | None:
-    """Convert batches up to the first unreadable one, and return its error."""
-    since_turn = 0
-    for batch in read.batches:
-        try:
-            converted.add(batch, is_aborted=batch.header.base_offset in read.aborted)
-        except (CorruptBatch, UnsupportedFormat) as error:
-            return error
-        since_turn += batch.header.record_count
-        if since_turn > YIELD_RECORDS:
-            since_turn = 0
-            await asyncio.sleep(0)
-    return None

@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 from kio.schema.errors import ErrorCode
@@ -14,6 +15,7 @@ import millpond
 from millpond import TopicPartition
 from millpond.errors import MillpondError
 from millpond.gateways import (
+    Batch,
     EpochQuestion,
     OffsetAnswer,
     Question,
@@ -27,6 +29,7 @@ from millpond.gateways import (
 from millpond_gateway.kafka.calls import Call, DeferredAnswer
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
+from millpond_gateway.kafka.protocol.records import is_large
 
 LATEST, EARLIEST, NEWEST = -1, -2, -3
 """The special timestamps of ListOffsets. The last one asks for the record with the greatest timestamp."""
@@ -43,12 +46,18 @@ TIME_MAX: Final = (1 << 63) - 1
 UNCOMMITTED: Final = 0
 
 
+def _timestamp_at(batch: Batch, offset: int) -> int | None:
+    times, offsets = decode_times(batch)
+    return times[offsets.index(offset)] if offset in offsets else None
+
+
 async def _read_timestamps(
-    client: millpond.Client, offsets: Mapping[TopicPartition, int], *, is_uncommitted: bool
+    call: Call, offsets: Mapping[TopicPartition, int], *, is_uncommitted: bool
 ) -> dict[TopicPartition, int]:
     """Return the timestamps of the records at these offsets, for those that can be read in time."""
     found: dict[TopicPartition, int] = {}
     left = set(offsets)
+    client = await call.caller.cluster.client()
     loop = asyncio.get_running_loop()
     until = loop.time() + READ_SECONDS
     reader = batch_reader(client, buffer_bytes=READ_BYTES, is_uncommitted=is_uncommitted)
@@ -60,16 +69,17 @@ async def _read_timestamps(
                 if each.error is not None or each.batches:
                     left.discard(key)  # also if compaction has removed the record meanwhile
                 for batch in each.batches:
-                    times, numbers = decode_times(batch)
-                    if offsets[key] in numbers:
-                        found[key] = times[numbers.index(offsets[key])]
+                    find = partial(_timestamp_at, batch, offsets[key])
+                    timestamp = await call.gateway.large.run(find) if is_large(batch) else find()
+                    if timestamp is not None:
+                        found[key] = timestamp
     finally:
         await reader.close()
     return found
 
 
 async def _find_max_timestamps(
-    client: millpond.Client, questions: Sequence[Question]
+    call: Call, client: millpond.Client, questions: Sequence[Question]
 ) -> dict[TopicPartition, tuple[int, int] | MillpondError | None]:
     """Return the offset and timestamp of each partition's first record with the greatest timestamp, or None
     if the partition is empty.
@@ -92,7 +102,7 @@ async def _find_max_timestamps(
     found.update({key: None for key, answer in first.items() if answer.offset is None})
     best = {key: (answer.offset, 0) for key, answer in first.items() if answer.offset is not None}
     ends = {key: first[key].high_watermark - 1 for key in best}
-    last = await _read_timestamps(client, ends, is_uncommitted=any(each.is_uncommitted for each in questions))
+    last = await _read_timestamps(call, ends, is_uncommitted=any(each.is_uncommitted for each in questions))
     # The search's upper bound in each partition, and the next timestamp to try.
     beyond = dict.fromkeys(best, TIME_MAX)
     tries = {key: last.get(key, int(time.time() * 1000)) for key in best}
@@ -149,9 +159,9 @@ async def _handle_list_offsets(call: Call) -> Any:
         for key, answer in answers.items()
         if isinstance(answer, OffsetAnswer) and answer.offset is not None
     }
-    times = await _read_timestamps(client, by_time, is_uncommitted=is_uncommitted) if by_time else {}
+    times = await _read_timestamps(call, by_time, is_uncommitted=is_uncommitted) if by_time else {}
 
-    latest = await _find_max_timestamps(client, newest) if newest else {}
+    latest = await _find_max_timestamps(call, client, newest) if newest else {}
 
     def answer(topic: str, part: Any) -> Any:
         key = TopicPartition(topic, part.partition_index)

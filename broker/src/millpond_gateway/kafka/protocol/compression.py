@@ -43,7 +43,7 @@ def unpack(codec: int, block: bytes, bytes_max: int) -> bytes:
     return data
 
 
-def pack(codec: int, data: bytes) -> bytes:
+def pack(codec: int, data: bytes | memoryview) -> bytes:
     """Compress data with gzip, LZ4 or zstd: the codecs that the cluster's logs use."""
     return _PACK[codec](data)
 
@@ -97,17 +97,17 @@ def _from_plain_snappy(block: bytes, bytes_max: int, left: int) -> bytes:
     return bytes(cramjam.snappy.decompress_raw(block))
 
 
-def _to_gzip(data: bytes) -> bytes:
+def _to_gzip(data: bytes | memoryview) -> bytes:
     packer = zlib.compressobj(level=1, wbits=_GZIP_WBITS)
     return packer.compress(data) + packer.flush()
 
 
-def _to_lz4(data: bytes) -> bytes:
+def _to_lz4(data: bytes | memoryview) -> bytes:
     # Java's clients read only blocks that do not depend on each other.
     return bytes(lz4.frame.compress(data, block_linked=False, store_size=False))
 
 
-def _to_zstd(data: bytes) -> bytes:
+def _to_zstd(data: bytes | memoryview) -> bytes:
     return zstandard.ZstdCompressor(level=1).compress(data)
 
 
@@ -119,6 +119,6 @@ _UNPACK: Final[Mapping[int, Callable[[bytes, int], bytes]]] = MappingProxyType(
         ZSTD: _from_zstd,
     }
 )
-_PACK: Final[Mapping[int, Callable[[bytes], bytes]]] = MappingProxyType(
+_PACK: Final[Mapping[int, Callable[[bytes | memoryview], bytes]]] = MappingProxyType(
     {GZIP: _to_gzip, LZ4: _to_lz4, ZSTD: _to_zstd}
 )

@@ -30,12 +30,12 @@ class FetchedRecords:
         """The last batch, if it has no records."""
         self._ends_with_marker = False
 
-    def add(self, batch: Batch, *, is_aborted: bool) -> None:
-        """Append a batch. Raises as `to_kafka`."""
+    def add(self, batch: Batch, *, is_aborted: bool) -> int:
+        """Append a batch, and return its size in the response. Raises as `to_kafka`."""
         header = batch.header
         if is_hole(batch):
             self._hole = batch
-            return
+            return 0
         is_marker = bool(header.attributes & Attributes.CONTROL)
         if is_marker:
             is_committed = header.base_sequence == COMMITTED
@@ -52,6 +52,7 @@ class FetchedRecords:
                 self.aborted.append((header.producer_id, header.base_offset))
         self._batches.append(data)
         self._hole, self._ends_with_marker = None, is_marker
+        return len(data)
 
     def finish(self) -> bytes:
         """Return the batches. They cover a hole at their end, unless the last one is a marker."""

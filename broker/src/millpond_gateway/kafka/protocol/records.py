@@ -22,12 +22,12 @@ from millpond.gateways import (
     Batch,
     BatchProducer,
     Codec,
-    DecodedBatch,
     Headers,
-    decode_batch,
+    declared_body_bytes,
+    decode_batch_parts,
     encode_batch,
 )
-from millpond_gateway.kafka.protocol.batch_limits import BatchLimits, check_count, check_headers
+from millpond_gateway.kafka.protocol.batch_limits import SMALL, BatchLimits, check_count, check_headers
 from millpond_gateway.kafka.protocol.compression import (
     GZIP,
     LZ4,
@@ -188,6 +188,12 @@ def _to_kafka_headers(headers: Headers) -> list[tuple[str, bytes | None]]:
     return pairs
 
 
+def is_large(batch: Batch) -> bool:
+    """Whether decoding a stored batch takes too long for the event loop. Raises CorruptBatch."""
+    records = batch.header.record_count
+    return records > SMALL.records or (records > 0 and declared_body_bytes(batch) > SMALL.unpacked_bytes)
+
+
 def to_kafka(batch: Batch, *, has_zstd: bool = True, is_ordinary: bool = False) -> bytes:
     """Convert a stored batch with records to Kafka's format, at the same offsets. `is_ordinary`: do not mark
     it as part of a transaction.
@@ -196,8 +202,7 @@ def to_kafka(batch: Batch, *, has_zstd: bool = True, is_ordinary: bool = False) 
     """
     header = batch.header
     attributes = header.attributes & (LOG_APPEND_TIME if is_ordinary else LOG_APPEND_TIME | TRANSACTIONAL)
-    decoded = decode_batch(batch)
-    body = _encode_kafka_records(decoded, header.base_offset)
+    body, base_timestamp, max_timestamp = _encode_kafka_records(batch)
     codec = int(header.codec)
     if codec == ZSTD and not has_zstd:
         codec = LZ4
@@ -205,8 +210,8 @@ def to_kafka(batch: Batch, *, has_zstd: bool = True, is_ordinary: bool = False) 
         body = pack(codec, body)
     converted = Header(*header)._replace(
         attributes=attributes | codec,
-        base_timestamp=decoded.timestamps[0],
-        max_timestamp=max(decoded.timestamps),
+        base_timestamp=base_timestamp,
+        max_timestamp=max_timestamp,
     )
     return _seal(converted, body)
 
@@ -242,19 +247,23 @@ def extended_to(data: bytes, next_offset: int) -> bytes:
     return _seal(header._replace(last_offset_delta=delta), data[HEADER.size :])
 
 
-def _encode_kafka_records(decoded: DecodedBatch, base_offset: int) -> bytes:
+def _encode_kafka_records(batch: Batch) -> tuple[bytes | memoryview, int, int]:
+    """Return the uncompressed records, the timestamp of the first, and the greatest timestamp."""
     builder = DefaultRecordBatchBuilder(MAGIC, 0, 0, -1, -1, -1, 1 << 30)
-    append = builder.append
+    append, base_offset = builder.append, batch.header.base_offset
     nothing: list[Any] = []
-    keys = repeat(None) if decoded.keys is None else decoded.keys
-    headers = repeat(nothing) if decoded.headers is None else map(_to_kafka_headers, decoded.headers)
-    columns = zip(decoded.offsets, decoded.timestamps, keys, decoded.values, headers, strict=False)
-    for offset, timestamp, key, value, pairs in columns:
-        append(offset - base_offset, timestamp, key, value, pairs)
-    return bytes(memoryview(builder.build())[HEADER.size :])
+    times: list[int] = []
+    for part in decode_batch_parts(batch):
+        times += part.timestamps[0], max(part.timestamps)
+        keys = repeat(None) if part.keys is None else part.keys
+        headers = repeat(nothing) if part.headers is None else map(_to_kafka_headers, part.headers)
+        columns = zip(part.offsets, part.timestamps, keys, part.values, headers, strict=False)
+        for offset, timestamp, key, value, pairs in columns:
+            append(offset - base_offset, timestamp, key, value, pairs)
+    return memoryview(builder.build())[HEADER.size :], times[0], max(times)
 
 
-def _seal(header: Header, body: bytes) -> bytes:
+def _seal(header: Header, body: bytes | memoryview) -> bytes:
     """Return a batch in Kafka's format, with its length, magic and checksum."""
     header = header._replace(batch_length=HEADER.size - LENGTH_END + len(body), magic=MAGIC)
     checked = HEADER.pack(*header)[CRC_END:]
