@@ -199,3 +199,12 @@ def test_a_transaction_without_records_times_out_too(writer):
     assert writer.init(timeout_s=1) is writer.add() is OK
     block_until(lambda: writer.describe().transaction_state == "CompleteAbort", "it has timed out")
     assert writer.end(commit=True) is ErrorCode.producer_fenced
+
+
+def test_a_transaction_cannot_grow_too_large_to_end(writer, client):
+    assert (writer.add(), writer.write(0, b"a")) == (OK, 0)
+    groups = [f"{number}" + "\1" * 32_000 for number in range(25)]  # JSON has six bytes for each character
+    codes = [writer.ask(25, 3, "AddOffsetsToTxn", group_id=group).error_code for group in groups]
+    assert writer.end(commit=True) is OK
+    assert (codes[0], codes[-1]) == (OK, ErrorCode.invalid_txn_state)
+    assert committed(client, writer.topic) == [b"a"]

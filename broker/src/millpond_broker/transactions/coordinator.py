@@ -88,7 +88,7 @@ class TransactionCoordinator:
         its task is done when all brokers have checked. `tell_group`: sends an outcome to a consumer group,
         and returns whether the group has it.
         """
-        self._machine = TransactionMachine()
+        self._machine = TransactionMachine(partition.options.limits.batch_bytes_max)
         self.host: Final = MachineHost(
             partition,
             self._machine,

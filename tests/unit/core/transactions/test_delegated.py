@@ -66,3 +66,14 @@ def test_an_identity_outlasts_the_epochs_of_its_producer_id(ask, monkeypatch):
         names.append(ask(r.Add("job", identity, "", ORDERS)))
         assert ask(r.Finish("job", identity, "", True, 48)) == names[-1].transaction
     assert names == [(Transaction(16, 1), 1), (Transaction(16, 2), 1), (Transaction(48, 0), 0)]
+
+
+def test_large_transactions_that_time_out_together_are_aborted_in_turn(ask):
+    groups = tuple(f"{number}".ljust(30_000) for number in range(60))
+    inquiries = []
+    for name, producer_id in ("one", 16), ("two", 32), ("three", 48):
+        identity = ask(r.Delegate(name, 1000, producer_id))
+        inquiries.append(r.Inquiry(ask(r.Add(name, identity, "", groups=groups)).transaction, 1000))
+    for aborted in 1, 2, 3:
+        outcomes = ask(r.Inquire(inquiries, [64, 80, 96]))
+        assert outcomes == (r.Outcome.ABORTED,) * aborted + (r.Outcome.OPEN,) * (3 - aborted)

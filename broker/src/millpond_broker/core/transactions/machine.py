@@ -46,8 +46,10 @@ class TransactionMachine:
 
     codec = e.CODEC
 
-    def __init__(self) -> None:
+    def __init__(self, batch_bytes_max: int = 4 << 20) -> None:
+        """`batch_bytes_max`: that of the coordinator's log. The events of a request are one batch."""
         self.state = TransactionsState()
+        self._outcome_bytes_max = batch_bytes_max // 2  # the rest is for the request's other events
 
     def apply(self, event: Event) -> None:
         self.state.apply(event)
@@ -206,7 +208,13 @@ class TransactionMachine:
                 raise InvalidRequest(
                     reason=f"a partition or group was not added to the transaction of {name!r}"
                 )
-            _check_size(known.parts + parts, known.groups + groups)
+            whole = _decision_of(name, holder, is_committed=False)._replace(
+                written=s.merge_parts(known.parts + parts), groups=known.groups + groups
+            )
+            _check_size(whole.written, whole.groups)
+            if _stored_bytes(whole) > self._outcome_bytes_max:  # it could be neither committed nor aborted
+                limit = self._outcome_bytes_max
+                raise InvalidRequest(reason=f"a transaction's groups and topics may take up to {limit} bytes")
         has_first_id = holder.transaction.producer_id == delegated.producer_id
         return Decision(
             [*s.added_events(name, s.Contents(parts, groups, request.metadata_version, now_ms))],
@@ -240,7 +248,7 @@ class TransactionMachine:
     def _inquire(self, request: r.Inquire, now_ms: int) -> Decision:
         events: list[Event] = []
         ended: dict[Transaction, s.Decision] = {}
-        outcomes = []
+        outcomes, room = [], self._outcome_bytes_max
         for inquiry, new_producer_id in zip(request.inquiries, request.new_producer_ids, strict=True):
             transaction = inquiry.transaction
             name = self.state.names.get(transaction.producer_id)
@@ -258,17 +266,19 @@ class TransactionMachine:
                 if transaction == holder.transaction and not _is_timed_out_or_abandoned(holder, inquiry):
                     outcomes.append(r.Outcome.OPEN)
                     continue
-                outcomes.append(r.Outcome.ABORTED)
                 if transaction == holder.transaction:
-                    reason = f"it was not committed within {holder.timeout_ms / 1000:g} s"
-                    if _is_abandoned(holder, inquiry):
-                        reason = f"its consumer is no longer a member of group {inquiry.group!r}"
-                    ended[transaction] = _decision_of(name, holder, is_committed=False, reason=reason)
+                    decision = _decision_of(name, holder, is_committed=False, reason=_reason(holder, inquiry))
+                    room -= _stored_bytes(decision)
+                    if ended and room < 0:  # the next inquiry aborts it
+                        outcomes.append(r.Outcome.OPEN)
+                        continue
+                    ended[transaction] = decision
                     events += s.decision_events(
-                        ended[transaction], _next_transaction(transaction, new_producer_id), now_ms
+                        decision, _next_transaction(transaction, new_producer_id), now_ms
                     )
                 elif transaction > holder.transaction:
                     events.append(e.AskedInVain(*transaction))
+                outcomes.append(r.Outcome.ABORTED)
         return Decision(events, tuple(outcomes), list(ended.values()))
 
     def _list_untold(self, _request: r.ListUnannounced, _now_ms: int) -> Decision:
@@ -393,6 +403,13 @@ def _is_timed_out_or_abandoned(holder: Holder, inquiry: r.Inquiry) -> bool:
     return _is_abandoned(holder, inquiry) or inquiry.open_ms >= holder.timeout_ms
 
 
+def _reason(holder: Holder, inquiry: r.Inquiry) -> str:
+    """Return why an inquiry aborts a transaction."""
+    if _is_abandoned(holder, inquiry):
+        return f"its consumer is no longer a member of group {inquiry.group!r}"
+    return f"it was not committed within {holder.timeout_ms / 1000:g} s"
+
+
 def _is_abandoned(holder: Holder, inquiry: r.Inquiry) -> bool:
     """A delegated producer outlives its group's member, which ends with a gateway."""
     return inquiry.is_abandoned and not (inquiry.group and holder.delegated is not None)
@@ -402,6 +419,11 @@ def _decision_of(name: str, holder: Holder, *, is_committed: bool, reason: str =
     """Decide the holder's transaction, with the participants that the coordinator knows."""
     parts, groups, metadata_version, _ = holder.contents
     return s.Decision(name, holder.transaction, is_committed, parts, groups, metadata_version, reason)
+
+
+def _stored_bytes(decision: s.Decision) -> int:
+    """Return about how much room an outcome takes in the coordinator's log."""
+    return sum(len(e.CODEC.encode(each)) for each in s.decision_events(decision, decision.transaction, 0))
 
 
 def _identity_of(holder: Holder) -> Transaction | None:
