@@ -181,6 +181,10 @@ class Changes:
                 await _enqueue_record(
                     topic, deadline, value=value, key=key, partition=by_hash if where is None else where
                 )
+                for partition, timestamp in draft.table._superseded_of(key) if value is None else ():  # noqa: SLF001 - as above
+                    await _enqueue_record(
+                        topic, deadline, value=None, key=key, partition=partition, timestamp=timestamp
+                    )
 
 
 def _partition_by_key(topic: TopicView, key: bytes | None, _value: bytes | None, partitions: int) -> int:

@@ -12,6 +12,7 @@ import logging
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from copy import copy
+from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from millpond._core.cluster_view import ClusterView, TopicView
@@ -273,18 +274,28 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         is_known = self._is_kafkas and isinstance(key, Hashable)
         return self._values.last_partition_of(key) if is_known else None
 
+    def _superseded_of(self, key: K) -> list[tuple[int, int]]:
+        """Return the partitions and timestamps of a key's older records in other partitions.
+
+        A deletion puts a tombstone after each, or they would count again once its own tombstone has expired.
+        These tombstones get the old timestamps, so that they do not supersede a later value.
+        """
+        return self._values.superseded_of(key) if self._is_kafkas and isinstance(key, Hashable) else []
+
     async def _write(self, key: K, value: V | None, timeout: Duration | None) -> None:
         if key is None:
             raise TypeError("a key of a table cannot be None")
         if self._error is not None:
             raise self._error
         deadline = self._connection.deadline(timeout)
-        where = self._partition_of(key)
-        ack = await self._producer.send(self.topic, value, key=key, partition=where, timeout=deadline.timeout)
-        if self._is_caller_in_on_change:
-            return
+        where, older = self._partition_of(key), self._superseded_of(key) if value is None else ()
+        send = partial(self._producer.send, self.topic, value, key=key)
+        ack = await send(partition=where, timeout=deadline.timeout)
         try:
-            await self._wait_until_applied(ack.partition, ack.offset + 1, deadline)
+            for partition, timestamp in older:
+                await send(partition=partition, timestamp=timestamp, timeout=deadline.timeout)
+            if not self._is_caller_in_on_change:
+                await self._wait_until_applied(ack.partition, ack.offset + 1, deadline)
         except MillpondError as ended:
             if ended.outcome is Outcome.UNKNOWN:
                 raise

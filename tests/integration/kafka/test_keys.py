@@ -72,3 +72,33 @@ async def test_a_table_replaces_the_records_of_kafka_clients(kafka_cluster, gate
             assert table.copy() == dict.fromkeys(KEYS[:20], b"new")
         async with client.consumer(name, stop="end") as consumer:
             assert {(record.key, record.partition) async for record in consumer} == set(placed.items())
+
+
+async def test_a_table_deletes_a_key_in_every_partition_that_has_it(kafka_cluster, gateways, name):
+    """A value that is left would count again once the tombstone in another partition has expired."""
+    async with kafka_cluster.client() as client:
+        config = {"cleanup_policy": "compact", "key_hash": "murmur2"}
+        await client.admin.create_topic(name, partitions=6, config=config)
+        places = {
+            place
+            for each in PARTITIONERS.values()
+            for place in write_as_kafka(gateways[0], name, each).items()
+        }
+        assert len(places) > len(KEYS)
+        async with client.table(name) as table:
+            await asyncio.gather(*map(table.delete, KEYS[:15]))
+            async with (
+                client.producer(transactional_id=name) as producer,
+                producer.transaction() as transaction,
+            ):
+                for key in KEYS[15:]:
+                    transaction.delete(table, key)
+            await asyncio.gather(
+                *(call for key in KEYS[:5] for call in (table.delete(key), table.set(key, b"new")))
+            )
+        async with client.consumer(name, stop="end") as consumer:
+            last = {(record.key, record.partition): record.value async for record in consumer}
+        assert last.keys() == places
+        assert sorted(key for (key, _), value in last.items() if value is not None) == sorted(KEYS[:5])
+        async with client.table(name) as table:
+            assert table.copy() == dict.fromkeys(KEYS[:5], b"new")

@@ -36,19 +36,30 @@ class TableValues:
         gained partitions, or that Kafka's clients write to, which do not agree on a hash. There, a key may be
         in several partitions, which are read in any order.
         """
+        self._superseded: dict[Any, dict[int, int]] = {}
+        """For a key that is in several partitions: its last timestamp in each, except that of `_newest`."""
 
     def last_partition_of(self, key: Any) -> int | None:
         """Return the partition of a key's last record or tombstone, or None if that is not known."""
         newest = None if self._newest is None else self._newest.get(key)
         return None if newest is None else newest[0]
 
+    def superseded_of(self, key: Any) -> list[tuple[int, int]]:
+        """Return the other partitions that have a key, each with the timestamp of its last record there."""
+        return list(self._superseded.get(key, {}).items())
+
     def track_newest(self, key: Any, partition: int, timestamp: int) -> bool:
         """Record a key's latest write. Return False if another partition has a later record with that key."""
         if self._newest is None:
             return True
         newest = self._newest.get(key)
-        if newest is not None and newest[0] != partition and newest[1] > timestamp:
-            return False
+        if newest is not None and newest[0] != partition:
+            others = self._superseded.setdefault(key, {})
+            if newest[1] > timestamp:
+                others[partition] = timestamp
+                return False
+            others.pop(partition, None)
+            others[newest[0]] = newest[1]
         self._newest[key] = partition, timestamp
         return True
 
