@@ -62,13 +62,6 @@ class Program(NamedTuple):
         return signal.SIGKILL if self.name == "faust-exactly-once" else signal.SIGTERM
 
     @property
-    def may_end_with_gateway(self) -> bool:
-        """A new gateway refuses the offsets in the transaction of a member that has yet to join again. Quix
-        Streams then ends, and has to be started again.
-        """
-        return self.name == "quix-exactly-once"
-
-    @property
     def is_built(self) -> bool:
         return (BUILT / self.kit / ".installed").exists()
 
@@ -188,10 +181,9 @@ class Run:
             thread.join()
         self.send(RECORDS_PER_STEP)
 
-    def wait_for_output(self, when: str, *, has_new_gateway: bool = False) -> None:
+    def wait_for_output(self, when: str) -> None:
         """Wait until each job has written all input. Those that end or fall behind have failed."""
         assert self._producer.flush(WAIT_SECONDS) == 0
-        may_end = {job for job in self.working if has_new_gateway and job.program.may_end_with_gateway}
 
         def behind() -> list[Job]:
             for record in self._reader.consume(10_000, 0.1):
@@ -200,10 +192,7 @@ class Run:
                     row = (marker, marker) if (marker := MARKERS.get(record.key())) else row
                     self._by_output[record.topic()].written.append(row)
             for job in self.working:
-                if job.process.poll() is not None and job in may_end:
-                    may_end.remove(job)
-                    job.start()
-                elif job.process.poll() is not None:
+                if job.process.poll() is not None:
                     job.fail(f"it ended with status {job.process.returncode} {when}")
             return [job for job in self.working if set(self.sent) - {row[1] for row in job.written}]
 
@@ -240,7 +229,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
         made.wait_for_output("at first")
         with made.sending():
             kafka.restart_gateway(kill=True)
-        made.wait_for_output("after the gateway's restart", has_new_gateway=True)
+        made.wait_for_output("after the gateway's restart")
         with made.sending():
             kafka.kill_leader(made.source)
         made.wait_for_output("after the broker's death")

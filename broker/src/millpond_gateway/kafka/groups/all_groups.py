@@ -9,10 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from millpond.gateways import GroupDelegate, group_delegate
 from millpond_gateway.kafka.calls import Call
+from millpond_gateway.kafka.groups.generations import Generations
 from millpond_gateway.kafka.groups.group import Delegate, Group
 from millpond_gateway.kafka.groups.members import Code
 from millpond_gateway.kafka.groups.served import is_kip848_member_id
@@ -36,8 +38,14 @@ class AllGroups:
     """The groups of the clients of one credential, which share a connection to the cluster."""
 
     def __init__(
-        self, cluster: Cluster, peers: Peers, background: Background, warn: Callable[[str], None]
+        self,
+        cluster: Cluster,
+        peers: Peers,
+        background: Background,
+        warn: Callable[[str], None],
+        generations: Generations,
     ) -> None:
+        self._generations = generations
         self._warn = warn
         self._cluster = cluster
         self._peers = peers
@@ -98,7 +106,8 @@ class AllGroups:
                 await self.wait_for_leaving_delegates(name)  # otherwise the two would share the partitions
                 return await group_delegate(await self._cluster.client(), name, on_change=on_change)
 
-            group = self._groups[name] = Group(name, open_delegate, self._on_group_empty, self._warn)
+            store = partial(self._generations.store, name)
+            group = self._groups[name] = Group(name, open_delegate, self._on_group_empty, self._warn, store)
         elif group is None:
             self._warn(f"Kafka group {name[:250]!r} has to wait: its credential has {GROUPS_MAX} groups here")
         return group
@@ -109,6 +118,13 @@ class AllGroups:
             return None
         group = self.get_or_create(name)
         return group if group is not None and group.expect_member(member_id, generation) else None
+
+    async def is_in_stored_generation(self, name: str, member_id: str, generation: int) -> bool:
+        """Whether this member comes from another gateway, and was in the group's latest generation there."""
+        group = self.find(name)
+        if not self.is_taking_over or (group is not None and group.machine.has_begun):
+            return False
+        return await self._generations.includes(name, generation, member_id)
 
     async def wait_for_leaving_delegates(self, name: str) -> None:
         """Wait until a group whose last member has left is empty for brokers, too."""
@@ -124,6 +140,7 @@ class AllGroups:
         """Dismiss a group's members, and close its delegate in the background."""
         name = group.name
         del self._groups[name]
+        is_over = code is not Code.NOT_COORDINATOR and group.machine.has_begun
         group.dismiss(code)
         before = self._ending.get(name)
 
@@ -131,6 +148,8 @@ class AllGroups:
             if before is not None:
                 await asyncio.wait((before,))
             await group.close()
+            if is_over:
+                await self._generations.forget(name)
 
         def forget_task(done: asyncio.Task[None]) -> None:
             if self._ending.get(name) is done:
@@ -162,13 +181,14 @@ class _GroupsByCredential:
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
         self._by_cluster: dict[Cluster, AllGroups] = {}
+        self._generations = Generations(gateway.clusters, gateway.refusals.warn)
 
     def of(self, cluster: Cluster) -> AllGroups:
         groups = self._by_cluster.get(cluster)
         if groups is None:
             background = self._gateway.background
             groups = self._by_cluster[cluster] = AllGroups(
-                cluster, self._gateway.peers, background, self._gateway.refusals.warn
+                cluster, self._gateway.peers, background, self._gateway.refusals.warn, self._generations
             )
             background.start(self._watch_groups(cluster, groups), "kafka-groups")
         return groups

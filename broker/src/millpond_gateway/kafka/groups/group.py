@@ -10,8 +10,8 @@ is a single member, the delegate, and its hold on the partitions is what everyth
   that was out of touch overwrites nothing of its successor.
 - What brokers want back is given up once no member says that it still reads it.
 
-Who is a member is not stored. A gateway that has just begun, or got the group from another one, lets the
-members commit what they have read, and join again.
+A gateway that has just begun, or got the group from another one, lets the members commit what they have read,
+and join again. For a commit in a transaction they have to be in the stored generation: see `generations`.
 """
 
 from __future__ import annotations
@@ -88,6 +88,8 @@ class Delegate(Protocol):
 
 OpenDelegate = Callable[[Callable[[], None]], Awaitable[Delegate]]
 """Joins the brokers' group. Its argument is called whenever the delegate's state changes."""
+StoreGeneration = Callable[[int, Collection[str]], Awaitable[bool]]
+"""Stores a generation's number and member ids, and returns whether its members may hear of it."""
 
 
 def code_of(error: MillpondError) -> Code:
@@ -112,6 +114,7 @@ class Group:
         open_delegate: OpenDelegate,
         on_empty: Callable[[Group], None],
         warn: Callable[[str], None],
+        store_generation: StoreGeneration,
     ) -> None:
         self.name: Final = name
         self.machine: Final = GroupMachine(lambda: uuid.uuid4().hex, protocol.is_same_subscription)
@@ -121,6 +124,10 @@ class Group:
         self._open_delegate = open_delegate
         self._on_empty = on_empty
         self._warn = warn
+        self._store_generation = store_generation
+        self._storing = asyncio.Lock()
+        self._stored: tuple[int, tuple[str, ...]] = (0, ())
+        """The number and member ids of the latest generation that was stored."""
         self._opening = asyncio.Lock()
         self._loop: Final = asyncio.get_running_loop()
         self._moved = asyncio.Event()
@@ -171,7 +178,24 @@ class Group:
                     self._topics | protocol.decode_subscription(request.protocols[0].metadata).topics
                 )
             self.machine.join(waiter, request, self._loop.time())
-            return cast(JoinResult, await self._wait_for_answer(waiter))
+            joined = cast(JoinResult, await self._wait_for_answer(waiter))
+            if joined.code is Code.NONE and not await self._ensure_stored(joined):
+                return JoinResult(Code.COORDINATOR_NOT_AVAILABLE, joined.member_id)
+            return joined
+
+    async def _ensure_stored(self, joined: JoinResult) -> bool:
+        """Store the generation that a member has joined, once for all. Returns False if that failed."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(COMMIT_SECONDS), self._storing:
+                if self.is_closed or joined.generation != self.machine.generation:
+                    return True  # the member's SyncGroup will be refused
+                if self._stored[0] == joined.generation and joined.member_id in self._stored[1]:
+                    return True
+                latest = joined.generation, tuple(self.machine.members)
+                if await self._store_generation(*latest):
+                    self._stored = latest
+                    return True
+        return False
 
     @contextmanager
     def _in_use(self) -> Iterator[None]:
@@ -276,6 +300,26 @@ class Group:
                 key: at for key, at in offsets.items() if key not in known or at.offset > known[key].offset
             }
             return await delegate.commit(newer, timeout=COMMIT_SECONDS)
+
+    async def commit_returning_in_transaction(
+        self,
+        member_id: str,
+        generation: int,
+        offsets: Mapping[TopicPartition, GroupOffset],
+        name: TransactionName,
+    ) -> Collection[TopicPartition]:
+        """Commit in a transaction for a member of the stored generation, and return the refused partitions.
+
+        All are refused if other consumers share these topics, since those may have had the partitions while
+        the group had no gateway.
+        """
+        with self._in_use():
+            self.machine.extend_pending(member_id, self._loop.time() + RETURN_SECONDS + COMMIT_SECONDS)
+            delegate = await self._wait_for_partitions(offsets, RETURN_SECONDS)
+            if delegate is None or not delegate.is_whole({key.topic for key in offsets}):
+                return offsets.keys()
+            refused = await self.commit_in_transaction(offsets, name)
+            return refused if self.machine.is_returning(member_id, generation) else offsets.keys()
 
     async def commit_in_transaction(
         self, offsets: Mapping[TopicPartition, GroupOffset], name: TransactionName

@@ -88,7 +88,7 @@ class GroupMachine:
         self._held_until = 0.0
         self._returns_until = 0.0
         self._waits_until = math.inf
-        self._has_begun = False
+        self.has_begun = False
         """Whether the group has completed a generation at this gateway."""
 
     def take_answers(self) -> list[Answer]:
@@ -104,7 +104,7 @@ class GroupMachine:
     @property
     def is_taking_over(self) -> bool:
         """Whether the group's first members come from another gateway."""
-        return self._returns_until > 0.0 and not self._has_begun
+        return self._returns_until > 0.0 and not self.has_begun
 
     def expect_member(self, member_id: str, generation: int, now: float) -> bool:
         """Expect a member from another gateway. Returns whether it may rejoin.
@@ -115,7 +115,7 @@ class GroupMachine:
         if member_id in self._promised:  # it may wait until brokers have given up on the other gateway
             self.extend_pending(member_id, now + SESSION_SECONDS_MIN)
             return True
-        if self._has_begun or len(self.members) + len(self._promised) >= MEMBERS_MAX:
+        if self.has_begun or len(self.members) + len(self._promised) >= MEMBERS_MAX:
             return False
         if member_id in self.members:
             return False
@@ -123,6 +123,11 @@ class GroupMachine:
         self._promised[member_id] = now + SESSION_SECONDS_MIN
         self.generation = max(self.generation, min(generation, GENERATION_MAX))
         return True
+
+    def is_returning(self, member_id: str, generation: int) -> bool:
+        """Whether this member is expected or has rejoined, and no later generation than its own is known."""
+        is_here = member_id in self._promised or member_id in self.members
+        return is_here and self.is_taking_over and generation >= self.generation
 
     def extend_pending(self, member_id: str, until: float) -> None:
         """Extend the deadline of a pending member that has arrived but cannot join yet."""
@@ -322,7 +327,7 @@ class GroupMachine:
         if self.members[self.leader].joining is None:
             self.leader = next(member.id for member in self.members.values() if member.joining is not None)
         self.generation += 1
-        self._has_begun = True
+        self.has_begun = True
         self.protocol = self._choose_protocol()
         self.state, self._began_at = State.COMPLETING, now
         for member in self.members.values():
@@ -442,7 +447,7 @@ class GroupMachine:
             self._answer_waiters(member, code)
             self._drop_member(member)
         self._promised.clear()
-        self._has_begun = True
+        self.has_begun = True
         self._become_empty()
 
     def tick(self, now: float) -> None:

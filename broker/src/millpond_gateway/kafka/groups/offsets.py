@@ -176,9 +176,12 @@ async def _commit_offsets(call: Call, client: millpond.Client, commits: Commits)
             return commits.codes | dict.fromkeys(fenced, ErrorCode.unknown_member_id)
         if generation >= 0 and groups.is_taking_over and is_kip848_member_id(request.member_id):
             return commits.codes_with(ErrorCode.coordinator_load_in_progress)  # until its next heartbeat
-        if (
-            returning := groups.expect_returning_member(request.group_id, request.member_id, generation)
-        ) is not None:
+        who = request.group_id, request.member_id, generation
+        # Older gateways store no generations, so a member's word is enough unless others would lose by it.
+        may_return = request.group_id not in groups.served.active or await groups.is_in_stored_generation(
+            *who
+        )
+        if may_return and (returning := groups.expect_returning_member(*who)) is not None:
             fenced = await returning.commit_returning(commits.offsets)
             return commits.codes | dict.fromkeys(fenced, ErrorCode.rebalance_in_progress)
         code = Code.UNKNOWN_MEMBER_ID

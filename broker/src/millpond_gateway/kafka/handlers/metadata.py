@@ -31,7 +31,7 @@ NOT_ASKED: Final = -(1 << 31)
 """The value for authorized operations that were not requested."""
 INTERNAL: Final = "__"
 """What the names of internal topics begin with."""
-OF_GATEWAYS: Final = ("kafka.gateways", "kafka.refusals", "kafka.transactions")
+OF_GATEWAYS: Final = ("kafka.gateways", "kafka.groups", "kafka.refusals", "kafka.transactions")
 """The gateways' own topics. They are reported as internal, so that pattern subscriptions skip them."""
 BROKERS, CONTROLLERS = 1, 2
 """The types of endpoints that DescribeCluster can ask for."""

@@ -229,6 +229,12 @@ async def _commit_in_transaction(call: Call, commits: Commits) -> Codes:
     ):  # until its next heartbeat
         return commits.codes_with(ErrorCode.coordinator_load_in_progress)
     if not groups.is_non_member(request.group_id, member[0], generation):
+        who = member[0], generation
+        if await groups.is_in_stored_generation(request.group_id, *who):
+            group = groups.expect_returning_member(request.group_id, *who) or groups.find(request.group_id)
+            if group is not None and group.machine.is_returning(*who):
+                fenced = await group.commit_returning_in_transaction(*who, commits.offsets, name)
+                return commits.codes | dict.fromkeys(fenced, ErrorCode.illegal_generation)
         code = GroupCode.UNKNOWN_MEMBER_ID if group is None else group.check_commit(*member, generation)
         fenced = ()
         if group is not None and code is GroupCode.NONE and commits.offsets:

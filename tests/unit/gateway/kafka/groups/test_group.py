@@ -114,7 +114,13 @@ class Setting:
         self.delegates = []
         self.ended = []
         self.logged = []
-        self.group = g.Group("billing", self.open, self.ended.append, self.logged.append)
+        self.group = g.Group("billing", self.open, self.ended.append, self.logged.append, self.store)
+        self.stored = []
+        self.can_store = True
+
+    async def store(self, generation, member_ids):
+        self.stored += [(generation, set(member_ids))] * self.can_store
+        return self.can_store
 
     async def open(self, on_change):
         if self.error is not None:
@@ -274,6 +280,29 @@ async def test_a_member_of_another_gateway_commits_what_it_has_read_and_nothing_
     assert not await setting.group.commit_returning({ONE: GroupOffset(5), TWO: GroupOffset(5)})
     assert not await setting.group.commit_returning({ONE: GroupOffset(4), TWO: GroupOffset(6)})
     assert setting.delegate.offsets == {ONE: GroupOffset(5), TWO: GroupOffset(6)}
+
+
+async def test_a_generation_is_stored_once_before_its_members_hear_of_it(setting):
+    one, two = Member(setting.group, "a"), Member(setting.group, "b")
+    await one.join()
+    joining = asyncio.create_task(two.join())
+    while one.heartbeat() is not Code.REBALANCE_IN_PROGRESS:
+        await asyncio.sleep(0)
+    await asyncio.gather(one.join(), joining)
+    assert setting.stored == [(1, {one.id}), (2, {one.id, two.id})]
+    setting.can_store = False
+    setting.group.leave(two.id, None)
+    assert await one.join() is Code.COORDINATOR_NOT_AVAILABLE
+    setting.can_store = True
+    assert await one.join() is Code.NONE
+    assert setting.stored[2:] == [(one.generation, {one.id})]
+
+
+async def test_a_returning_members_transaction_is_refused_if_others_share_its_topic(setting):
+    setting.held = {ONE, TWO}
+    assert setting.group.expect_member("somebody", 7)
+    offsets = {ONE: GroupOffset(5)}
+    assert set(await setting.group.commit_returning_in_transaction("somebody", 7, offsets, (1, 0))) == {ONE}
 
 
 async def test_a_commit_waits_until_the_gateway_before_has_left(setting):
