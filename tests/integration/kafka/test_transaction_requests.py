@@ -24,10 +24,10 @@ COMMIT, ABORT = b"\0\0\0\1", b"\0\0\0\0"
 class Transactor:
     """A transactional producer of partition 0 of a topic, which is also its transactional id."""
 
-    def __init__(self, connections, topic):
+    def __init__(self, connections, topic, identity=(-1, -1)):
         self._connections = cycle(connections)
         self.topic = topic
-        self.identity = (-1, -1)
+        self.identity = identity
 
     def ask(self, *request, **fields):
         producer_id, epoch = self.identity
@@ -41,17 +41,21 @@ class Transactor:
             self.identity = answer.producer_id, answer.producer_epoch
         return answer.error_code
 
-    def add(self):
-        topics = (part(24, 3, "AddPartitionsToTxnTopic", name=self.topic, partitions=(0,)),)
+    def add(self, partitions=(0,)):
+        topics = (part(24, 3, "AddPartitionsToTxnTopic", name=self.topic, partitions=partitions),)
         answer = self.ask(24, 3, "AddPartitionsToTxn", v3_and_below_topics=topics)
         return answer.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code
 
-    def write(self, sequence, value):
+    def produce(self, sequence, value, partition=0):
+        """The fields of a Produce request."""
         builder = DefaultRecordBatchBuilder(2, 0, 1, *self.identity, sequence, 1 << 20)
         builder.append(0, 1_700_000_000_000, None, value, [])
-        data = part(0, 9, "PartitionProduceData", index=0, records=bytes(builder.build()))
+        data = part(0, 9, "PartitionProduceData", index=partition, records=bytes(builder.build()))
         topics = (part(0, 9, "TopicProduceData", name=self.topic, partition_data=(data,)),)
-        answer = self.ask(0, 9, "Produce", acks=-1, timeout=timedelta(seconds=10), topic_data=topics)
+        return {"acks": -1, "timeout": timedelta(seconds=10), "topic_data": topics}
+
+    def write(self, sequence, value):
+        answer = self.ask(0, 9, "Produce", **self.produce(sequence, value))
         found = answer.responses[0].partition_responses[0]
         return found.base_offset if found.error_code is OK else found.error_code
 
@@ -208,3 +212,38 @@ def test_a_transaction_cannot_grow_too_large_to_end(writer, client):
     assert writer.end(commit=True) is OK
     assert (codes[0], codes[-1]) == (OK, ErrorCode.invalid_txn_state)
     assert committed(client, writer.topic) == [b"a"]
+
+
+def test_pipelined_batches_are_each_checked_for_their_partition_and_transaction(connections, client, name):
+    client.admin.create_topic(name, partitions=2)
+    raw = connections[0]
+    writer = Transactor([raw], name)
+    wanted = (part(3, 1, "MetadataRequestTopic", name=name),)
+    block_until(lambda: raw.ask(3, 1, "Metadata", topics=wanted).topics[0].error_code is OK)
+    assert writer.init() is OK
+
+    def pipelined(*batches):
+        for partition, sequence, value in batches:
+            raw.send(
+                0, 9, "ProduceRequest", transactional_id=name, **writer.produce(sequence, value, partition)
+            )
+        answers = [raw.receive(0, 9, "ProduceResponse") for _ in batches]
+        return [each.responses[0].partition_responses[0].error_code is OK for each in answers]
+
+    assert writer.add((0, 1)) is OK
+    assert all(pipelined((0, 0, b"a"), (1, 0, b"b"), (0, 1, b"c"), (1, 1, b"d")))
+    assert writer.end(commit=True) is OK
+    assert writer.add() is OK
+    assert pipelined((0, 2, b"e"), (0, 3, b"f"), (1, 2, b"not added"), (0, 4, b"g")) == [
+        True,
+        True,
+        False,
+        True,
+    ]
+    elsewhere = Transactor(connections[1:], name, writer.identity)
+    assert elsewhere.end(commit=True) is OK
+    assert not any(pipelined((0, 5, b"late"), (0, 6, b"later")))
+    assert elsewhere.add() is OK
+    assert all(pipelined((0, 5, b"h"), (0, 6, b"i")))
+    assert elsewhere.end(commit=True) is OK
+    block_until(lambda: b"".join(sorted(committed(client, name))) == b"abcdefghi")

@@ -31,6 +31,10 @@ class Caller:
         self.is_encrypted: Final = is_encrypted
         self.client_id = ""
         """The client id of the latest request."""
+        self.received_requests = 0
+        """How many requests have arrived completely."""
+        self.started_requests = 0
+        """How many of them were started. This is the number of the request whose handler is running."""
         self.wants_answers = True
         """False if the client's latest Produce request had acks=0."""
         self.sign_in: SignIn | None = None

@@ -83,6 +83,7 @@ class Connection:
     def received(self, frame: bytes) -> None:
         """Queue a complete request."""
         self._frames.append(frame)
+        self._caller.received_requests += 1
         self._count_bytes(len(frame))
         self._pause_or_resume_reading()
         self._changed.set()
@@ -184,6 +185,7 @@ class Connection:
 
     async def _start_request(self) -> None:
         frame = self._frames.popleft()
+        self._caller.started_requests += 1
         slot = _AnswerSlot(len(frame))
         self._slots.append(slot)
         REASONS.set({})

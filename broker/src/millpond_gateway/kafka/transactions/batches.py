@@ -1,22 +1,30 @@
 """Finds the transaction that the batches of a Produce request belong to.
 
-The coordinator is asked for every request. An answer that was kept could name a transaction that another
-gateway has ended since, and a batch would then be acknowledged and never committed.
+The coordinator is asked after a request has arrived. An older answer could name a transaction that another
+gateway has ended since, and a batch would then be acknowledged and never committed. So only requests that
+were already waiting on a connection when the question was sent share its answer.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from contextlib import suppress
+from typing import Final, NamedTuple, TypeAlias
 
 from kio.schema.errors import ErrorCode
 
 import millpond
 from millpond.errors import MillpondError
 from millpond.gateways import DelegatedTransaction, TopicView, TransactionName, delegated_transactions
-from millpond_gateway.kafka.calls import Call
+from millpond_gateway.kafka.calls import Call, Caller
 from millpond_gateway.kafka.transactions.errors import produce_code
 from millpond_gateway.kafka.transactions.older_gateways import is_misrouted
+
+RECENT_PARTITIONS_MAX: Final = 256
+"""How many partitions are remembered for a connection. A longer question costs more than it saves."""
+
+Partitions: TypeAlias = dict[tuple[bytes, int], TopicView]
+"""The topic of each partition, by the topic's id and the partition's number."""
 
 
 class Refusal(NamedTuple):
@@ -24,6 +32,70 @@ class Refusal(NamedTuple):
 
     code: ErrorCode
     text: str
+
+
+class _Answer(NamedTuple):
+    """The coordinator has confirmed that a producer's transaction has these partitions."""
+
+    producer: tuple[str, TransactionName]
+    partitions: Partitions
+    transaction: DelegatedTransaction
+    received_requests: int
+    """How many requests had arrived when the question was sent."""
+
+
+class TransactionChecks:
+    """Asks the coordinator for the Produce requests of one connection, which start one after another."""
+
+    def __init__(self, caller: Caller) -> None:
+        self._caller = caller
+        self._answer: _Answer | None = None
+        self._last_request = 0
+        """The number of the latest request that was checked."""
+        self._recent: Partitions = {}
+        """The partitions that the client has written to, since a transaction last lacked one of them."""
+
+    async def check(
+        self, client: millpond.Client, producer: tuple[str, TransactionName], partitions: Partitions
+    ) -> DelegatedTransaction:
+        """Return the open transaction of a transactional id and identity. Raises MillpondError, also if the
+        partitions were not added to it.
+        """
+        answer, number = self._answer, self._caller.started_requests
+        is_next = number == self._last_request + 1  # a request in between may have ended the transaction
+        self._last_request = number
+        if (
+            answer is None
+            or not is_next
+            or number > answer.received_requests
+            or answer.producer != producer
+            or not partitions.keys() <= answer.partitions.keys()
+        ):
+            self._answer = None
+            answer = self._answer = await self._ask_for_waiting_requests(client, producer, partitions)
+        return answer.transaction
+
+    async def _ask_for_waiting_requests(
+        self, client: millpond.Client, producer: tuple[str, TransactionName], partitions: Partitions
+    ) -> _Answer:
+        """Ask also about the partitions that the waiting requests probably have: they are not decoded yet."""
+        self._recent = partitions | (self._recent if len(self._recent) < RECENT_PARTITIONS_MAX else {})
+        has_waiting = self._caller.received_requests > self._caller.started_requests
+        if has_waiting and len(self._recent) > len(partitions):
+            guess, self._recent = self._recent, partitions
+            with suppress(MillpondError):  # the guess may be at fault, so the exact question decides
+                answer = await self._ask(client, producer, guess)
+                self._recent = guess
+                return answer
+        return await self._ask(client, producer, partitions)
+
+    async def _ask(
+        self, client: millpond.Client, producer: tuple[str, TransactionName], partitions: Partitions
+    ) -> _Answer:
+        received_requests = self._caller.received_requests
+        wanted = [(topic, number) for (_, number), topic in partitions.items()]
+        transaction = await delegated_transactions(client).add(*producer, wanted, is_check=True)
+        return _Answer(producer, partitions, transaction, received_requests)
 
 
 class RequestTransactions:
@@ -52,14 +124,14 @@ class RequestTransactions:
             )
         if is_misrouted(self._call):
             return Refusal(ErrorCode.not_leader_or_follower, "another gateway has this client's transactions")
-        partitions = [
-            (topic, partition.index)
+        partitions = {
+            (topic.topic_id, partition.index): topic
             for topic, wanted in zip(self._topics, request.topic_data, strict=True)
             if topic is not None
             for partition in wanted.partition_data
-        ]
+        }
         try:
-            transactions = delegated_transactions(self._client)
-            return await transactions.add(request.transactional_id, identity, partitions, is_check=True)
+            checks = self._call.caller.part(TransactionChecks)
+            return await checks.check(self._client, (request.transactional_id, identity), partitions)
         except MillpondError as error:
             return Refusal(produce_code(error, identity), str(error))
