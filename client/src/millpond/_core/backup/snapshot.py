@@ -146,6 +146,8 @@ def encode(snapshot: Snapshot) -> bytes:
     for name in ("left_out", "missing"):
         if not values[name]:
             del values[name]  # so that earlier versions can restore it
+    if any("other_keys" in user for user in snapshot.requests.get("users", ())):
+        values["has_other_keys"] = True  # so that earlier versions refuse it before they restore anything
     body = json.dumps(values, separators=(",", ":")).encode()
     return f"{MAGIC} {FORMAT} {len(body)} {crc32c(body):08x}\n".encode() + body
 
@@ -165,6 +167,7 @@ def decode(data: bytes) -> Snapshot:
     if words[2:] != [str(len(body)), f"{crc32c(body):08x}"]:
         raise CorruptBatch(reason="its checksum is wrong")
     values = json.loads(body)
+    values.pop("has_other_keys", None)
     if unknown := values.keys() - Snapshot.__dataclass_fields__.keys():
         raise UnsupportedFormat(what=f"the backup has {min(unknown)}, which this version does not know")
     return Snapshot(
