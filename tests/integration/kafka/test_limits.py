@@ -10,6 +10,7 @@ import struct
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from pathlib import Path
 
 import lz4.frame
@@ -183,3 +184,25 @@ def test_a_batch_has_the_same_records_whether_it_is_decoded_whole_or_in_parts():
         parts = [each.records("t", 0) for each in decode_batch_parts(batch)]
         assert len(parts) > 1
         assert [record for each in parts for record in each] == decode_batch(batch).records("t", 0)
+
+
+def test_a_fetch_tells_the_ends_of_all_partitions_although_one_fills_what_is_read_ahead(
+    gateways, client, name
+):
+    client.admin.create_topic(name, partitions=3)
+    with client.producer() as producer:
+        for number in range(3):
+            for _ in range(12):
+                producer.send(name, random.Random(1).randbytes(500_000), partition=number)
+    wanted = tuple(
+        part(1, 4, "FetchPartition", partition=number, fetch_offset=0, partition_max_bytes=1 << 20)
+        for number in range(3)
+    )
+    topics = (part(1, 4, "FetchTopic", topic=name, partitions=wanted),)
+    limits = {"max_wait": timedelta(seconds=5), "min_bytes": 1, "max_bytes": 1 << 20}
+    with RawClient(gateways[0]) as raw:
+        named = (part(METADATA, 1, "MetadataRequestTopic", name=name),)
+        block_until(lambda: raw.ask(METADATA, 1, "Metadata", topics=named).topics[0].error_code is OK)
+        answer = raw.ask(1, 4, "Fetch", replica_id=-1, isolation_level=1, topics=topics, **limits)
+    ends = [(each.error_code, each.last_stable_offset) for each in answer.responses[0].partitions]
+    assert ends == [(OK, 12)] * 3

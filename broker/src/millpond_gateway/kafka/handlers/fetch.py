@@ -13,7 +13,16 @@ from kio.schema.errors import ErrorCode
 import millpond
 from millpond import TopicPartition
 from millpond.errors import CorruptBatch, MillpondError, OffsetOutOfRange, UnsupportedFormat
-from millpond.gateways import BatchReader, Read, batch_reader, declared_body_bytes
+from millpond.gateways import (
+    BatchReader,
+    OffsetAnswer,
+    Question,
+    Read,
+    ask_offsets,
+    batch_reader,
+    declared_body_bytes,
+    view_of,
+)
 from millpond_gateway.kafka.calls import Call, Caller
 from millpond_gateway.kafka.handlers.fetch_sessions import NONE as NO_SESSION
 from millpond_gateway.kafka.handlers.fetch_sessions import (
@@ -40,6 +49,8 @@ UNPACKED_BYTES_MAX: Final = 32 << 20
 """An answer gets no further batch once this much was unpacked for it, which bounds its time."""
 GROWTH_BYTES_MAX: Final = 4 << 20
 """The same for the bytes that its batches have gained in Kafka's format, which bounds its memory."""
+ASK_SECONDS: Final = 1.0
+"""How long a leader may take to tell where a log ends."""
 UNCOMMITTED: Final = 0
 IDS_VERSION: Final = 13
 """From this version on topics have ids in place of names."""
@@ -130,6 +141,7 @@ async def fetch(call: Call) -> Any:
             wait_s=min(max(request.max_wait.total_seconds(), 0.0), WAIT_SECONDS_MAX),
         )
     )
+    await _add_unknown_ends(client, found)
     topics: dict[Any, list[Any]] = {}
     conversion = _Conversion(call.gateway.large)
     for place in list(partitions):
@@ -150,6 +162,22 @@ async def fetch(call: Call) -> Any:
             for topic, parts in topics.items()
         ),
     )
+
+
+async def _add_unknown_ends(client: millpond.Client, found: dict[TopicPartition, Read]) -> None:
+    """Ask for the ends of logs that the reader has not heard of, as when others have filled its buffer."""
+    topics = view_of(client).topics
+    questions = [
+        Question(topics[key.topic], key.partition, None, is_uncommitted=True)
+        for key, read in found.items()
+        if read.error is None and read.high_watermark < 0 and key.topic in topics
+    ]
+    if not questions:
+        return
+    for key, answer in (await ask_offsets(client, questions, ASK_SECONDS)).items():
+        if isinstance(answer, OffsetAnswer):
+            ends = answer.stable_end, answer.high_watermark
+            found[key] = found[key]._replace(log_start=answer.log_start, ends=ends)
 
 
 def _has_changed(session: Session, place: PartitionKey, read: Read | None) -> bool:

@@ -93,7 +93,7 @@ class BatchReader:
         if is_new:
             self._fetching.moved()
         keys = [key for key in wanted if key not in found]
-        await self._wait_for_data(keys, bytes_min, now + (0.0 if found else wait_s), is_new=is_new)
+        await self._wait_for_data(keys, bytes_min, now + (0.0 if found else wait_s))
         for key in keys:
             found[key] = read = self._take_batches(key, min(wanted[key][1], bytes_max))
             bytes_max -= sum(len(batch.data) for batch in read.batches)
@@ -117,21 +117,15 @@ class BatchReader:
             raise UnknownPartition(topic=key.topic, partition=key.partition, partitions=len(topic.partitions))
         return topic.topic_id
 
-    async def _wait_for_data(
-        self, keys: Collection[TopicPartition], bytes_min: int, until: float, *, is_new: bool
-    ) -> None:
-        """Wait for `bytes_min`, an error, or the time `until`; a little longer while log ends are unknown.
-
-        `is_new`: a partition was just added. Its end is waited for even if others have enough to return.
-        """
+    async def _wait_for_data(self, keys: Collection[TopicPartition], bytes_min: int, until: float) -> None:
+        """Wait for `bytes_min`, an error, or the time `until`; a little longer while log ends are unknown."""
         bounds_until = self._loop.time() + BOUNDS_SECONDS
         while not self._is_closed and self._fetcher.buffer.failed is None:
             self._ready.clear()
             sizes = [self._fetcher.ready_bytes(key) for key in keys]
-            is_enough = sum(size or 0 for size in sizes) >= max(bytes_min, 1)
-            if None in sizes or (is_enough and not is_new):
+            if None in sizes or sum(size or 0 for size in sizes) >= max(bytes_min, 1):
                 return
-            deadline = 0.0 if is_enough else until
+            deadline = until
             if not all(self._is_log_end_known(key) for key in keys):
                 deadline = max(deadline, bounds_until)
             if self._loop.time() >= deadline:
