@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from confluent_kafka import KafkaException
+from confluent_kafka import KafkaException, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from millpond.testing import LocalCluster
@@ -182,3 +182,23 @@ def test_nothing_is_served_until_a_client_has_signed_in(address: str):
         client.ask(17, 1, "SaslHandshake", mechanism="PLAIN")
         client.send(3, 1, "MetadataRequest", topics=None)
         assert client._socket.recv(1) == b""
+
+
+def test_tenants_have_their_own_transactional_ids_whatever_these_begin_with(
+    secured: LocalCluster, address: str
+):
+    with secured.sync_client() as known:
+        for tenant in ("one", "other"):
+            known.admin.add_members(f"tenant:{tenant}", f"of-{tenant}")
+            known.admin.add_rule(f"tenant:{tenant}", "administer", "topic:*")
+            config = {
+                "bootstrap.servers": address,
+                "security.protocol": "SASL_PLAINTEXT",
+                "sasl.mechanisms": "PLAIN",
+                "sasl.username": "any",
+                "sasl.password": known.admin.create_token(f"of-{tenant}"),
+                "transactional.id": "__job",
+            }
+            Producer(config).init_transactions(30)
+        listed = {each.transactional_id for each in known.admin.list_transactions()}
+    assert listed == {"one.__job", "other.__job"}

@@ -87,7 +87,7 @@ def add_prefix(message: Message, prefix: str) -> None:
     """Add the tenant's prefix to every name in a request, except empty ones and those of internal topics."""
 
     def with_prefix(field: str, name: str) -> str:
-        is_internal = name.startswith(INTERNAL) and field not in ("group", "groups")
+        is_internal = name.startswith(INTERNAL) and field not in ("group", "groups", "transactional_id")
         return f"{prefix}{name}" if name and not is_internal else name
 
     _map_names(message, with_prefix)
