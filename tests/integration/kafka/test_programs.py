@@ -3,13 +3,12 @@
 `make kafka-check` builds those in `programs/`. Each reads one topic in a group and writes to a topic of its
 own; the stream processors add a count by key. All run at once through the same faults, and each test judges
 what one of them wrote. `PROGRAMS=sarama,faust` runs only those whose names begin so.
-`faust-exactly-once` runs only if it is named in full: it fails, by writing some records twice.
+Faust has no run with exactly-once, since it writes its output outside its transactions, on Kafka too.
 """
 
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 import threading
 import uuid
@@ -57,11 +56,6 @@ class Program(NamedTuple):
         return f"{self.client}-{self.guarantee}"
 
     @property
-    def stop_signal(self) -> signal.Signals:
-        """With transactions, Faust hangs after SIGTERM, on Kafka too."""
-        return signal.SIGKILL if self.name == "faust-exactly-once" else signal.SIGTERM
-
-    @property
     def is_built(self) -> bool:
         return (BUILT / self.kit / ".installed").exists()
 
@@ -71,9 +65,6 @@ _TRANSACTIONAL: Final = (
     Program("sarama", "go", (BUILT / "go/sarama",), reads_aborted=True),
     Program("kafkajs1", "node", ("node", SOURCES / "node/copy.js", BUILT / "node/node_modules/kafkajs1")),
     Program("kafkajs2", "node", ("node", SOURCES / "node/copy.js", BUILT / "node/node_modules/kafkajs2")),
-    Program(
-        "faust", "python", (_PYTHON, SOURCES / "python/count_with_faust.py"), counts=True, reads_aborted=True
-    ),
     Program("quix", "python", (_PYTHON, SOURCES / "python/count_with_quix.py"), counts=True),
 )
 _WANTED: Final = tuple(os.environ.get("PROGRAMS", "").split(","))
@@ -81,10 +72,17 @@ PROGRAMS: Final = [
     each
     for each in (
         Program("kafka-go", "go", (BUILT / "go/kafka-go",), reads_aborted=True, reads_markers=True),
+        Program(
+            "faust",
+            "python",
+            (_PYTHON, SOURCES / "python/count_with_faust.py"),
+            counts=True,
+            reads_aborted=True,
+        ),
         *_TRANSACTIONAL,
         *(each._replace(guarantee="exactly-once", reads_aborted=False) for each in _TRANSACTIONAL),
     )
-    if each.name.startswith(_WANTED) and (each.name != "faust-exactly-once" or each.name in _WANTED)
+    if each.name.startswith(_WANTED)
 ]
 
 
@@ -131,7 +129,7 @@ class Run:
         self._by_output = {job.output: job for job in self.jobs.values()}
         kafka.create_topics(self.source, *self._by_output, partitions=PARTITIONS)
         self._settings = {"bootstrap.servers": kafka.address, "log_level": 0, "reconnect.backoff.max.ms": 500}
-        # Faust has a transaction for each partition number, so a key needs the same in input and output.
+        # Faust keeps a table for each partition number, so keys are placed as its own producer places them.
         self._sending = self._settings | {"partitioner": "murmur2"}
         self._producer = Producer(self._sending | {"enable.idempotence": True})
         stack.callback(delattr, self, "_producer")
@@ -207,7 +205,7 @@ class Run:
 
     def restart_jobs(self) -> None:
         for job in self.working:
-            job.process.send_signal(job.program.stop_signal)
+            job.process.terminate()
         for job in self.working:
             try:
                 job.process.wait(WAIT_SECONDS)

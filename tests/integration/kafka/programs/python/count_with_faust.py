@@ -3,6 +3,7 @@
 import sys
 
 import faust
+from faust.transport.drivers.aiokafka import Consumer
 
 address, group, source, target, guarantee, replicas = sys.argv[1:]
 app = faust.App(
@@ -15,6 +16,14 @@ app = faust.App(
 )
 counts = app.Table("counts", default=int)
 output = app.topic(target, key_type=bytes, value_serializer="raw")
+
+# Faust can lose input at the end of a table's recovery, on Kafka too. These lines close its two races.
+# It resumes a flow that already runs, which empties queues that may hold input by then.
+resume = app.flow_control.resume
+app.flow_control.resume = lambda: app.flow_control.is_active() or resume()
+# It empties the set of partitions that a running fetch uses. That fetch then takes all, and is discarded.
+fetch = Consumer._getmany
+Consumer._getmany = lambda self, active_partitions, timeout: fetch(self, set(active_partitions), timeout)
 
 
 @app.agent(app.topic(source, key_type=str, value_serializer="raw"))
