@@ -109,6 +109,7 @@ class Appended:
     settled: bool
     at_ms: int
     """The cluster's time when the batch was admitted."""
+    log_start: int
     append_time: int | None = None
     """The time that its records have got (ms), if the topic gives them one."""
 
@@ -413,7 +414,9 @@ class Partition:
             and (lapsed := self._lease_expired_error(Outcome.UNKNOWN)) is not None
         ):
             raise lapsed
-        return Appended(base_offset, header.record_count, seen is not None, settled, now_ms, append_time)
+        return Appended(
+            base_offset, header.record_count, seen is not None, settled, now_ms, log.log_start, append_time
+        )
 
     def _apply_batch_settings(self, batch: Batch) -> Batch:
         return changed(

@@ -68,6 +68,8 @@ class OffsetService:
                 else None
             )
             size_bytes = self._broker.topics().size_bytes(*asked) if query.with_size else None
+            reported = bounds.log_start, bounds.high_watermark, bounds.log_start if offset is None else offset
+            epochs = self._broker.topics().epochs_at(*asked, reported)
         except MillpondError as error:
             return offsets_pb2.PartitionOffsets(error=error_detail(error))
         return offsets_pb2.PartitionOffsets(
@@ -83,6 +85,7 @@ class OffsetService:
             held_records=counter.held(),
             next_record=next_record,
             size_bytes=size_bytes,
+            epochs=epochs,
         )
 
     def _write_times(self, query: offsets_pb2.OffsetQuery, offset: int) -> offsets_pb2.WrittenTimes:

@@ -120,7 +120,11 @@ def _throttle_response(its: Meter) -> Generator[bytes | float, None, int]:
 def _encode_result(result: Result) -> produce_pb2.ProduceResult:
     error = None if result.error is None else error_detail(result.error)
     return produce_pb2.ProduceResult(
-        id=result.id, base_offset=result.base_offset, error=error, append_time=result.append_time
+        id=result.id,
+        base_offset=result.base_offset,
+        error=error,
+        append_time=result.append_time,
+        log_start=result.log_start,
     )
 
 

@@ -262,6 +262,13 @@ class Topics:
         """Return the size of the log of a partition that this broker leads."""
         return self._local.find(topic_id, number).leading()[0].size_bytes
 
+    def epochs_at(self, topic_id: bytes, number: int, offsets: Sequence[int]) -> dict[int, int]:
+        """Return the leader epoch at each offset of a partition that this broker leads."""
+        log, leader = self._local.find(topic_id, number).leading()
+        if log.epochs.latest is None:
+            return dict.fromkeys(offsets, leader.term.leader_epoch)
+        return {offset: epoch for offset in offsets if (epoch := log.epochs.at(offset)) is not None}
+
     async def compact(
         self, topic_id: bytes, numbers: Sequence[int], stable_ends: Mapping[int, int], *, is_dry: bool
     ) -> dict[int, tuple[PassResult, int]]:

@@ -46,6 +46,7 @@ class Result(NamedTuple):
     error: MillpondError | None
     append_time: int | None = None
     """The timestamp that the broker gave the records, if it replaced the client's."""
+    log_start: int | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,6 +110,7 @@ class _PendingBatch:
         "appended_at",
         "base_offset",
         "batch_id",
+        "log_start",
         "next_offset",
         "partition",
         "received_at",
@@ -123,10 +125,14 @@ class _PendingBatch:
         self.size_bytes = size_bytes
         self.received_at = received_at
         # Set right after the append, before the result can be known.
-        self.base_offset = self.next_offset = self.received_ms = 0
+        self.base_offset = self.next_offset = self.received_ms = self.log_start = 0
         self.append_time: int | None = None
         self.appended_at = received_at
         self.partition: Key = (b"", 0)
+
+    def result(self, error: MillpondError | None) -> Result:
+        log_start = self.log_start if error is None else None
+        return Result(self.batch_id, self.base_offset, error, self.append_time, log_start)
 
     def settle(self, error: MillpondError | None) -> None:
         self.session.settled(self, error)
@@ -244,10 +250,11 @@ class ProduceSession:
             return
         waiting.partition, waiting.appended_at = partition.key, self._clock.monotonic()
         waiting.base_offset, waiting.append_time = appended.base_offset, appended.append_time
+        waiting.log_start = appended.log_start
         waiting.received_ms = appended.at_ms - int(1000 * (waiting.appended_at - received_at))
         waiting.next_offset = appended.base_offset + (0 if appended.is_duplicate else appended.records)
         if appended.settled:
-            self._add_result(Result(batch.id, appended.base_offset, None, appended.append_time))
+            self._add_result(waiting.result(None))
             self._record_latency(waiting, None)
             return
         self._unanswered += 1
@@ -273,7 +280,7 @@ class ProduceSession:
         if self._has_room is not None:
             self._has_room.set()
         if not self._closed:
-            self._results.append(Result(waiting.batch_id, waiting.base_offset, error, waiting.append_time))
+            self._results.append(waiting.result(error))
             (self.wake if self._unanswered or error is not None else self.flush)()
         self._record_latency(waiting, error)
 

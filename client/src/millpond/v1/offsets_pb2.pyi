@@ -42,8 +42,15 @@ class ListOffsetsResponse(_message.Message):
     def __init__(self, offsets: _Optional[_Iterable[_Union[PartitionOffsets, _Mapping]]] = ...) -> None: ...
 
 class PartitionOffsets(_message.Message):
-    __slots__ = ("log_start", "high_watermark", "log_end", "offset", "error", "waiting_ms", "written", "waiting_records", "last_stable", "replica_ends", "held_records", "next_record", "size_bytes")
+    __slots__ = ("log_start", "high_watermark", "log_end", "offset", "error", "waiting_ms", "written", "waiting_records", "last_stable", "replica_ends", "held_records", "next_record", "size_bytes", "epochs")
     class ReplicaEndsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    class EpochsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -63,6 +70,7 @@ class PartitionOffsets(_message.Message):
     HELD_RECORDS_FIELD_NUMBER: _ClassVar[int]
     NEXT_RECORD_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    EPOCHS_FIELD_NUMBER: _ClassVar[int]
     log_start: int
     high_watermark: int
     log_end: int
@@ -76,7 +84,8 @@ class PartitionOffsets(_message.Message):
     held_records: int
     next_record: int
     size_bytes: int
-    def __init__(self, log_start: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_end: _Optional[int] = ..., offset: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ..., waiting_ms: _Optional[int] = ..., written: _Optional[_Iterable[_Union[WrittenTimes, _Mapping]]] = ..., waiting_records: _Optional[int] = ..., last_stable: _Optional[int] = ..., replica_ends: _Optional[_Mapping[int, int]] = ..., held_records: _Optional[int] = ..., next_record: _Optional[int] = ..., size_bytes: _Optional[int] = ...) -> None: ...
+    epochs: _containers.ScalarMap[int, int]
+    def __init__(self, log_start: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_end: _Optional[int] = ..., offset: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ..., waiting_ms: _Optional[int] = ..., written: _Optional[_Iterable[_Union[WrittenTimes, _Mapping]]] = ..., waiting_records: _Optional[int] = ..., last_stable: _Optional[int] = ..., replica_ends: _Optional[_Mapping[int, int]] = ..., held_records: _Optional[int] = ..., next_record: _Optional[int] = ..., size_bytes: _Optional[int] = ..., epochs: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class WrittenTimes(_message.Message):
     __slots__ = ("received_ms", "appended_us", "acknowledged_us")

@@ -7,7 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kio.schema.errors import ErrorCode
 
@@ -78,17 +78,25 @@ async def _read_timestamps(
     return found
 
 
+class _Newest(NamedTuple):
+    """The first record with the greatest timestamp that a search has seen."""
+
+    offset: int
+    timestamp: int
+    leader_epoch: int
+
+
 async def _find_max_timestamps(
     call: Call, client: millpond.Client, questions: Sequence[Question]
-) -> dict[TopicPartition, tuple[int, int] | MillpondError | None]:
-    """Return the offset and timestamp of each partition's first record with the greatest timestamp, or None
+) -> dict[TopicPartition, _Newest | MillpondError | None]:
+    """Return each partition's first record with the greatest timestamp, or None
     if the partition is empty.
 
     Leaders say which record is the first from a time on, so the greatest time is the last one for which there
     is any. Mostly that is the time of the last record.
     """
     by_key = {TopicPartition(each.topic.name, each.partition): each for each in questions}
-    found: dict[TopicPartition, tuple[int, int] | MillpondError | None] = {}
+    found: dict[TopicPartition, _Newest | MillpondError | None] = {}
     until = asyncio.get_running_loop().time() + NEWEST_SECONDS
 
     async def ask(times: Mapping[TopicPartition, int]) -> dict[TopicPartition, OffsetAnswer]:
@@ -100,7 +108,11 @@ async def _find_max_timestamps(
 
     first = await ask(dict.fromkeys(by_key, 0))
     found.update({key: None for key, answer in first.items() if answer.offset is None})
-    best = {key: (answer.offset, 0) for key, answer in first.items() if answer.offset is not None}
+    best = {
+        key: _Newest(answer.offset, 0, answer.epochs.get(answer.offset, -1))
+        for key, answer in first.items()
+        if answer.offset is not None
+    }
     ends = {key: first[key].high_watermark - 1 for key in best}
     last = await _read_timestamps(call, ends, is_uncommitted=any(each.is_uncommitted for each in questions))
     # The search's upper bound in each partition, and the next timestamp to try.
@@ -112,10 +124,10 @@ async def _find_max_timestamps(
             if answer.offset is None:
                 beyond[key] = tries[key]
             else:
-                best[key] = answer.offset, tries[key]
+                best[key] = _Newest(answer.offset, tries[key], answer.epochs.get(answer.offset, -1))
         tries = {key: each for key, each in tries.items() if key not in found}
         for key in list(tries):
-            low, high = best[key][1], beyond[key]
+            low, high = best[key].timestamp, beyond[key]
             if high - low <= 1:
                 found[key] = best[key]
                 del tries[key]
@@ -207,18 +219,18 @@ def _partition_response(
         timestamp=timestamp,
         offset=offset,
         old_style_offsets=(offset,) if code is NONE else (),
-        leader_epoch=-1,
+        leader_epoch=answer.epochs.get(offset, -1) if isinstance(answer, OffsetAnswer) else -1,
     )
 
 
-def _max_timestamp_response(call: Call, part: Any, found: tuple[int, int] | MillpondError | None) -> Any:
-    offset, timestamp = found if isinstance(found, tuple) else (-1, -1)
+def _max_timestamp_response(call: Call, part: Any, found: _Newest | MillpondError | None) -> Any:
+    offset, timestamp, leader_epoch = found if isinstance(found, _Newest) else (-1, -1, -1)
     return call.types.ListOffsetsPartitionResponse(
         partition_index=part.partition_index,
         error_code=code_of(found) if isinstance(found, MillpondError) else NONE,
         timestamp=timestamp,
         offset=offset,
-        leader_epoch=-1,
+        leader_epoch=leader_epoch,
     )
 
 

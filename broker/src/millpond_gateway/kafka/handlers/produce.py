@@ -70,6 +70,7 @@ class _Outcome(NamedTuple):
     text: str | None = None
     append_time: int | None = None
     """The log append time in ms, if the topic replaces the records' own timestamps."""
+    log_start: int = -1
 
 
 async def produce(call: Call) -> Any:
@@ -197,8 +198,8 @@ def _outcome_of_write(answer: Awaitable[Written] | _Outcome) -> _Outcome:
         return _Outcome(ErrorCode.request_timed_out, text="the cluster has not answered in time")
     error = answer.exception()
     if error is None:
-        offset, append_time = answer.result()
-        return _Outcome(NONE, offset, append_time=append_time)
+        offset, append_time, log_start = answer.result()
+        return _Outcome(NONE, offset, append_time=append_time, log_start=log_start)
     if not isinstance(error, MillpondError):
         raise error
     return _error_outcome(error)
@@ -221,7 +222,7 @@ def _produce_response(call: Call, topics: list[list[_Outcome]]) -> Any:
                         error_code=outcome.code,
                         base_offset=outcome.base_offset,
                         log_append_time=_datetime_of(outcome.append_time),
-                        log_start_offset=-1,
+                        log_start_offset=outcome.log_start,
                         record_errors=(),
                         error_message=outcome.text,
                     )

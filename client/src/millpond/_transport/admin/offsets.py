@@ -80,6 +80,8 @@ class OffsetAnswer(NamedTuple):
     """
     size_bytes: int | None = None
     """The size of the leader's log. None without `with_size`, or if the broker is too old."""
+    epochs: Mapping[int, int] = MappingProxyType({})
+    """The leader epoch at `log_start`, `high_watermark` and `offset`. Empty if the broker is too old."""
 
     @property
     def stable_end(self) -> int:
@@ -187,6 +189,7 @@ async def _ask_leader(
                 told.held_records,
                 told.next_record if told.HasField("next_record") else None,
                 told.size_bytes if told.HasField("size_bytes") else None,
+                dict(told.epochs),
             )
     return answers, failed
 

@@ -45,6 +45,8 @@ class Written(NamedTuple):
     """The offset of the batch's first record; -1 for acks="none"."""
     append_time: int | None = None
     """The append time in ms, if the broker has replaced the records' own timestamps with it."""
+    log_start: int = -1
+    """The partition's first offset; -1 for acks="none", and from older brokers."""
 
 
 class _PendingWrite(NamedTuple):
@@ -199,4 +201,5 @@ def _on_response(stream: _Stream, response: pb.ProduceResponse) -> None:
             sent.answer.set_exception(error_of(result.error))
         else:
             time = result.append_time if result.HasField("append_time") else None
-            sent.answer.set_result(Written(result.base_offset, time))
+            log_start = result.log_start if result.HasField("log_start") else -1
+            sent.answer.set_result(Written(result.base_offset, time, log_start))
