@@ -15,35 +15,26 @@ class Allowed(NamedTuple):
 ALLOWED = (
     # --- what the gateway has ---
     Allowed(
-        r"^ApiVersions .* (api_keys|supported_features|finalized_features)",
-        "The manual lists the requests and versions. Kafka's feature flags are about its own brokers.",
+        r"^ApiVersions .* (api_keys|supported_features|finalized_features)"
+        r"|^SaslHandshake ",
+        "The manual lists what a gateway offers. It has SASL on every port, and no feature flags of Kafka's.",
     ),
-    Allowed(r"^SaslHandshake ", "Every port of a gateway offers SASL, and this port of Kafka's does not."),
     Allowed(
         r"authorized_operations: \d+ != -2147483648", "Kafka's ACLs are finer than the cluster's rights."
     ),
     Allowed(
-        r"^DescribeLogDirs .*\.(partition_size|total_bytes|usable_bytes):",
-        "Batches are stored in another format, and a gateway's partitions are on the disks of many brokers.",
-    ),
-    # --- settings ---
-    Allowed(
-        r"^CreateTopics .*\.configs(\[[\w.]+\](\.read_only|\.value|\.config_source)?|): ",
-        "The cluster has other settings and defaults. DescribeConfigs compares those that were written.",
+        r"^DescribeLogDirs .*\.(partition_size|total_bytes|usable_bytes):"
+        r"|^Produce .*\(a header that is no UTF-8\)"
+        r"|^DescribeTransactions .*\[__consumer_offsets\]",
+        "The cluster stores data its own way: in columns, with header names as text, and offsets elsewhere.",
     ),
     Allowed(
-        r"^DescribeConfigs .*\[(max.message.bytes\]\S*value: 1048588|segment.bytes\]\S*value: 1073741824) !=",
-        "The cluster has other defaults.",
-    ),
-    Allowed(
-        r"^DescribeConfigs .*\.synonyms\[[\w.]+\]: ",
-        "Topics do not inherit from settings of Kafka's brokers.",
+        r"^CreateTopics .*\.configs(\[[\w.]+\](\.read_only|\.value|\.config_source)?|): "
+        r"|^DescribeConfigs .*\[(max.message.bytes\]\S*value: 1048588|segment.bytes\]\S*value: 1073741824) !="
+        r"|^DescribeConfigs .*\.synonyms\[[\w.]+\]: ",
+        "The cluster has other settings and defaults, and topics inherit none from Kafka's brokers.",
     ),
     # --- records ---
-    Allowed(
-        r"^(Produce .*log_start_offset|ListOffsets .*leader_epoch): \d+ != -1",
-        "Leaders do not report these with their answers. -1 means unknown, as from older brokers of Kafka.",
-    ),
     Allowed(
         r"^Produce .*\(first again\) .*log_append_time",
         "Kafka tells the time of a repeated batch even if the topic keeps the records' own times.",
@@ -60,36 +51,33 @@ ALLOWED = (
         r"^Produce .*\((an unknown codec|damaged gzip)\) .*error_code: unknown_server_error !=",
         "Kafka has no code of its own for these.",
     ),
-    Allowed(r"^Produce .*\(a header that is no UTF-8\)", "The cluster stores the names of headers as text."),
-    Allowed(r"^Produce .*\.record_errors", "Brokers refuse a batch as a whole, and do not name its records."),
+    Allowed(
+        r"^Produce .*\.record_errors"
+        r"|^Produce .*\((a gap|the old epoch|no records|\w+ records than|a record that is cut|a control batch"
+        r"|damaged gzip|a producer without|no key).*log_start_offset: \d+ != -1",
+        "A batch is refused as a whole, often before its leader sees it, and only with the reason.",
+    ),
     # --- transactions ---
     Allowed(
         r"^Produce .*\(a partition that was not added\) .*transaction_abortable != invalid_txn_state",
         "Kafka says the latter before version 11. The new code belongs to a protocol that the gateway lacks.",
     ),
-    Allowed(r"^DescribeTransactions .*\[__consumer_offsets\]", "Offsets are not kept in such a topic."),
     Allowed(r"^DescribeTransactions .*transaction_start_time_ms", "Each server has its own clock."),
     Allowed(
-        r"^DescribeProducers .*\(after three .*\.(coordinator_epoch|last_timestamp|producer_epoch):",
+        r"^DescribeProducers .*\(after three .*\.(coordinator_epoch|last_timestamp|producer_epoch):"
+        r"|^Fetch .*\(three transactions .*\.producer_epoch: 0 != [12]$",
         "Partitions know each transaction by an epoch of its own, and do not count markers as writes.",
-    ),
-    Allowed(
-        r"^Fetch .*\(three transactions .*\.producer_epoch: 0 != [12]$",
-        "Each transaction is stored with an epoch of its own, as in Kafka's newer protocol.",
     ),
     # --- groups ---
     Allowed(
         r"^Heartbeat .*\(a member of an unknown group\) .*!= rebalance_in_progress",
         "The member may come from another gateway, and keeps its partitions if it joins again.",
     ),
-    Allowed(
-        r"^ConsumerGroupHeartbeat .*\(an unknown group\) .*group_id_not_found != unknown_member_id",
-        "A gateway does not know the groups without members. With this code a client joins again.",
-    ),
     Allowed(r"heartbeat_interval: 0:00:05 !=", "Members ask more often, so that partitions move sooner."),
     Allowed(
-        r"^(DescribeGroups .*\(a group without members\)|ListGroups) .*protocol_type:  != consumer",
-        "Brokers do not store whether a group has ever had members.",
+        r"^(DescribeGroups .*\(a group without members\)|ListGroups) .*protocol_type:  != consumer"
+        r"|^ConsumerGroupHeartbeat .*\(an unknown group\) .*group_id_not_found != unknown_member_id",
+        "Brokers do not store whether a group has ever had members. With our code a client joins again.",
     ),
     Allowed(
         r"^DescribeGroups .*\(a group of the other protocol\)",
