@@ -114,7 +114,7 @@ async def test_a_topic_is_restored_beside_itself_under_another_name(old, store):
         await reading.poll(timeout=0.1)
         restored = await restore(old, store, topics=["orders"], as_name="sales")
     assert (restored.groups, restored.scheduled) == (0, 1)
-    assert "billing has members" in restored.notes[0]
+    assert "'billing' has members" in restored.notes[0]
     after = await contents(old)
     for was, now in (
         ("emails", "mail"),

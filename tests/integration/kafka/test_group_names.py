@@ -98,10 +98,11 @@ def test_metrics_tell_all_groups_apart(named):
 async def test_a_backup_restores_them(named, tmp_path):
     cluster, _ = named
     command(cluster, "backup", str(tmp_path / "backup"))
-    async with LocalCluster() as other, other.client() as client:
+    async with LocalCluster() as other:
         command(other, "restore", str(tmp_path / "backup"))
-        for number, name in enumerate(NAMES):
-            assert (await client.admin.describe_group(name)).offsets[0].committed == number
+        async with other.client() as client:  # an earlier client might not have heard of the topic yet
+            for number, name in enumerate(NAMES):
+                assert (await client.admin.describe_group(name)).offsets[0].committed == number
 
 
 async def test_rules_and_tenants_name_them():
