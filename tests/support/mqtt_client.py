@@ -49,6 +49,7 @@ class MqttClient:
         will: Will | None = None,
         user: tuple[str, bytes] | None = None,
         tls: ssl.SSLContext | None = None,
+        is_bridge: bool = False,
         **properties: Any,
     ) -> None:
         host, _, port = address.rpartition(":")
@@ -67,6 +68,7 @@ class MqttClient:
             will=will,
             user_name=None if user is None else user[0],
             password=None if user is None else user[1],
+            is_bridge=is_bridge,
             properties=Properties(**properties),
         )
         self.send(connect)

@@ -22,6 +22,7 @@ from millpond_gateway.mqtt.packets import (
     Pubrec,
     Pubrel,
     ReasonCode,
+    Suback,
     Subscribe,
     Subscription,
     Version,
@@ -473,3 +474,22 @@ def test_messages_of_a_shared_subscription_wait_while_all_its_clients_are_away(a
         (found,) = client.messages(1)
         assert found.payload == b"x"
         client.send(Puback(found.packet_id))
+
+
+def test_version_3_1_resumes_its_session_and_may_mark_any_repetition(address: str, name: str):
+    with MqttClient(address, name, version=Version.V3_1, clean=False) as client:
+        client.send_bytes(b"\x8a" + encode(Subscribe(1, (Subscription(name, 1),)), V3)[1:])
+        assert client.expect(Suback).reasons == (1,)
+    with MqttClient(address) as publisher:
+        publisher.publish(name, b"x")
+    with MqttClient(address, name, version=Version.V3_1, clean=False) as client:
+        assert not client.connack.session_present, "that byte is reserved in this version"
+        assert client.payloads(1) == [b"x"]
+
+
+def test_a_bridge_gets_retain_flags_and_not_its_own_messages(address: str, name: str):
+    with MqttClient(address, name, version=V3, is_bridge=True) as bridge, MqttClient(address) as other:
+        bridge.subscribe(name)
+        bridge.publish(name, b"own")
+        other.publish(name, b"other", retain=True)
+        assert [(each.payload, each.retain) for each in bridge.messages(1)] == [(b"other", True)]

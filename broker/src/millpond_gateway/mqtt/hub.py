@@ -472,7 +472,7 @@ class Hub:
                 break
             before = session.subscriptions.get(each.filter)
             since = self._log.current_offsets() if before is None else before.since  # [MQTT-3.8.4-4]
-            held = HeldSubscription(each, properties, since)
+            held = HeldSubscription(session.with_implied_options(each), properties, since)
             gets_retained = self._is_ordinary_filter(each.filter) and (  # [MQTT-3.3.1-9] to -11
                 each.retain_handling == 0 or (each.retain_handling == 1 and before is None)
             )

@@ -146,7 +146,7 @@ def test_connect_with_flags_that_do_not_fit_is_refused_mqtt_3_1_4_1(flags: str):
 
 def test_other_versions_are_told_which_there_are_mqtt_3_1_2_2():
     for data, answers_in in (
-        ("1010" + "00064d514973647003" + "02003c" + "00026162", V3),
+        ("1010" + "00064d514973647002" + "02003c" + "00026162", V3),
         ("100e" + "00044d51545406" + "02003c" + "00026162", V5),
     ):
         with pytest.raises(UnsupportedVersion) as found:

@@ -1,4 +1,4 @@
-"""Encodes and decodes the packets of MQTT 3.1.1 and 5.0. `Reader` splits a byte stream into packets."""
+"""Encodes and decodes the packets of MQTT 3.1, 3.1.1 and 5.0. `Reader` splits bytes into packets."""
 
 from __future__ import annotations
 
@@ -43,6 +43,11 @@ from millpond_gateway.mqtt.packets.types import (
 
 PROTOCOL: Final = "MQTT"
 _V5: Final = Version.V5_0
+_PROTOCOLS: Final[Mapping[int, str]] = MappingProxyType(
+    {Version.V3_1: "MQIsdp", Version.V3_1_1: PROTOCOL, _V5: PROTOCOL}
+)
+_BRIDGE: Final = 0x80
+_DUPLICATE: Final = 8
 
 _FLAGS: Final = MappingProxyType({Kind.PUBREL: 2, Kind.SUBSCRIBE: 2, Kind.UNSUBSCRIBE: 2})
 """[MQTT-2.1.3-1], [MQTT-3.6.1-1], [MQTT-3.8.1-1], [MQTT-3.10.1-1]: fixed bits. Other kinds have none."""
@@ -73,10 +78,10 @@ _CONNECT_CODES: Final = MappingProxyType(
 
 
 class UnsupportedVersion(Malformed):
-    """A CONNECT asks for a protocol other than MQTT 3.1.1 or 5.0."""
+    """A CONNECT asks for a protocol other than MQTT 3.1, 3.1.1 or 5.0."""
 
     def __init__(self, name: str, level: int) -> None:
-        what = f"the protocol {name[:20]!r}, level {level}, is not MQTT 3.1.1 or 5.0"
+        what = f"the protocol {name[:20]!r}, level {level}, is not MQTT 3.1, 3.1.1 or 5.0"
         super().__init__(what, ReasonCode.UNSUPPORTED_PROTOCOL_VERSION)
         self.answers_in: Final = _V5 if name == PROTOCOL and level > _V5 else Version.V3_1_1
 
@@ -153,6 +158,8 @@ def decode(first: int, data: bytes, version: Version | None) -> Packet:
     if not number:
         raise Malformed("there is no packet of type 0")
     kind = Kind(number)
+    if version is Version.V3_1 and kind in _FLAGS:
+        first &= ~_DUPLICATE  # this version also marks these packets when it repeats them
     if first & 15 != _FLAGS.get(kind, 0):
         raise Malformed(f"{kind.name} has flags that it may not have")
     body = Body(data)
@@ -216,7 +223,8 @@ def _read_reason(body: Body, kind: Kind, version: Version | None) -> tuple[Reaso
 
 def _read_connect(body: Body, _: Version) -> Connect:
     name, level = body.text(), body.number(1)
-    if name != PROTOCOL or level not in (Version.V3_1_1, Version.V5_0):
+    is_bridge, level = level & _BRIDGE != 0, level & ~_BRIDGE
+    if name != _PROTOCOLS.get(level):
         raise UnsupportedVersion(name, level)  # [MQTT-3.1.2-1], [MQTT-3.1.2-2]
     version = Version(level)
     flags = body.number(1)
@@ -243,6 +251,7 @@ def _read_connect(body: Body, _: Version) -> Connect:
         will=will,
         user_name=body.text() if flags & 0x80 else None,
         password=body.binary() if flags & 0x40 else None,
+        is_bridge=is_bridge,
         properties=properties,
     )
 
@@ -394,14 +403,16 @@ def _write_connect(packet: Connect, _: Version) -> bytes:
         payload += text(will.topic) + encode_binary(will.payload)
     payload += b"" if packet.user_name is None else text(packet.user_name)
     payload += b"" if packet.password is None else encode_binary(packet.password)
-    head = text(PROTOCOL) + bytes((version, flags)) + packet.keep_alive_s.to_bytes(2)
+    level = version | (_BRIDGE if packet.is_bridge else 0)
+    head = text(_PROTOCOLS[version]) + bytes((level, flags)) + packet.keep_alive_s.to_bytes(2)
     return head + (write_properties(packet.properties) if version is _V5 else b"") + payload
 
 
 def _write_connack(packet: Connack, version: Version) -> bytes:
     if version is _V5:
         return bytes((packet.session_present, packet.reason)) + write_properties(packet.properties)
-    return bytes((packet.session_present, _CONNECT_CODES.get(packet.reason, 3)))
+    is_present = packet.session_present and version is not Version.V3_1  # which has no such flag
+    return bytes((is_present, _CONNECT_CODES.get(packet.reason, 3)))
 
 
 def _write_subscribe(packet: Subscribe, version: Version) -> bytes:

@@ -1,4 +1,4 @@
-"""The control packets of both versions, one immutable class for each. Version 3.1.1 has no properties."""
+"""The control packets of all versions, one immutable class for each. Only version 5 has properties."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from millpond_gateway.mqtt.packets.reasons import ReasonCode
 class Version(IntEnum):
     """The MQTT version, with its protocol level in CONNECT as the value."""
 
+    V3_1 = 3
     V3_1_1 = 4
     V5_0 = 5
 
@@ -54,6 +55,8 @@ class Connect:
     will: Will | None = None
     user_name: str | None = None
     password: bytes | None = None
+    is_bridge: bool = False
+    """Whether the protocol level has its top bit set, as the bridges of Mosquitto and others do."""
     properties: Properties = NO_PROPERTIES
 
 

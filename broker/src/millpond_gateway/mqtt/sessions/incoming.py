@@ -18,7 +18,7 @@ WILL_BYTES_MAX: Final = 512 << 10
 
 def check_connect(connect: Connect) -> None:
     """Raise Malformed if the client asks for something that cannot be granted."""
-    if not connect.client_id and connect.version is Version.V3_1_1 and not connect.clean_start:
+    if not connect.client_id and connect.version is not Version.V5_0 and not connect.clean_start:
         # [MQTT-3.1.3-8] of version 3.1.1
         raise Malformed("a client without an id has no session", ReasonCode.CLIENT_IDENTIFIER_NOT_VALID)
     if connect.properties.authentication_method is not None:  # [MQTT-4.12.0-1]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from millpond_gateway.mqtt.messages import Message
@@ -21,9 +22,11 @@ from millpond_gateway.mqtt.packets import (
     Pubrec,
     Pubrel,
     ReasonCode,
+    Subscription,
     Version,
 )
 from millpond_gateway.mqtt.packets.fields import Malformed
+from millpond_gateway.mqtt.routing.filters import SHARE
 from millpond_gateway.mqtt.routing.routes import Route
 from millpond_gateway.mqtt.sessions.incoming import Incoming
 from millpond_gateway.mqtt.sessions.outgoing import SENT_MAX, Outgoing, OutgoingMessage
@@ -60,6 +63,7 @@ class Session:
         self.writer: Final = Writer(connect)
         self.expiry_s = expiry_of(connect)
         self.epoch = 0
+        self._is_old_bridge = connect.is_bridge and not self.is_v5
         self.keep_alive_s = connect.keep_alive_s
         self.outgoing: Final = Outgoing()
         self.outgoing.receive_max = min(connect.properties.receive_max or SENT_MAX, SENT_MAX)
@@ -121,6 +125,16 @@ class Session:
         return 0 < self.keep_alive_s * KEEP_ALIVE_FACTOR < now - heard_at
 
     # --- subscriptions ------------------------------------------------------------------------------------
+
+    def with_implied_options(self, subscription: Subscription) -> Subscription:
+        """Return a subscription with the options that a bridge expects, and cannot ask for before version 5:
+        it gets retain flags, and not its own messages, which would circle for ever.
+        """
+        if not self._is_old_bridge:
+            return subscription
+        return replace(
+            subscription, no_local=not subscription.filter.startswith(SHARE), retain_as_published=True
+        )
 
     def add_subscription(self, held: HeldSubscription) -> None:
         """Add a subscription, or replace the one with the same filter."""
