@@ -493,3 +493,22 @@ def test_a_bridge_gets_retain_flags_and_not_its_own_messages(address: str, name:
         bridge.publish(name, b"own")
         other.publish(name, b"other", retain=True)
         assert [(each.payload, each.retain) for each in bridge.messages(1)] == [(b"other", True)]
+
+
+def test_a_job_of_1_mib_reaches_its_worker_with_its_properties(address: str, name: str):
+    properties = Properties(content_type="image/png", user_properties=(("note", "n" * 10_000),))
+    with MqttClient(address) as client:
+        assert client.publish(f"$queue/{name}", bytes(1 << 20), properties=properties) == 0
+        client.subscribe(f"$queue/{name}", qos=1)
+        (job,) = client.messages(1)
+        assert (len(job.payload), job.properties.user_property("note")) == (1 << 20, "n" * 10_000)
+
+
+@pytest.mark.parametrize(("qos", "retain"), [(0, False), (1, False), (1, True), (2, False)])
+def test_nobody_gets_an_ordinary_message_that_no_record_holds(address: str, name: str, qos, retain):
+    with MqttClient(address) as client:
+        client.subscribe(name, qos=1)
+        reason = client.publish(name, bytes(1 << 20), qos, retain=retain)
+        assert reason is ReasonCode.QUOTA_EXCEEDED or not qos
+        assert client.publish(name, bytes(1020 << 10), qos, retain=retain) == 0
+        assert list(map(len, client.payloads(1))) == [1020 << 10]

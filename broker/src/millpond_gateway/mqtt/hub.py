@@ -15,9 +15,9 @@ from contextlib import suppress
 from typing import Any, Final
 
 from millpond import Ack
-from millpond.errors import BrokerNotReady, MillpondError, PartialDelivery
+from millpond.errors import BrokerNotReady, MillpondError, PartialDelivery, RecordTooLarge
 from millpond_gateway.mqtt.connection import Connection
-from millpond_gateway.mqtt.messages import Message, headers_of
+from millpond_gateway.mqtt.messages import Message, check_fits_any_record, headers_of
 from millpond_gateway.mqtt.packets import (
     NO_PROPERTIES,
     Properties,
@@ -320,6 +320,11 @@ class Hub:
         queues = self.queues
         if queues.owns(publish.topic):
             return self._start_storing(queues.publish(client, publish))
+        if publish.retain or not publish.qos:
+            try:
+                check_fits_any_record(publish, client.id)
+            except RecordTooLarge as error:
+                return self._refuse(error)
         is_bound = queues.is_binding
         if not publish.qos:
             message = Message.of(publish, client.id, now_ms())
@@ -343,6 +348,12 @@ class Hub:
                 )
         self._waiting_for_room += 1
         return self._start_storing(self._store_when_there_is_room(client, publish))
+
+    def _refuse(self, error: MillpondError) -> Awaitable[object]:
+        """Return the outcome of a message that is refused at once. It is answered in its turn."""
+        refused: asyncio.Future[object] = self._loop.create_future()
+        refused.set_result(error)
+        return refused
 
     def _start_storing(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
         """Start a task that returns its error instead of raising it."""

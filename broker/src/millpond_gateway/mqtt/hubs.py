@@ -24,7 +24,7 @@ WARM_UP_SECONDS: Final = 5.0
 OPEN_SECONDS: Final = 8.0
 """How long a client waits for its hub."""
 RESTART_SECONDS: Final = 1.0
-PACKET_BYTES_MAX: Final = 1 << 20
+PACKET_BYTES_MAX: Final = (1 << 20) + (64 << 10)
 
 _log: Final = logging.getLogger("millpond")
 
@@ -35,8 +35,8 @@ class Options:
 
     keep_alive_s_max: int = 60
     """The longest keep-alive granted to clients of version 5, so that broken connections are noticed soon."""
-    packet_bytes_max: int = PACKET_BYTES_MAX - 4096
-    """The largest packet that is accepted. Its message has to fit into a record."""
+    packet_bytes_max: int = PACKET_BYTES_MAX
+    """The largest packet that is accepted: a job of 1 MiB with its properties."""
     refused_filters: Collection[str] = ()
     """Filters that nobody may subscribe to."""
     creates_queues: bool = True

@@ -11,6 +11,7 @@ from dataclasses import replace
 from types import MappingProxyType
 from typing import Any, Final
 
+from millpond.errors import RecordTooLarge
 from millpond_gateway.mqtt.packets import NO_PROPERTIES, Properties, Publish, Version, Will
 from millpond_gateway.mqtt.packets.codec import Reader, encode, encode_publish
 from millpond_gateway.mqtt.packets.fields import STRING_BYTES_MAX
@@ -28,6 +29,10 @@ FORMAT: Final = "mqtt-payload-format"
 CONTENT_TYPE: Final = "content-type"
 RESPONSE_TOPIC: Final = "mqtt-response-topic"
 CORRELATION: Final = "mqtt-correlation-data"
+RECORD_BYTES_MAX: Final = 1 << 20
+"""The largest record of the topics that the gateway creates."""
+_ADDED_BYTES: Final = 256
+"""Room for what the gateway adds to a message that it forwards or retains."""
 _STORED_BYTES_MAX: Final = 1 << 28
 _TEXTS: Final = MappingProxyType({CONTENT_TYPE: "content_type", RESPONSE_TOPIC: "response_topic"})
 
@@ -136,6 +141,18 @@ def headers_of(publish: Publish | Will, sender: str) -> list[tuple[str, bytes]]:
         is_plain = name and name != CONTENT_TYPE and not name.startswith(HEADER_PREFIX)
         headers.append((name if is_plain else USER + name, value.encode()))
     return headers
+
+
+def check_fits_any_record(publish: Publish, sender: str) -> None:
+    """Raise RecordTooLarge unless the message also fits into the records that forward and retain it. Those
+    are written after subscribers have got it, when it is too late to refuse it.
+    """
+    if len(publish.payload) < RECORD_BYTES_MAX // 2 and not publish.properties.user_properties:
+        return  # each other field has at most 64 KiB
+    size_bytes = len(publish.payload) + 2 * len(publish.topic.encode()) + _ADDED_BYTES
+    size_bytes += sum(len(name.encode()) + len(value) + 8 for name, value in headers_of(publish, sender))
+    if size_bytes > RECORD_BYTES_MAX:
+        raise RecordTooLarge(size_bytes=size_bytes, limit_bytes=RECORD_BYTES_MAX)
 
 
 def message_of(
