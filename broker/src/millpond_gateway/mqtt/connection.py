@@ -1,7 +1,8 @@
 """One MQTT client's connection, which handles and answers its packets in order.
 
 Most packets are dealt with as they arrive. Some have to wait for the cluster; what comes after them waits in
-a backlog. Messages with QoS 1 and 2 are stored side by side, and acknowledged in their order.
+a backlog. Messages with QoS 1 and 2 are stored side by side, and acknowledged in their order. When the client
+closes its side, or opens a newer connection, this one ends only after its backlog.
 """
 
 from __future__ import annotations
@@ -10,7 +11,8 @@ import asyncio
 import logging
 import secrets
 from collections import deque
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Awaitable, Coroutine, Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from millpond.errors import MillpondError, Unauthenticated
@@ -58,8 +60,10 @@ CONNECT_SECONDS: Final = 10.0
 """How long a client may take to send its CONNECT, and then the cluster to accept the client."""
 BACKLOG_MAX: Final = 100
 """Reading pauses while more than this many packets wait."""
+LEAVE_SECONDS: Final = 5.0
+"""How long a client's session and will wait for its last packets to be handled."""
 STORING_BYTES_MAX: Final = 4 << 20
-"""Reading also pauses while more than this many bytes of messages are being stored."""
+"""Reading also pauses while more than this many bytes of messages are being stored, or wait."""
 PUBACK: Final = b"\x40\x02"
 PUBREC: Final = b"\x50\x02"
 """The first bytes of a successful PUBACK and PUBREC. The packet id follows."""
@@ -97,6 +101,11 @@ class Connection:
         self._is_clean = False
         self._backlog: deque[Packet | Malformed] | None = None
         """The packets queued behind one that is waiting for the cluster."""
+        self._draining: asyncio.Task[None] | None = None
+        self._is_input_over = False
+        """Whether the connection is to end after its backlog."""
+        self._is_taken_over = False
+        self._acknowledging: asyncio.Task[None] | None = None
         self._storing: deque[tuple[Publish, Awaitable[object]]] = deque()
         self._storing_bytes = 0
         self._is_storing = False
@@ -158,7 +167,7 @@ class Connection:
 
     def received(self, data: bytes) -> None:
         """Handle bytes from the client."""
-        if self.is_ended or self._hubs.is_closed:
+        if self.is_ended or self._is_input_over or self._hubs.is_closed:
             return
         self._has_begun = True
         self.heard_at = self._loop.time()
@@ -184,6 +193,7 @@ class Connection:
             or len(self._storing) > RECEIVE_MAX
             or self._storing_bytes > STORING_BYTES_MAX
             or self._is_stalled
+            or (self._backlog is not None and _payload_bytes(self._backlog) > STORING_BYTES_MAX)
         )
         if is_busy is self._is_read:
             self._is_read = not is_busy
@@ -192,13 +202,14 @@ class Connection:
     def _start_backlog(self, packet: Packet) -> None:
         """Start a backlog with this packet, and a task that handles the backlog in order."""
         self._backlog = deque((packet,))
-        self.start_task(self._drain_backlog(self._backlog), "mqtt-client")
+        self._draining = self.start_task(self._drain_backlog(self._backlog), "mqtt-client")
 
-    def start_task(self, work: Coroutine[Any, Any, None], name: str) -> None:
+    def start_task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Start a task for this client. Cleanup after a disconnect waits for it."""
         task = self._hubs.background.start(work, name)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
+        return task
 
     async def _drain_backlog(self, backlog: deque[Packet | Malformed]) -> None:
         """Handle a packet that has to wait for the cluster, and those queued behind it."""
@@ -223,7 +234,11 @@ class Connection:
                 _log.exception("a packet of MQTT client %r could not be handled", self._requested_client_id)
                 self.end(Answer(ReasonCode.UNSPECIFIED_ERROR))
         self._backlog = None
-        if not self.is_ended:
+        if self._is_taken_over:
+            self.end(Answer(ReasonCode.SESSION_TAKEN_OVER))
+        elif self._is_input_over:
+            self._close()
+        elif not self.is_ended:
             self._pause_or_resume_reading()
 
     def send(self, packet: Packet) -> None:
@@ -256,7 +271,7 @@ class Connection:
         if self._is_stalled:
             if now > self._stalled_at + STALLED_SECONDS:
                 self._link.abort()
-                self.lost()
+                self._leave()
         elif not self._is_read:
             self.heard_at = now  # reading is paused, so the client may not be silent at all
         elif self.session.is_silent(self.heard_at, now):
@@ -277,6 +292,9 @@ class Connection:
             return
         properties = Properties(reason_string=answer.text) if answer.text else NO_PROPERTIES
         if self._hub is not None:
+            if error is None and self._backlog and isinstance(goodbye := self._backlog[-1], Disconnect):
+                with suppress(Malformed):  # the cluster has failed the client, which left in good order
+                    self._accept_disconnect(goodbye)
             if self.is_v5:  # [MQTT-3.14.4-1] and -2; version 3.1.1 is only closed
                 self.send(Disconnect(answer.reason, properties))
         elif isinstance(error, UnsupportedVersion):
@@ -287,15 +305,34 @@ class Connection:
 
     def end_as_taken_over(self) -> None:
         """End this connection because the client has opened a newer one. [MQTT-3.1.4-3]."""
-        self.end(Answer(ReasonCode.SESSION_TAKEN_OVER))
+        self._link.receive_unread()
+        self._is_input_over = self._is_taken_over = True
+        if self._backlog is None:
+            self.end(Answer(ReasonCode.SESSION_TAKEN_OVER))
+
+    async def finish(self) -> None:
+        """Wait until the last packets of a connection that is ending are handled, and its messages stored, so
+        that neither its will nor its successor overtakes them.
+        """
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LEAVE_SECONDS):
+                if self._draining is not None and not self._draining.done():
+                    await asyncio.wait([self._draining])
+                await self._wait_for_earlier_messages()
+        self.end(Answer(ReasonCode.SESSION_TAKEN_OVER))  # nothing else leaves it open until now
 
     def _close(self) -> None:
         self._flush()
         self._link.close()
-        self.lost()
+        self._leave()
 
     def lost(self) -> None:
-        """Handle the end of the connection, whichever side closed it."""
+        """Handle the end of the client's input. The packets that have arrived are still handled."""
+        self._is_input_over = True
+        if self._backlog is None:
+            self._leave()
+
+    def _leave(self) -> None:
         if self.is_ended:
             return
         self.is_ended = True
@@ -308,9 +345,10 @@ class Connection:
 
     def _try_handle_now(self, packet: Packet) -> bool:
         """Handle a packet at once, or return False if it has to wait for the cluster. Raises Malformed."""
-        kind = type(packet)
-        if kind is Publish and self._hub is not None:
-            self._handle_publish(packet)  # type: ignore[arg-type]  # it is one
+        if type(packet) is Publish and self._hub is not None:
+            if self.session.incoming.must_wait(packet):
+                return False
+            self._handle_publish(packet)
             return True
         match packet:
             case Puback() | Pubrec() | Pubcomp() if self._hub is not None:
@@ -321,11 +359,16 @@ class Connection:
                     self._wake_senders()
                 self.send_queued()
             case Pubrel() if self._hub is not None:
+                if self.session.incoming.held.get(packet.packet_id) is False:
+                    return False  # the client has not waited for the PUBREC
                 self._send_pubrel_or_pubcomp(self.session.release(packet.packet_id))
             case Pingreq():
                 self.send(Pingresp())  # [MQTT-3.12.4-1]
             case Disconnect():
-                self._handle_disconnect(packet)
+                self._accept_disconnect(packet)
+                if self._is_storing:
+                    return False
+                self._close()
             case Connect() if self._connect is None:
                 return False
             case Subscribe() | Unsubscribe():
@@ -337,8 +380,15 @@ class Connection:
         return True
 
     async def _handle_with_cluster(self, packet: Packet) -> None:
-        """Handle a packet that has to wait for the cluster."""
+        """Handle a packet that has to wait for the cluster. The client's earlier messages come first."""
+        await self._wait_for_earlier_messages()
+        if self.is_ended:
+            return
         match packet:
+            case Publish():
+                self._handle_publish(packet)
+            case Pubrel() | Disconnect():
+                self._try_handle_now(packet)
             case Connect():
                 await self._handle_connect(packet)
             case Subscribe():
@@ -347,12 +397,17 @@ class Connection:
                 reasons = await self.hub.unsubscribe(self, packet.filters)
                 self.send(Unsuback(packet.packet_id, tuple(reasons)))  # [MQTT-3.10.4-4] and -5
 
-    def _handle_disconnect(self, packet: Disconnect) -> None:
+    async def _wait_for_earlier_messages(self) -> None:
+        """Wait until the client's messages are stored, or refused."""
+        if self._is_storing:
+            assert self._acknowledging is not None, "that task is storing"
+            await asyncio.wait([self._acknowledging])
+
+    def _accept_disconnect(self, packet: Disconnect) -> None:
         self.session.change_expiry(packet.properties.session_expiry_s)
         if packet.reason is not ReasonCode.DISCONNECT_WITH_WILL:
             self.will = None  # [MQTT-3.14.4-3]
         self._is_clean = True
-        self._close()
 
     # --- CONNECT ------------------------------------------------------------------------------------------
 
@@ -448,7 +503,7 @@ class Connection:
         self._storing_bytes += len(publish.payload)
         if not self._is_storing:
             self._is_storing = True
-            self._hubs.background.start(self._acknowledge_in_order(), "mqtt-acknowledge")
+            self._acknowledging = self.start_task(self._acknowledge_in_order(), "mqtt-acknowledge")
 
     async def _acknowledge_in_order(self) -> None:
         """Acknowledge messages in the order in which they came. [MQTT-4.3.2-4], [MQTT-4.3.3-8]."""
@@ -611,3 +666,7 @@ class Connection:
                 for data in unsaved:
                     self._write(data)
         self._is_saving = False
+
+
+def _payload_bytes(packets: Iterable[Packet | Malformed]) -> int:
+    return sum(len(packet.payload) for packet in packets if type(packet) is Publish)

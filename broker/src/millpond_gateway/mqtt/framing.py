@@ -32,7 +32,14 @@ class MqttLink(Link):
         super().connection_made(transport)
         self._connection = Connection(self, self._hubs)
 
+    def eof_received(self) -> bool:
+        """Keep the other direction open for the answers to the client's last packets, unless it has TLS."""
+        self._connection.lost()
+        return not (self._connection.is_ended or self.is_encrypted)
+
     def connection_lost(self, exc: Exception | None) -> None:
+        if exc is not None:
+            self.receive_unread()
         super().connection_lost(exc)
         self._connection.lost()
         del self._connection  # breaks the cycle, so that its buffers are freed now

@@ -580,6 +580,7 @@ class Hub:
             self._routes.remove(client, topic_filter)
         self._shares.remove_client(client)
         self.catching_up.remove(client)
+        client.session.fall_behind(self._log.ends)  # the log goes on until the session is stored
         self.start_task(self._leave_queues(client, is_clean=is_clean), "mqtt-leave-queues")
         leaving = self.start_task(self._close_session(client), "mqtt-leave")
         self._leaving.add(leaving)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import resource
 import socket
 from collections.abc import AsyncIterator, Callable
@@ -20,6 +21,8 @@ QUICK_ACK_BYTES: Final = 1024
 """Reads smaller than this get a TCP acknowledgement at once. Many clients send a frame only when the previous
 one is acknowledged, and Linux would delay that by 40 ms.
 """
+UNREAD_BYTES_MAX: Final = 8 << 20
+"""The most that `receive_unread` reads: more than a socket's buffer holds."""
 
 
 class Link(asyncio.Protocol):
@@ -56,6 +59,24 @@ class Link(asyncio.Protocol):
     def received(self, data: bytes) -> None:
         """Handle bytes from the client. It is not called after `close`."""
         raise NotImplementedError
+
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether the link is connected with TLS."""
+        return self._transport is not None and self._transport.get_extra_info("sslcontext") is not None
+
+    def receive_unread(self) -> None:
+        """Handle the bytes that have reached this machine, but were not read yet. It is possible without TLS
+        only, and still during `connection_lost`: asyncio stops reading as soon as a write fails.
+        """
+        if self._transport is None or self.is_encrypted:
+            return
+        descriptor, size = self._transport.get_extra_info("socket").fileno(), 1 << 18
+        with suppress(OSError):  # nothing more has arrived, or the connection was reset after that
+            for _ in range(UNREAD_BYTES_MAX // size):
+                if self._is_closing or not (data := os.read(descriptor, size)):
+                    break
+                self.received(data)
 
     def write(self, data: bytes) -> None:
         """Send bytes, unless the link is closing."""

@@ -47,6 +47,14 @@ class Incoming:
         self.held: dict[int, bool] = {}
         """Packet ids with QoS 2, from PUBLISH to PUBCOMP, and whether the message is stored."""
 
+    def must_wait(self, publish: Publish) -> bool:
+        """Whether a message exceeds RECEIVE_MAX only until earlier ones are stored. Some libraries ignore the
+        limit, which they never reach with brokers that acknowledge from memory.
+        """
+        if not (self.limits and publish.qos and self.storing):
+            return False
+        return self.storing + len(self.held) >= RECEIVE_MAX
+
     def accept(self, publish: Publish) -> Publish | None:
         """Check a PUBLISH, and return it with its alias resolved. Returns None for a duplicate with QoS 2.
 

@@ -189,6 +189,11 @@ class Session:
         self._queue_or_fall_behind(due)
         return None
 
+    def fall_behind(self, ends: Sequence[int]) -> None:
+        """Take no more messages as they are dispatched: those from `ends` on have to be replayed."""
+        for partition, end in enumerate(ends):
+            self.behind.setdefault(partition, end)
+
     def catch_up(self, message: Message, wanted: Route[Any]) -> None:
         """Queue a message that was replayed from the log. Those that would have QoS 0 are skipped."""
         partition, offset = message.partition, message.offset

@@ -62,6 +62,10 @@ class ClientConnection(Protocol):
         """End the connection, because the client has opened a newer one."""
         ...
 
+    async def finish(self) -> None:
+        """Wait until a connection that is ending has handled its last packets."""
+        ...
+
     def end(self, answer: Answer) -> None:
         """End the connection, with this reason for the client."""
         ...
@@ -277,6 +281,7 @@ class Sessions:
         """Close the session of a connection that has ended: publish its will if due, and store or delete it.
         Retries transient errors until the hub stops. A second call does nothing.
         """
+        await holder.finish()
         async with self._named_lock(f"client/{holder.session.id}"):
             await self._close(holder)
 
