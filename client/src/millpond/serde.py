@@ -10,7 +10,7 @@ from __future__ import annotations
 import io
 import json
 from base64 import b64encode
-from collections.abc import Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar
 from urllib.parse import urljoin
 
@@ -20,6 +20,8 @@ from millpond._transport.admin.schemas import ask_now
 from millpond._transport.connection import Connection
 from millpond.admin.schemas import Schema, SchemaAdmin, SchemaReference, SchemaVersion
 from millpond.client import Client
+from millpond.wire.avro.reading import Reader
+from millpond.wire.avro.schema import Type, document_of, parse
 from millpond.wire.companions import PRIORITIES, companion_id
 from millpond.wire.errors import InvalidRecord
 from millpond.wire.schemas import Framed, Kind, framed, position_in, unframed
@@ -186,6 +188,7 @@ class Avro(_SchemaSerde[Any]):
     """Serializes values as Avro. The arguments are those of `JsonSchema`.
 
     With a `schema`, values that were written with another version are converted to that schema when read.
+    A time that `datetime` cannot hold is read as its number, and can be written as one.
     """
 
     def __init__(
@@ -201,8 +204,9 @@ class Avro(_SchemaSerde[Any]):
         super().__init__(client, _schema_of(schema, "AVRO"), subject=subject, register=register)
         self._library = fastavro
         self._parsed: dict[int, Any] = {}
-        """Schemas by their ids."""
-        self._reader: Any = None
+        """The schemas to write with, by their ids."""
+        self._readers: dict[int, Reader] = {}
+        """By the id of the writer's schema."""
 
     def encode(self, value: Any, ctx: SerdeContext) -> bytes:
         """Return the bytes of a value. Raises InvalidRecord."""
@@ -215,32 +219,43 @@ class Avro(_SchemaSerde[Any]):
         except self._library.validation.ValidationError as error:
             raise InvalidRecord(reason=f"{version.subject}: {error.errors[0]}") from None
         except Exception as error:  # whatever the library raises for a value that does not fit
-            raise InvalidRecord(reason=f"{version.subject}: {error!r}") from None
+            raise InvalidRecord(reason=f"{version.subject}: the value does not fit: {error}") from None
         return framed(version.id, output.getvalue())
 
     def decode(self, data: bytes, _ctx: SerdeContext) -> Any:
-        """Return the value of the bytes."""
+        """Return the value of the bytes. Raises ValueError, which names the field."""
         schema_id, start = _parse_schema_prefix(data)
-        if schema_id not in self._parsed:
-            self._parsed[schema_id] = _run_without_loop(self._fetch_schema_by_id(schema_id))
-        if self._own is not None and self._reader is None:
-            self._reader = _run_without_loop(self._parse(self._own, self._blocking_admin))
-        schema = self._parsed[schema_id]
-        return self._library.schemaless_reader(io.BytesIO(data[start:]), schema, self._reader)
+        if schema_id not in self._readers:
+            self._readers[schema_id] = _run_without_loop(self._fetch_reader(schema_id, self._blocking_admin))
+        return self._readers[schema_id].read(data, start, allow_rest=True)
 
     async def _compile_schema(self, version: SchemaVersion, admin: SchemaAdmin) -> None:
         assert version.schema is not None, "this is not a list"
-        self._parsed[version.id] = await self._parse(version.schema, admin)
+        its = await avro_type(version.schema, admin)
+        self._parsed[version.id] = self._library.parse_schema(document_of(its, set()))
 
-    async def _fetch_schema_by_id(self, schema_id: int) -> Any:
-        schema, _ = await self._blocking_admin.get_schema_by_id(schema_id)
-        return await self._parse(schema, self._blocking_admin)
+    async def _fetch_reader(self, schema_id: int, admin: SchemaAdmin) -> Reader:
+        schema, _ = await admin.get_schema_by_id(schema_id)
+        writer = await avro_type(schema, admin)
+        reader = writer if self._own is None else await avro_type(self._own, admin)
+        return Reader(writer, reader, self._converter)
 
-    async def _parse(self, schema: Schema, admin: SchemaAdmin) -> Any:
-        named: dict[str, Any] = {}
-        for _, used in await _referenced_schemas(schema, admin):
-            self._library.parse_schema(json.loads(used.text), named_schemas=named)
-        return self._library.parse_schema(json.loads(schema.text), named_schemas=named)
+    def _converter(self, its: Type) -> Callable[[Any], Any] | None:
+        """Return the function that makes a `datetime`, `Decimal` and so on of a logical type's values."""
+        name = "" if its.logical is None else f"{its.kind}-{its.logical.name}"
+        if (library_reader := self._library.read.LOGICAL_READERS.get(name)) is None:
+            return None
+        document = document_of(its, set())
+
+        def convert(value: Any) -> Any:
+            try:
+                return library_reader(value, document, None)
+            except (OverflowError, ValueError):
+                if isinstance(value, int):
+                    return value
+                raise
+
+        return convert
 
 
 class ProtobufMessage(Protocol):
@@ -325,6 +340,12 @@ def _position(descriptor: Any) -> tuple[int, ...]:
     siblings = descriptor.file.message_types_by_name.values() if around is None else around.nested_types
     number = [each.full_name for each in siblings].index(descriptor.full_name)
     return (number,) if around is None else (*_position(around), number)
+
+
+async def avro_type(schema: Schema, admin: SchemaAdmin) -> Type:
+    """Parse an Avro schema with the schemas that it references. Raises InvalidSchema."""
+    used = [json.loads(each.text) for _, each in await _referenced_schemas(schema, admin)]
+    return parse(json.loads(schema.text), used).type
 
 
 async def _referenced_schemas(schema: Schema, admin: SchemaAdmin) -> list[tuple[str, Schema]]:

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.cli import Cli
 
-pytest.importorskip("avro", reason="the extra `schemas` is not installed")
+pytest.importorskip("jsonschema_rs", reason="the extra `schemas` is not installed")
 
 ORDER = {"type": "record", "name": "Order", "fields": [{"name": "id", "type": "long"}]}
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
+from datetime import UTC, datetime
 from unittest.mock import AsyncMock
 from uuid import uuid4
 
@@ -27,8 +28,9 @@ from millpond.serde import Avro, JsonSchema, Protobuf
 from millpond.testing import LocalCluster
 from millpond.v1 import errors_pb2
 from millpond.wire.schemas import framed
+from tests.support.avro import record
 
-pytest.importorskip("avro", reason="the extra `schemas` is not installed")
+pytest.importorskip("jsonschema_rs", reason="the extra `schemas` is not installed")
 
 ORDER = {"type": "object", "properties": {"id": {"type": "integer"}}, "required": ["id"]}
 GOOD, BAD = b'{"id":7}', b'{"id":"seven"}'
@@ -198,6 +200,27 @@ async def test_serializers_refuse_values_that_would_be_read_as_others(client, su
     for value in (float("nan"), object()):
         with pytest.raises(InvalidRecord):
             anything.encode({"price": value}, context)
+
+
+async def test_a_serializer_reads_times_that_python_cannot_hold_as_numbers(client, subject):
+    schema = record(until={"type": "long", "logicalType": "timestamp-millis"})
+    avro, context = Avro(client, schema, register=True), millpond.SerdeContext(subject, "value")
+    for until in (2**63 - 1, datetime(2026, 12, 27, tzinfo=UTC)):
+        assert avro.decode(avro.encode({"until": until}, context), context) == {"until": until}
+
+
+async def test_a_registered_schema_with_a_default_that_does_not_fit_stays_usable(client, admin, subject):
+    document = record("Old") | {"fields": [{"name": "a", "type": "int", "default": 2**40}]}
+    schema, name = Schema(text=json.dumps(document), kind="AVRO"), await topic(client, schema="required")
+    with pytest.raises(InvalidSchema, match="the default does not fit"):
+        await admin.register_schema(subject, schema)
+    await admin.set_schema_settings(subject, mode="IMPORT")
+    await admin.register_schema(subject, schema, id=70_000)
+    assert (await admin.find_schema(subject, schema)).id == 70_000
+    async with client.producer(value_serializer=Avro(client, document, register=True)) as producer:
+        await producer.send(name, {"a": 1})
+    mended = Schema(text=json.dumps(record("Old", a="int")), kind="AVRO")
+    assert (await admin.register_schema(f"{name}-value", mended)).version == 2
 
 
 async def test_a_serializer_finds_what_a_schema_names_relative_to_its_id(client, subject, monkeypatch):

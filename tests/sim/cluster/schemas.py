@@ -57,8 +57,8 @@ class SetChecking:
     def __init__(self) -> None:
         self._judging = Validator()
 
-    async def read(self, schema: ResolvedSchema, *, normalize: bool) -> Stored:
-        del normalize
+    async def read(self, schema: ResolvedSchema, *, normalize: bool, strict: bool = True) -> Stored:
+        del normalize, strict
         await asyncio.sleep(CHECK_SECONDS)
         return Stored(schema.text, "")
 

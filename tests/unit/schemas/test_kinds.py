@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-pytest.importorskip("avro", reason="the extra `schemas` is not installed")
+pytest.importorskip("jsonschema_rs", reason="the extra `schemas` is not installed")
 
 from millpond.v1 import errors_pb2, queues_pb2, schemas_pb2
 from millpond.wire.batch import encode_batch

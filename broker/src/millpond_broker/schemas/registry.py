@@ -7,7 +7,7 @@ import json
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
-from millpond.wire.errors import BrokerNotReady, IncompatibleSchema, MillpondError
+from millpond.wire.errors import BrokerNotReady, IncompatibleSchema, InvalidSchema, MillpondError
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core.cluster.internal_topics import SCHEMAS
@@ -137,7 +137,7 @@ class SchemaRegistry:
         InvalidSchema, IncompatibleSchema and SchemaProtected.
         """
         check_subject(subject)
-        stored = await self._validate_for_storage(schema, normalize=normalize, is_new=True)
+        stored = await self._validate_for_storage(subject, schema, normalize=normalize, is_new=True)
         basis = UNCHECKED
         while True:
             found: Found | None = await self._ask_coordinator(
@@ -152,7 +152,7 @@ class SchemaRegistry:
     async def find(self, subject: str, schema: Schema, *, normalize: bool, deleted: bool) -> Found:
         """Return the version of a subject with this schema. Raises UnknownSchema and InvalidSchema."""
         await self.read(lambda schemas: schemas.version(subject, 0, deleted=deleted))
-        stored = await self._validate_for_storage(schema, normalize=normalize)
+        stored = await self._validate_for_storage(subject, schema, normalize=normalize)
         return await self.read(lambda schemas: schemas.find(subject, stored, deleted=deleted))
 
     async def check(
@@ -171,7 +171,7 @@ class SchemaRegistry:
             return Basis(level, () if level == "NONE" else (found,))
 
         basis = await self.read(basis_of)
-        stored = await self._validate_for_storage(schema, normalize=normalize, is_new=True)
+        stored = await self._validate_for_storage(subject, schema, normalize=normalize, is_new=True)
         return await self._compare(stored, basis)
 
     async def delete(self, subject: str, version: int | None, *, permanent: bool) -> tuple[int, ...]:
@@ -214,8 +214,12 @@ class SchemaRegistry:
 
     # --- validating and comparing ---------------------------------------------------------------------
 
-    async def _validate_for_storage(self, schema: Schema, *, normalize: bool, is_new: bool = False) -> Schema:
-        """Validate a schema, and return it in the form in which it is stored."""
+    async def _validate_for_storage(
+        self, subject: str, schema: Schema, *, normalize: bool, is_new: bool = False
+    ) -> Schema:
+        """Validate a schema, and return it in the form in which it is stored. A schema that is registered
+        already, or is being imported, may have faults that would bar a new one.
+        """
         check_schema(schema)
 
         def resolved(schemas: Schemas) -> tuple[Schema, ResolvedSchema]:
@@ -227,7 +231,17 @@ class SchemaRegistry:
             return whole, resolve_references(schemas, whole, is_new=is_new)
 
         schema, whole = await self.read(resolved)
-        text, descriptor = await self._checking.read(whole, normalize=normalize)
+        try:
+            text, descriptor = await self._checking.read(whole, normalize=normalize)
+        except InvalidSchema:
+            if schema.kind == "PROTOBUF":  # it would be compiled again for the same verdict
+                raise
+            text, descriptor = await self._checking.read(whole, normalize=normalize, strict=False)
+            stored = schema._replace(text=text, descriptor=descriptor)
+            if not await self.read(
+                lambda schemas: schemas.id_of(stored) or schemas.mode(subject) == "IMPORT"
+            ):
+                raise
         return schema._replace(text=text, descriptor=descriptor)
 
     async def _compare(self, new: Schema, basis: Basis) -> Sequence[str]:

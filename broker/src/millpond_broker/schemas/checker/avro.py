@@ -1,82 +1,85 @@
-"""Avro: the package of the Apache project reads schemas and compares them, and fastavro checks defaults."""
+"""Avro: validates and compares schemas, and checks values, with `millpond.wire.avro`."""
 
 from __future__ import annotations
 
-import io
-import json
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import islice
+from reprlib import repr as brief
+from typing import Any, Final
+from uuid import UUID
 
-import fastavro
-from avro.compatibility import ReaderWriterCompatibilityChecker, SchemaCompatibilityType
-from avro.errors import AvroException
-from avro.name import Names
-from avro.schema import make_avsc_object
-
+from millpond.wire.avro.mismatch import Mismatch
+from millpond.wire.avro.reading import Reader
+from millpond.wire.avro.resolution import incompatibilities
+from millpond.wire.avro.schema import NO_DEFAULT, Parsed, Type, parse
+from millpond.wire.avro.writing import encode_default
 from millpond.wire.errors import InvalidSchema
 from millpond_broker.schemas.checker.messages import ResolvedSchema, Stored
 from millpond_broker.schemas.checker.texts import compact, parse_json
 from millpond_broker.schemas.checker.values import Checker
 
+REASONS_MAX: Final = 5
+DAY_LENGTHS: Final = {"time-millis": 86_400_000, "time-micros": 86_400_000_000}
 
-def read(schema: ResolvedSchema, *, normalize: bool) -> Stored:
+
+def read(schema: ResolvedSchema, *, normalize: bool, strict: bool) -> Stored:
     """Validate an Avro schema, and return the form in which it is stored. Raises InvalidSchema."""
-    value = parse_json(schema.text)
-    _parse_schema(schema)
-    named: dict[str, Any] = {}
-    try:
-        for _, text, _ in schema.used:
-            fastavro.parse_schema(parse_json(text), named_schemas=named)
-        fastavro.parse_schema(value, named_schemas=named)
-    except (
-        fastavro.schema.SchemaParseException,
-        fastavro.schema.UnknownType,
-        ValueError,
-        TypeError,
-    ) as error:
-        raise InvalidSchema(reason=str(error)) from None
-    return Stored(compact(value, normalize=normalize), "")
+    parsed = _parse(schema)
+    if strict and (faults := parsed.faults or list(islice(_unfit_defaults(parsed), REASONS_MAX))):
+        raise InvalidSchema(reason="; ".join(faults[:REASONS_MAX]))
+    return Stored(compact(parse_json(schema.text), normalize=normalize), "")
+
+
+def _unfit_defaults(parsed: Parsed) -> Iterator[str]:
+    for record in parsed.named:
+        for field in record.fields.values():
+            try:
+                if field.default is not NO_DEFAULT:
+                    encode_default(field)
+            except Mismatch as error:
+                yield f"{record.name}.{field.name}: the default does not fit: {error}"
 
 
 def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
     """Return the incompatibilities of a reader's schema with a writer's; empty if there are none."""
-    checker: Any = ReaderWriterCompatibilityChecker()  # type: ignore[no-untyped-call]  # it has no types here
-    found = checker.get_compatibility(_parse_schema(reader), _parse_schema(writer))
-    if found.compatibility is SchemaCompatibilityType.compatible:
-        return []
-    where = ", ".join(sorted(found.locations))
-    return [f"{_complete_message(message)} at {where}" for message in sorted(found.messages)]
-
-
-def _complete_message(message: str) -> str:
-    """Complete the library's message: for a field without a default, it gives only the name."""
-    return f"field {message!r} is new and has no default" if message.isidentifier() else message
+    return list(islice(incompatibilities(_parse(reader).type, _parse(writer).type), REASONS_MAX))
 
 
 def checker(schema: ResolvedSchema) -> Checker:
     """Return a function that checks values against the schema."""
-    named: dict[str, Any] = {}
-    for _, text, _ in schema.used:
-        fastavro.parse_schema(parse_json(text), named_schemas=named)
-    parsed = fastavro.parse_schema(parse_json(schema.text), named_schemas=named)
+    its = _parse(schema).type
+    reader = Reader(its, its, _logical_check)
 
     def check(value: bytes, start: int) -> str:
-        data = io.BytesIO(value)
-        data.seek(start)
         try:
-            fastavro.schemaless_reader(data, parsed, None)
-        except Exception as error:  # whatever the library raises for invalid bytes
-            return f"it does not match its schema: {error!r}"
-        return "" if data.tell() == len(value) else "it has more bytes than its schema describes"
+            reader.read(value, start)
+        except Mismatch as error:
+            return str(error)
+        return ""
 
     return check
 
 
-def _parse_schema(schema: ResolvedSchema) -> Any:
-    names = Names()
+def _logical_check(its: Type) -> Callable[[Any], None] | None:
+    """Return the check for a logical type that allows fewer values than its underlying type."""
+    name = "" if its.logical is None else its.logical.name
+    if name in DAY_LENGTHS:
+        return partial(_check_time, DAY_LENGTHS[name])
+    return _check_uuid if (its.kind, name) == ("string", "uuid") else None
+
+
+def _check_time(day_length: int, time: int) -> None:
+    if not 0 <= time < day_length:
+        raise Mismatch(f"{time} is not a time of day")
+
+
+def _check_uuid(text: str) -> None:
     try:
-        for _, text, _ in schema.used:
-            make_avsc_object(parse_json(text), names)
-        return make_avsc_object(parse_json(schema.text), names)
-    except (AvroException, TypeError, ValueError, AttributeError, json.JSONDecodeError) as error:
-        raise InvalidSchema(reason=str(error)) from None
+        UUID(text)
+    except ValueError:
+        raise Mismatch(f"{brief(text)} is not a UUID") from None
+
+
+def _parse(schema: ResolvedSchema) -> Parsed:
+    return parse(parse_json(schema.text), [parse_json(text) for _, text, _ in schema.used])

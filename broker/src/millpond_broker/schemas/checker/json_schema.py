@@ -34,8 +34,9 @@ _VALUES: Final = json.JSONDecoder(parse_constant=_refuse_constant)
 """Rejects NaN and Infinity, which Python reads but consumers in other languages do not."""
 
 
-def read(schema: ResolvedSchema, *, normalize: bool) -> Stored:
+def read(schema: ResolvedSchema, *, normalize: bool, strict: bool) -> Stored:
     """Validate a JSON Schema, and return the form in which it is stored. Raises InvalidSchema."""
+    del strict
     value = parse_json(schema.text)
     if not isinstance(value, dict | bool):
         raise InvalidSchema(reason="a JSON Schema is an object, true or false")

@@ -25,7 +25,7 @@ def answer(question: Question) -> Answer:
     try:
         if isinstance(question, Read):
             stored: Answer = _module_for_kind(question.schema.kind).read(
-                question.schema, normalize=question.normalize
+                question.schema, normalize=question.normalize, strict=question.strict
             )
             return stored
         if isinstance(question, LoadSchema):

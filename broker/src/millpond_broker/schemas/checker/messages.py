@@ -25,6 +25,8 @@ class Read(NamedTuple):
 
     schema: ResolvedSchema
     normalize: bool
+    strict: bool = True
+    """Whether to refuse faults that leave a schema usable, which a registered schema may have."""
 
 
 class Stored(NamedTuple):

@@ -39,7 +39,7 @@ LINE_BYTES_MAX: Final = 64 << 20
 class SchemaChecker(Protocol):
     """Validates and compares schemas, and checks values against them."""
 
-    async def read(self, schema: ResolvedSchema, *, normalize: bool) -> Stored:
+    async def read(self, schema: ResolvedSchema, *, normalize: bool, strict: bool = True) -> Stored:
         """Validate a schema, and return the form in which it is stored. Raises InvalidSchema."""
 
     async def compare(self, reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
@@ -78,8 +78,8 @@ class ProcessChecker:
         """
         self._is_closed = False
 
-    async def read(self, schema: ResolvedSchema, *, normalize: bool) -> Stored:
-        answer = await self._ask_about_schemas(Read(schema, normalize))
+    async def read(self, schema: ResolvedSchema, *, normalize: bool, strict: bool = True) -> Stored:
+        answer = await self._ask_about_schemas(Read(schema, normalize, strict))
         assert isinstance(answer, Stored), "it answers what it was asked"
         return answer
 

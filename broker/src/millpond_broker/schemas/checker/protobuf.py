@@ -36,10 +36,11 @@ _NO_ERROR: Final = re.compile(r"warning:|^WARNING: All log messages|^[IW]\d{4} "
 _PATH: Final = re.compile(r"(?!/)(?:(?!\.{1,2}/)[^/\\\x00]+/)*[^/\\\x00]+")
 
 
-def read(schema: ResolvedSchema, *, normalize: bool) -> Stored:
+def read(schema: ResolvedSchema, *, normalize: bool, strict: bool) -> Stored:
     """Compile a Protobuf schema, and return the form in which it is stored. The text may also be a serialized
     FileDescriptorProto in base64, which is what Confluent's client for Python sends. Raises InvalidSchema.
     """
+    del strict  # protoc tolerates no faults
     if not _ENCODED.fullmatch(schema.text.strip()):
         descriptor = _encode_descriptor(compile_proto(schema.text, schema))
         return Stored(
