@@ -38,6 +38,14 @@ def test_lines_go_in_and_come_out_as_the_bytes_they_are(cli: Cli) -> None:
     ] == [6]
 
 
+def test_a_sheet_is_sent_by_rows_or_else_the_command_says_what_it_looks_like(cli: Cli) -> None:
+    topic, sheet = cli.topic(), b"id;name\r\n007;Ann\r\n"
+    assert produced(cli, topic, sheet, "--input", "csv", "--key-field", "id") == "1 record acknowledged\n"
+    assert consumed(cli, topic, "--print", "key,value") == b'007\t{"id":"007","name":"Ann"}\n'
+    assert "looks like CSV" in produced(cli, topic, sheet)
+    assert "looks like" not in produced(cli, topic, sheet, "--input", "text")
+
+
 def test_empty_input_sends_no_record_and_succeeds(cli: Cli) -> None:
     topic = cli.topic()
     assert produced(cli, topic, b"") == "0 records acknowledged\n"

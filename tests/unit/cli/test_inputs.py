@@ -86,7 +86,7 @@ def test_the_whole_input_can_be_one_record() -> None:
     [
         (gzip.compress(b"a\n", mtime=0), "compressed .gzip.; unpack it first"),
         (b"PK\x03\x04\x14\0\n", "Office document"),
-        (b"BZh91AY", "bunzip2"),
+        (b"BZh91AY&SY", "bunzip2"),
     ],
 )
 def test_a_compressed_file_is_refused_unless_bytes_are_asked_for(data: bytes, wrong: str, form: str) -> None:
@@ -171,3 +171,72 @@ def test_a_whole_file_is_the_same_text_in_each_encoding_and_with_any_line_ends(e
 def test_a_whole_file_in_an_encoding_of_windows_is_refused_by_its_line():
     with pytest.raises(click.UsageError, match="line 2 of the input is not UTF-8"):
         read_text(io.BytesIO("{}\né\n".encode("cp1252")))
+
+
+ROWS = [{"id": "007", "name": 'Ann; "A"', "note": "two\nlines"}, {"id": "8", "name": "Zoë", "note": ""}]
+BODY = 'id;name;note\n007;"Ann; ""A""";"two\nlines"\n8;Zoë;\n'
+
+
+@pytest.mark.parametrize("size", [None, 1, 7])
+@pytest.mark.parametrize(
+    "data",
+    [
+        BODY.encode(),
+        BODY.replace("\n", "\r\n").encode("utf-8-sig"),
+        BODY.encode("utf-16"),
+        f"sep=;\n{BODY}".encode(),
+        f"Orders, May;;\n;;\n{BODY};;\n\n".encode(),
+        f"Orders\n\n{BODY}".removesuffix(";\n").encode(),
+        'id,name,note\n007,"Ann; ""A""","two\nlines"\n8,Zoë,\n'.encode(),
+        'id\tname\tnote\n007\t"Ann; ""A"""\t"two\nlines"\n8\tZoë\t\n'.encode(),
+    ],
+)
+def test_rows_of_a_spreadsheet_become_objects_of_texts(data, size):
+    assert list(map(json.loads, found(data, "csv", size))) == ROWS
+
+
+def test_a_long_sheet_is_read_in_pieces_and_tells_what_it_left_out():
+    records = read(("Export\nid;price\n" + '1;"1,5\n2"\n' * 500).encode(), "csv", 13)
+    assert records.found == [b'{"id":"1","price":"1,5\\n2"}'] * 500
+    assert "'Export' on, was not sent" in records.notice
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        ("a,b\n1,2\n1,2,3\n", "3 cells in line 3"),
+        ('a,b\n1,2\n3,"open\n', "quote is not closed in the row that begins in line 3"),
+        ("a,a\n1,2\n", "has 'a' 2 times"),
+    ],
+)
+def test_a_row_that_does_not_fit_ends_the_input(text, reason):
+    assert reason in read(text.encode(), "csv").wrong
+
+
+def test_elements_of_an_array_are_values_with_their_numbers_as_written():
+    texts = found(
+        b'[\n  {\n    "id": 1.10,\n    "name": "a  b"\n  },\n  {"id": null}, {"no": 1}]', "json-values"
+    )
+    columns, refused = columns_of(texts, Format(json=False, is_document=True, key_field="id"), 1)
+    assert (columns.values, columns.keys) == (
+        [b'{"id": 1.10,"name": "a  b"}', b'{"id": null}'],
+        [b"1.10", None],
+    )
+    assert refused == (3, "has no field 'id'; it has 'no'")
+
+
+@pytest.mark.parametrize(
+    ("text", "form"),
+    [
+        ('[{"id": 1}]', "json-values"),
+        ('{\n  "id": 1\n}\n', "json-values"),
+        (f"Orders\n{BODY}", "csv"),
+        ('{"id": 1, "a": 2}\n{"id": 2, "a": 3}\n', None),
+        ("[INFO] up, at last\n[INFO] down, again\n", None),
+        ("BZh is text\n", None),
+    ],
+)
+def test_an_input_that_is_read_as_lines_says_what_it_looks_like(text, form):
+    records = Input("lines", is_chosen=False)
+    assert records.feed(text.encode()) + records.feed(b"")
+    assert (records.notice and records.notice.partition("--input ")[2].split()[0]) == form

@@ -10,7 +10,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 from millpond._core.timestamps import unambiguous
-from millpond.cli.records import Parsed, parse_json
+from millpond.cli.records import Parsed, parse_document, parse_json
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -18,6 +18,10 @@ class Format:
     """The options that turn one text of the input, usually a line, into a record."""
 
     json: bool
+    """Whether the text is a JSON object with the parts of a record."""
+    is_document: bool = False
+    """Whether the text is a value in JSON."""
+    key_field: str | None = None
     key: bytes | None = None
     separator: bytes | None = None
     headers: tuple[tuple[str, bytes], ...] = ()
@@ -27,6 +31,9 @@ class Format:
         if self.json:
             parsed = parse_json(text)
             return parsed._replace(headers=parsed.headers + self.headers) if self.headers else parsed
+        if self.is_document:
+            value, key = parse_document(text, self.key_field)
+            return Parsed(self.key if self.key_field is None else key, value, self.headers, None)
         if self.separator is None:
             return Parsed(self.key, text, self.headers, None)
         key, found, value = text.partition(self.separator)
@@ -36,7 +43,7 @@ class Format:
 
     def skips(self, text: bytes) -> bool:
         """Whether to skip this text as a blank line. If whole lines are values, a blank one is sent too."""
-        if not self.json and (self.separator is None or self.separator in text):
+        if not (self.json or self.is_document) and (self.separator is None or self.separator in text):
             return False
         return not text or text.isspace()
 
@@ -105,7 +112,7 @@ def columns_of(texts: Sequence[bytes], form: Format, first: int) -> tuple[Column
 
     Stops at the first text that is not a valid record, and returns the reason as well.
     """
-    if not form.json and form.separator is None:
+    if not (form.json or form.is_document) and form.separator is None:
         keys = None if form.key is None else [form.key] * len(texts)
         headers = [form.headers] * len(texts) if form.headers else None
         return Columns(texts, keys, headers, None, range(first, first + len(texts))), None

@@ -1,23 +1,26 @@
 """Reads the input of commands, which may have byte order marks, Windows line ends or JSON arrays.
 
-For `millpond produce`, it splits pieces of bytes into the texts of records: lines, JSON values, or the whole
-input. An unexpected format, such as a compressed file, is refused before anything is sent.
+For `millpond produce`, it splits pieces of bytes into the texts of records: lines, JSON values, rows of CSV,
+or the whole input. An unexpected format, such as a compressed file, is refused before anything is sent.
 """
 
 from __future__ import annotations
 
 import codecs
 import json
+import re
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import BinaryIO, Final, Protocol
 
 import click
 
+from millpond.cli.csv_rows import CsvRows, looks_like_csv
 from millpond.cli.json_values import JsonValues, is_cut_off
 from millpond.cli.streams import Lines
 
-FORMS: Final = ("lines", "text", "bytes", "json", "file")
+FORMS: Final = ("lines", "text", "bytes", "json", "json-values", "csv", "file")
+JSON_FORMS: Final = ("json", "json-values")
 
 RECORD_BYTES_MAX: Final = 64 << 20
 """The limit for lines, JSON values and files. No topic accepts larger records."""
@@ -36,13 +39,19 @@ _COMPRESSED_FORMATS: Final[Mapping[bytes, str]] = MappingProxyType(
         b"\x1f\x8b": "compressed (gzip); unpack it first, as in: gunzip -c FILE | millpond produce …",
         b"\x28\xb5\x2f\xfd": "compressed (zstd); unpack it first, as in: zstd -dc FILE | millpond produce …",
         b"\xfd7zXZ\x00": "compressed (xz); unpack it first, as in: xz -dc FILE | millpond produce …",
-        b"BZh": "compressed (bzip2); unpack it first, as in: bunzip2 -c FILE | millpond produce …",
+        **dict.fromkeys(
+            (b"BZh%d1AY&SY" % level for level in range(1, 10)),
+            "compressed (bzip2); unpack it first, as in: bunzip2 -c FILE | millpond produce …",
+        ),
         b"PK\x03\x04": "a ZIP archive or an Office document; unpack it, or save it as CSV, first",
     }
 )
 """The first bytes of compressed files, and what to do with each format."""
 _BEGINNINGS: Final = (*_BYTE_ORDER_MARKS, *_COMPRESSED_FORMATS)
 _SNIFFED_BYTES: Final = 64
+_SAMPLE_BYTES: Final = 1 << 16
+_JSON_DOCUMENT: Final = re.compile(r'\s*(\[\s*\{\s*"|\[\s*\n|\{\s*\n\s*")')
+"""The beginning of an array of objects, or of JSON that is spread over lines."""
 
 
 def read_text(file: BinaryIO) -> str:
@@ -68,15 +77,16 @@ class _Splitter(Protocol):
 
 
 class Input:
-    """Splits an input of the form `lines`, `text`, `bytes`, `json` or `file` into records."""
+    """Splits an input of one of the FORMS into records. With `is_chosen`, the user has named the form."""
 
-    def __init__(self, form: str) -> None:
+    def __init__(self, form: str, *, is_chosen: bool = True) -> None:
         self.wrong: str | None = None
         """Why the rest cannot be read, as a phrase that follows the name of a place. The input then ends
         there."""
         self.notice: str | None = None
         """Something about the input that the user may not expect."""
         self._form = form
+        self._is_chosen = is_chosen
         self._start: bytes | None = b""
         """The bytes that were read before the format was known."""
         self._decoder: _Decoder | None = None
@@ -88,7 +98,7 @@ class Input:
         """Describe a record's position for error messages, such as "line 7". `number` counts from 1."""
         if self._form == "file" or self._start is not None:
             return "the input"
-        unit = "record" if isinstance(self._splitter, JsonValues) else "line"
+        unit = "record" if isinstance(self._splitter, JsonValues | CsvRows) else "line"
         return f"{unit} {number:,}"
 
     def feed(self, piece: bytes) -> list[bytes]:
@@ -116,7 +126,7 @@ class Input:
         """Whether more bytes are needed to recognise the format."""
         if self._form in ("bytes", "file"):
             return False
-        if self._form == "json":
+        if self._form in JSON_FORMS:
             is_wide = b"\0" in start or start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
             is_in_a_character = is_wide and len(start) % 4 > 0
             if is_in_a_character or not _has_line_or_array(start):
@@ -135,22 +145,28 @@ class Input:
         if mark:
             encoding = _BYTE_ORDER_MARKS[mark]
         else:
-            encoding = json.detect_encoding(start[:4]) if self._form == "json" else _guess_encoding(start)
+            encoding = json.detect_encoding(start[:4]) if self._form in JSON_FORMS else _guess_encoding(start)
         if not mark and encoding != "utf-8" and self._form == "lines":
             self.wrong = (
                 f"seems to be {encoding.upper()} without a byte order mark; --input text reads it as that,"
                 " --input bytes sends its lines as they are"
             )
             return b""
-        if encoding != "utf-8" or self._form == "text":
-            self._decoder = _Decoder(encoding)
-        if self._form == "json":
-            text = start[len(mark) :].decode(encoding, "replace")
-            if _is_array_or_multiline_json(text):
-                self._splitter = JsonValues(RECORD_BYTES_MAX)
-        elif mark or self._form == "text":
-            self._newlines = _NewlineConverter()
+        self._choose_splitter(start[len(mark) :], encoding, has_mark=bool(mark))
         return start[len(mark) :]
+
+    def _choose_splitter(self, start: bytes, encoding: str, *, has_mark: bool) -> None:
+        if encoding != "utf-8" or self._form in ("text", "csv"):
+            self._decoder = _Decoder(encoding)
+        if self._form in JSON_FORMS:
+            if _is_array_or_multiline_json(start.decode(encoding, "replace")):
+                self._splitter = JsonValues(RECORD_BYTES_MAX)
+        elif has_mark or self._form in ("text", "csv"):
+            self._newlines = _NewlineConverter()
+        if self._form == "csv":
+            self._splitter = CsvRows(RECORD_BYTES_MAX)
+        if not self._is_chosen:
+            self.notice = _other_form_of(start[:_SAMPLE_BYTES].decode(encoding, "replace"))
 
     # --- the rest ----------------------------------------------------------------------------------------
 
@@ -168,20 +184,32 @@ class Input:
         return records
 
     def _copy_splitter_error(self) -> None:
-        if isinstance(self._splitter, JsonValues):
+        if isinstance(self._splitter, JsonValues | CsvRows):
             self.wrong = self.wrong or self._splitter.wrong
+        if isinstance(self._splitter, CsvRows):
+            self.notice = self._splitter.notice
 
     def _check_line_ends(self, records: list[bytes], *, is_end: bool) -> None:
         """Set the notice if the first line shows that line ends remain in the values."""
         if not records or not self._is_first:
             return
         self._is_first = False
-        if self._form != "lines" or self._newlines is not None:
+        if self._form != "lines" or self._newlines is not None or self.notice is not None:
             return
         if is_end and len(records) == 1 and b"\r" in records[0][:-1]:
             self.notice = "the only line has carriage returns in it; --input text ends lines there"
         elif records[0].endswith(b"\r"):
             self.notice = "lines end with a carriage return (CRLF), which was kept; --input text removes it"
+
+
+def _other_form_of(text: str) -> str | None:
+    """Return a notice if a text that is read as lines looks like one JSON document, or like CSV."""
+    text = text.replace("\r\n", "\n").replace("\r", "\n")
+    if _JSON_DOCUMENT.match(text):
+        return "the input looks like JSON, and was read as lines; --input json-values sends each element"
+    if looks_like_csv(text):
+        return "the input looks like CSV, and was read as lines; --input csv sends each row as a JSON object"
+    return None
 
 
 def _has_line_or_array(start: bytes) -> bool:

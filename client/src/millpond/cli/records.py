@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import binascii
 import json
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 FIELDS: Final = ("topic", "partition", "offset", "timestamp", "key", "value", "headers")
 """The fields of a record, in the order of a JSON line."""
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_LINE_BREAK: Final = re.compile(rb"[\r\n]\s*")
+"""A line break with its indentation. Valid JSON has none inside a string."""
 _FIELDS: Final = frozenset(FIELDS)
 
 _encode = json.JSONEncoder(check_circular=False).encode
@@ -132,21 +135,41 @@ def _plain_column(batch: Batch, field: str) -> Iterable[bytes]:
 # --- reading -------------------------------------------------------------------------------------------
 
 
-def parse_json(line: bytes) -> Parsed:
-    """Return the record of a JSON line. Raises ValueError with the reason if it is invalid."""
+def _load_json(text: bytes, **options: Any) -> Any:
     try:
-        record = json.loads(line.decode())
+        return json.loads(text.decode(), **options)
     except UnicodeDecodeError as error:
         raise ValueError(f"is not UTF-8 at byte {error.start}") from None
     except json.JSONDecodeError as error:
         raise ValueError(f"is not JSON: {error.msg} at column {error.colno}") from None
     except (ValueError, RecursionError):  # an integer with thousands of digits, or too deep nesting
         raise ValueError("is not JSON that can be read") from None
+
+
+def parse_document(text: bytes, key_field: str | None) -> tuple[bytes, bytes | None]:
+    """Return a JSON value on one line, with its numbers as they were written, and the key in its field.
+    Raises ValueError with the reason if it is invalid.
+    """
+    document = _load_json(text, parse_int=str, parse_float=str)
+    value = _LINE_BREAK.sub(b"", text.strip())
+    if key_field is None:
+        return value, None
+    if not isinstance(document, dict) or key_field not in document:
+        others = f"; it has {', '.join(map(repr, document))[:200]}" if isinstance(document, dict) else ""
+        raise ValueError(f"has no field {key_field!r}{others}")
+    if not isinstance(key := document[key_field], str | None):
+        raise ValueError(f"has neither text nor a number in the field {key_field!r}")  # noqa: TRY004 - of the input
+    return value, bytes_of(key, repr(key_field))
+
+
+def parse_json(line: bytes) -> Parsed:
+    """Return the record of a JSON line. Raises ValueError with the reason if it is invalid."""
+    record = _load_json(line)
     if not isinstance(record, dict):
         raise ValueError('is not a JSON object such as {"key": "k", "value": "v"}')  # noqa: TRY004 - of the input
     if not record.keys() <= _FIELDS:
         unknown = min(record.keys() - _FIELDS)
-        known = f"known are {', '.join(FIELDS)}. Without --input json whole lines are sent as values"
+        known = f"known are {', '.join(FIELDS)}. --input json-values sends whole objects as values"
         raise ValueError(f"has an unknown field {unknown!r}; {known}")
     if "value" not in record:
         raise ValueError('has no "value"; write null for a tombstone')

@@ -43,6 +43,9 @@ SETTLE_SECONDS: Final = 5.0
 @click.option("--key", metavar="K", help="The key of every record. They all go to one partition.")
 @click.option("--key-separator", metavar="C", help=r"What separates key and value in a line; \t is a tab.")
 @click.option(
+    "--key-field", metavar="NAME", help="The field or column that has the key, in json-values or csv."
+)
+@click.option(
     "--header",
     "headers",
     metavar="NAME=VALUE",
@@ -82,9 +85,7 @@ SETTLE_SECONDS: Final = 5.0
     "--input",
     "form",
     type=click.Choice(FORMS),
-    default="lines",
-    show_default=True,
-    help="What becomes a record; see above.",
+    help="What becomes a record; see above.  [default: lines]",
 )
 @common_with(
     "How many seconds to wait for the cluster, and for a record to be acknowledged."
@@ -97,6 +98,7 @@ def command(
     *,
     key: str | None,
     key_separator: str | None,
+    key_field: str | None,
     headers: tuple[str, ...],
     partition: int | None,
     priority: Priority | None,
@@ -104,18 +106,20 @@ def command(
     times: Times | None,
     acks: str,
     compression: str,
-    form: str,
+    form: str | None,
 ) -> None:
     """Send the lines of FILE, or of standard input, to TOPIC.
 
     --input says what becomes a record:
-      lines  each line, without its newline. A file that begins with a byte order mark is read as text.
-      text   each line of text, in UTF-8, UTF-16 or UTF-32 and with any line ends; sent as UTF-8
-      bytes  each line, exactly, whatever the file begins with
-      json   each JSON object, one per line or in an array
-      file   the whole input
+      lines        each line, without its newline. A file that begins with a byte order mark is read as text.
+      text         each line of text, in UTF-8, UTF-16 or UTF-32 and with any line ends; sent as UTF-8
+      bytes        each line, exactly, whatever the file begins with
+      json         each JSON object, one per line or in an array, as described below
+      json-values  each element of a JSON array, or each line of JSON, as the value
+      csv          each row below the header, as a JSON object of texts. The delimiter is detected.
+      file         the whole input
 
-    A JSON object has "value" and optionally "key", "headers" and "timestamp", as `millpond consume -o json`
+    With json, an object has "value" and optionally "key", "headers" and "timestamp", as `consume -o json`
     prints them. Key and value are text, {"base64": "…"} for other bytes, or null. Headers are an object or
     [name, value] pairs. "topic", "partition" and "offset" are ignored.
 
@@ -128,6 +132,7 @@ def command(
     Examples:
       millpond produce orders < orders.txt
       millpond produce orders --key-separator : --header source=import orders.txt
+      millpond produce orders --input csv --key-field customer orders.csv
       tail -F app.log | millpond produce logs --compression zstd
       millpond produce emails --priority low --ttl 3600 newsletter.txt
       echo "Still there?" | millpond produce emails --delay 30m
@@ -135,12 +140,13 @@ def command(
       millpond produce images --input file --key cat.png cat.png
       millpond consume orders -o json | millpond produce copy --input json
     """
-    lines = _format_of(form, key, key_separator, headers)
+    lines = _format_of(form or "lines", key, key_separator, key_field, headers)
+    records = Input(form or "lines", is_chosen=form is not None or key_separator is not None)
     if times is not None and (partition is not None or acks != "all"):
         raise click.UsageError("--partition and --acks are not for records that are sent later")
     where = {"partition": partition, "priority": priority, "ttl": ttl}
     options = {"acks": acks, "compression": None if compression == "none" else compression}
-    _produce(common, topic, file, Input(form), lines, times=times, where=where, options=options)
+    _produce(common, topic, file, records, lines, times=times, where=where, options=options)
 
 
 def _produce(
@@ -181,15 +187,24 @@ def _produce(
         say(f"millpond: {records.notice}")
 
 
-def _format_of(form: str, key: str | None, key_separator: str | None, headers: tuple[str, ...]) -> Format:
+def _format_of(
+    form: str, key: str | None, key_separator: str | None, key_field: str | None, headers: tuple[str, ...]
+) -> Format:
+    is_document = form in ("json-values", "csv")
     if key is not None and key_separator is not None:
         raise click.UsageError("--key and --key-separator exclude each other")
+    if key_field is not None and (key is not None or not is_document):
+        raise click.UsageError("--key-field needs --input json-values or --input csv, and excludes --key")
+    if is_document and key_separator is not None:
+        raise click.UsageError(f"--input {form} takes keys from --key-field; omit --key-separator")
     if form == "json" and (key is not None or key_separator is not None):
         raise click.UsageError("--input json takes keys from the objects; omit --key and --key-separator")
     if form == "file" and key_separator is not None:
         raise click.UsageError("--input file sends the whole input as the value; set the key with --key")
     return Format(
         json=form == "json",
+        is_document=is_document,
+        key_field=key_field,
         key=None if key is None else os.fsencode(key),
         separator=None if key_separator is None else separator_of(key_separator),
         headers=tuple(headers_of(headers)),

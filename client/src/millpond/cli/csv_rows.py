@@ -1,0 +1,150 @@
+"""Reads CSV as spreadsheets save it. Each row below the header becomes a JSON object of texts."""
+
+from __future__ import annotations
+
+import codecs
+import csv
+import io
+import json
+import re
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import zip_longest
+from typing import Final
+
+DELIMITERS: Final = ",;\t|"
+SAMPLE_LINES: Final = 50
+"""The delimiter and the header are chosen once this many lines have been read."""
+_STATED_DELIMITER: Final = re.compile(r'"?sep=(.)"?\n')
+"""A first line by which Excel is told the delimiter."""
+_NAME: Final = re.compile(r"[^\W\d][\w .()/%-]{0,40}")
+
+
+def looks_like_csv(text: str) -> bool:
+    """Whether the text begins with a row of short names, and has further rows of the same width."""
+    text = text[: text.rfind("\n") + 1]
+    delimiter = _guess_delimiter(text)
+    rows = _sample_rows(text, delimiter)
+    header, *others = rows[_count_title_rows(rows) :] or [[]]
+    are_names = len(header) > 1 and all(_NAME.fullmatch(name) for name in header)
+    return are_names and bool(others) and all(len(row) == len(header) for row in others)
+
+
+class CsvRows:
+    """Splits pieces of UTF-8 with newlines as line ends into rows."""
+
+    def __init__(self, row_bytes_max: int) -> None:
+        self.wrong: str | None = None
+        """Why the next row cannot be read."""
+        self.notice: str | None = None
+        """Which rows above the header were left out."""
+        csv.field_size_limit(row_bytes_max)
+        self._row_bytes_max = row_bytes_max
+        self._utf8 = codecs.getincrementaldecoder("utf-8")()
+        self._text = ""
+        self._lines = 0
+        """How many lines came before `_text`."""
+        self._delimiter = ""
+        self._titles = 0
+        """How many rows above the header are still to come."""
+        self._names: list[str] | None = None
+
+    def feed(self, piece: bytes) -> list[bytes]:
+        """Return the rows that end in this piece. Sets `wrong` at the first invalid one."""
+        self._text += self._utf8.decode(piece)
+        is_too_long = len(self._text) > self._row_bytes_max
+        if not self._delimiter and self._text.count("\n") < SAMPLE_LINES and not is_too_long:
+            return []
+        rows = self._convert(is_end=False)
+        if self.wrong is None and len(self._text) > self._row_bytes_max:
+            self.wrong = f"is longer than {self._row_bytes_max:,} bytes; a quote may not be closed"
+        return rows
+
+    def end(self) -> list[bytes]:
+        """Return the remaining rows. Sets `wrong` if the last one is incomplete."""
+        return self._convert(is_end=True)
+
+    def _convert(self, *, is_end: bool) -> list[bytes]:
+        if not self._delimiter:
+            self._choose_layout()
+        found = []
+        for line, cells in self._take_rows(is_end=is_end):
+            if self._titles:
+                self._titles -= 1
+            elif self._names is None:
+                self._take_header(cells)
+            elif any(cells[len(self._names) :]):
+                self.wrong = f"has {len(cells)} cells in line {line:,}, and the header has {len(self._names)}"
+            else:
+                row = dict(zip_longest(self._names, cells[: len(self._names)], fillvalue=""))
+                found.append(json.dumps(row, ensure_ascii=False, separators=(",", ":")).encode())
+            if self.wrong is not None:
+                break
+        return found
+
+    def _choose_layout(self) -> None:
+        if stated := _STATED_DELIMITER.match(self._text):
+            self._text, self._lines = self._text[stated.end() :], 1
+        self._delimiter = stated[1] if stated else _guess_delimiter(self._text)
+        rows = _sample_rows(self._text, self._delimiter)
+        self._titles = _count_title_rows(rows)
+        if self._titles:
+            header = ", ".join(rows[self._titles])
+            self.notice = f"the header is {header!r}; the text above it, from {rows[0][0]!r} on, was not sent"
+
+    def _take_header(self, cells: list[str]) -> None:
+        self._names = [name.strip() or f"column {number}" for number, name in enumerate(cells, 1)]
+        name, count = Counter(self._names).most_common(1)[0]
+        if count > 1:
+            self.wrong = f"cannot be read: the header has {name!r} {count} times, or the file has no header"
+
+    def _take_rows(self, *, is_end: bool) -> Iterator[tuple[int, list[str]]]:
+        """Yield the complete rows that are not blank, each with the number of its first line."""
+        lines = io.StringIO(self._text, newline="\n").readlines()
+        unfinished = "" if is_end or not lines or lines[-1].endswith("\n") else lines.pop()
+        reader, taken = csv.reader(lines, delimiter=self._delimiter, strict=True), 0
+        try:
+            for cells in reader:
+                first, taken = self._lines + taken + 1, reader.line_num
+                if any(cell.strip() for cell in cells):
+                    yield first, cells
+        except csv.Error as error:
+            is_open = "unexpected end" in str(error)
+            if is_end or not is_open:
+                reason = "a quote is not closed" if is_open else error
+                self.wrong = (
+                    f"is not CSV: {reason} in the row that begins in line {self._lines + taken + 1:,}"
+                )
+        self._text, self._lines = "".join(lines[taken:]) + unfinished, self._lines + taken
+
+
+def _sample_rows(text: str, delimiter: str) -> list[list[str]]:
+    """Return the first rows that are not blank."""
+    rows: list[list[str]] = []
+    with suppress(csv.Error):  # reported when the row is converted
+        for cells in csv.reader(io.StringIO(text, newline="\n"), delimiter=delimiter):
+            if any(cell.strip() for cell in cells):
+                rows.append(cells)
+            if len(rows) == SAMPLE_LINES:
+                break
+    return rows
+
+
+def _guess_delimiter(text: str) -> str:
+    """Return the delimiter that gives most rows the same number of cells, and of those the most cells."""
+
+    def fit(delimiter: str) -> tuple[int, int]:
+        widths = Counter(len(row) for row in _sample_rows(text, delimiter) if len(row) > 1)
+        return max(((count, width) for width, count in widths.items()), default=(0, 0))
+
+    return max(DELIMITERS, key=fit)
+
+
+def _count_title_rows(rows: list[list[str]]) -> int:
+    """Return how many rows stand above the header. A title begins in the first column, and fills few."""
+    filled = [sum(bool(cell.strip()) for cell in row) for row in rows]
+    width = max(filled, default=0)
+    if sum(len(row) > 1 for row in rows) * 2 < min(len(rows), 4):  # one column, with a stray delimiter
+        return 0
+    return next((at for at, row in enumerate(rows) if filled[at] * 2 > width or not row[0].strip()), 0)
