@@ -137,6 +137,8 @@ def command(
         raise click.UsageError("--until and --follow exclude each other")
     if follow is None:
         follow = sink.interactive and until is None
+        if start == "end" and not follow and until is None and group is None:
+            say("millpond: nothing comes after the end; into a pipe or a file, only --follow waits for more")
     lines = _exact_formatter(common, fields) if exact else _formatter(common, fields)
     options: dict[str, Any] = {
         "start": start,
