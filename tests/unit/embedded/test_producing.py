@@ -213,3 +213,9 @@ def test_an_iterable_that_fails_half_way_writes_nothing(directory: Path) -> None
             queue.produce_many(pairs())
         assert queue.stats().records == 0
         assert queue.produce(b"k", b"v")[1] == 0
+
+
+def test_the_queue_tells_the_partition_of_a_key(tmp_path) -> None:
+    keys = [b"%d" % number for number in range(20)]
+    with embedded.open(tmp_path / "queue", partitions=5) as queue:
+        assert [queue.partition_of(key) for key in keys] == [queue.produce(key, b"")[0] for key in keys]

@@ -208,6 +208,12 @@ class Queue:
             return self._shield.run(self._produce, key, value)
         return self.produce_many([(key, value)], priority=priority, ttl=ttl)[0]
 
+    def partition_of(self, key: bytes) -> int:
+        """Return the partition that records with this key go to, for `consume(partitions=…)`."""
+        if not isinstance(key, bytes):
+            raise TypeError(f"key must be bytes, not {type(key).__name__}")
+        return partition_for(key, len(self._data))
+
     def _produce(self, key: bytes | None, value: bytes | None) -> tuple[int, int]:
         with self._tracked_call():
             check_record(key, value, self._config.record_bytes_max)
