@@ -1,4 +1,4 @@
-"""The HTTP server: uvicorn, with added limits on how long and how large a request's headers may be."""
+"""The HTTP server: uvicorn, with limits on a request's headers. It ignores offers to upgrade the protocol."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ import resource
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import chain
 from typing import Any, Final, Self
 
+import httptools
 import uvicorn
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
@@ -109,16 +111,40 @@ class _KeepAliveTimer:
             self._timer = None
 
 
+class _Parser(httptools.HttpRequestParser):
+    """A parser that keeps the bytes after the headers of a request that offers to upgrade the protocol.
+
+    httptools stops there and reports an empty body, and uvicorn drops the real one. Java's HttpClient makes
+    such an offer by default.
+    """
+
+    unparsed: bytes | None = None
+
+    def __init__(self, connection: _Connection) -> None:
+        super().__init__(connection)
+        self.set_dangerous_leniencies(lenient_data_after_close=True)  # as in uvicorn's own parser
+
+    def feed_data(self, data: Any) -> None:
+        try:
+            super().feed_data(data)
+        except httptools.HttpParserUpgrade as stop:
+            self.unparsed = data[stop.args[0] :]
+
+
 class _Connection(HttpToolsProtocol):
     """A connection that is closed if its next request is late, or its headers arrive too slowly."""
 
+    parser: _Parser
     _late: asyncio.TimerHandle | None = None
     """Closes the connection, unless the headers are complete by then."""
     _is_in_head = False
     """Whether the headers of a request have begun to arrive."""
-    _head_bytes = 0
+    _bytes_without_body = 0
+    """Bytes since the last read that began a request or had a piece of its body. The parser keeps them as an
+    incomplete header, or as trailers."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.parser = _Parser(self)
         self._joining = _CoalescingTransport(transport)  # type: ignore[arg-type]  # it is one of a socket
         self._waits, self._timers = _KeepAliveTimer(self.loop), self.loop
         self.loop = self._waits  # type: ignore[assignment]  # it has what uvicorn uses
@@ -131,28 +157,61 @@ class _Connection(HttpToolsProtocol):
         self._waits.end()
 
     def data_received(self, data: bytes) -> None:
+        self._bytes_without_body += len(data)
         super().data_received(data)
-        if not self._is_in_head:
-            return
-        if self._late is None:
+        while self.parser.unparsed is not None and not self.transport.is_closing():
+            self._parse_again_without_upgrade(self.parser.unparsed)
+        if self._is_in_head and self._late is None:
             self._late = self._timers.call_later(HEAD_SECONDS, self.transport.close)
-        self._head_bytes += len(data)
-        if self._head_bytes > HEAD_BYTES_MAX and not self.transport.is_closing():
-            self.send_400_response(f"The headers have more than {HEAD_BYTES_MAX} bytes.")
+        if self._is_head_too_large() and not self.transport.is_closing():
+            self.send_400_response("")
+
+    def _parse_again_without_upgrade(self, unparsed: bytes) -> None:
+        """Read the current request as if it offered no upgrade, which RFC 9110 allows in section 7.8."""
+        method, version = self.parser.get_method(), self.parser.get_http_version().encode()
+        lines = [b"%s: %s\r\n" % header for header in self.headers if header[0] != b"upgrade"]
+        if len(lines) == len(self.headers):  # the method CONNECT needs no such header
+            self.send_400_response("This is not a proxy.")
+            return
+        self.parser = _Parser(self)
+        super().data_received(
+            b"%s %s HTTP/%s\r\n%s\r\n%s" % (method, self.url, version, b"".join(lines), unparsed)
+        )
+
+    def _is_head_too_large(self) -> bool:
+        if self._bytes_without_body > HEAD_BYTES_MAX:
+            return True
+        if not self._is_in_head:
+            return False
+        separators = len(b": \r\n") * len(self.headers)
+        return len(self.url) + sum(map(len, chain.from_iterable(self.headers))) + separators > HEAD_BYTES_MAX
+
+    def send_400_response(self, msg: str) -> None:
+        too_large = f"The headers have more than {HEAD_BYTES_MAX} bytes."
+        super().send_400_response(too_large if self._is_head_too_large() else msg)
 
     def on_message_begin(self) -> None:
         self._cancel_header_timeout()
-        self._is_in_head, self._head_bytes = True, 0
+        self._is_in_head, self._bytes_without_body = True, 0
         super().on_message_begin()
 
     def on_headers_complete(self) -> None:
         self._cancel_header_timeout()
+        self._bytes_without_body = 0
+        if self._is_head_too_large():
+            raise ValueError("the headers are too large")  # the parser stops, and uvicorn answers 400
         self._is_in_head = False
-        super().on_headers_complete()
+        if not self.parser.should_upgrade():
+            super().on_headers_complete()
+
+    def on_body(self, body: bytes) -> None:
+        self._bytes_without_body = 0
+        super().on_body(body)
 
     def on_message_complete(self) -> None:
-        self.scope[WHOLE] = True  # type: ignore[typeddict-unknown-key]  # nothing else looks at it
-        super().on_message_complete()
+        if not self.parser.should_upgrade():
+            self.scope[WHOLE] = True  # type: ignore[typeddict-unknown-key]  # nothing else looks at it
+            super().on_message_complete()
 
     def on_response_complete(self) -> None:
         self._joining.flush()  # to HEAD there is no body
