@@ -22,6 +22,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from millpond.errors import InvalidRequest, MillpondError
 from millpond.tracing import continuing
+from millpond_gateway.http.bodies import Body, BodyBudget, media_type
 from millpond_gateway.http.callers import Callers
 from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, error_object, status_of
 from millpond_gateway.http.gateway import Gateways
@@ -29,10 +30,7 @@ from millpond_gateway.http.headers import header_of
 from millpond_gateway.http.openapi import describe
 from millpond_gateway.http.operations import Call, Operation
 from millpond_gateway.http.requests import (
-    Body,
-    BodyBudget,
     convert_parameters,
-    media_type,
     parse_json,
     parse_query,
 )

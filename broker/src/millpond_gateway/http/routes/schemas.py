@@ -23,10 +23,10 @@ from millpond.errors import (
     SchemaProtected,
     UnknownSchema,
 )
+from millpond_gateway.http.bodies import Body, BodyBudget
 from millpond_gateway.http.callers import Callers
 from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, status_of
 from millpond_gateway.http.gateway import Gateways
-from millpond_gateway.http.requests import Body, BodyBudget
 
 if TYPE_CHECKING:
     from millpond.admin import Admin
