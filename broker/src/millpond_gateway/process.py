@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 import millpond
 from millpond.errors import InvalidConfig
 from millpond_gateway.http.app import make_app
+from millpond_gateway.http.bodies import BodyBudget
 from millpond_gateway.http.callers import Callers
 from millpond_gateway.http.gateway import Gateway, Gateways
 from millpond_gateway.http.routes.schemas import make_schema_app
@@ -87,6 +88,7 @@ async def run(
     millpond.connect(bootstrap)  # only checks the settings
     async with AsyncExitStack() as stack:
         services = []
+        bodies = BodyBudget()
         for protocol, address, make in (("http", http, make_app), ("schemas", schemas, make_schema_app)):
             if address is None:
                 continue
@@ -96,7 +98,7 @@ async def run(
                 Gateways(lambda credential: Gateway(Cluster(bootstrap, delivery_s, credential)))
             )
             gateways.of(None)  # starts to connect before the first request arrives
-            server = Server(make(gateways, callers), certificate, key)
+            server = Server(make(gateways, callers, bodies), certificate, key)
             stops = gateways.drain, server.stop
             services.append(_Service(protocol, _address_of(listener), server.run_on(listener), stops))
         if mqtt is not None:

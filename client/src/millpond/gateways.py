@@ -29,6 +29,7 @@ from millpond._transport.gateways.transactions import (
     TransactionStatus,
 )
 from millpond._transport.gateways.writing import Acks, BatchWriter, Written
+from millpond._transport.producer.expiry import expiring
 from millpond._transport.sign_in import ScramExchange
 from millpond._transport.tls import ClientTls, tls_files
 from millpond.client import BOOTSTRAP_VARIABLE, Client
@@ -87,6 +88,7 @@ __all__ = [
     "delegated_transactions",
     "encode_batch",
     "epoch_ends",
+    "expiring",
     "find_topic",
     "group_delegate",
     "is_hole",

@@ -69,7 +69,7 @@ def test_messages_have_one_result_each_also_if_some_are_refused(gateway: Gateway
     assert answer.status == 404
     assert answer.error["code"] == "UNKNOWN_PARTITION"
     first, second, third = answer.json["results"]
-    assert first == {"partition": 1, "offset": 0, "timestamp": 5}
+    assert first == {"topic": topic, "partition": 1, "offset": 0, "timestamp": 5}
     assert second["error"]["outcome"] == "not_written"
     assert third["offset"] == 1
     found = gateway.ok("GET", f"/v1/topics/{topic}/partitions/1/messages?limit=1&offset=1")
@@ -147,7 +147,7 @@ BAD_BODIES = [
     (b'{"topic": "t", "value": "\xff"}', "UTF-8"),
     (b'{"topic": "t", "value": {"base64": "?"}}', "base64"),
     (b'{"topic": 17, "value": "x"}', "topic: Expected `str`"),
-    (b'{"topic": "t", "value": ' + b"[" * 100_000 + b"]" * 100_000 + b"}", "recursion"),
+    (b'{"topic": "t", "value": ' + b"[" * 100_000 + b"]" * 100_000 + b"}", "levels deep"),
 ]
 
 
@@ -182,9 +182,9 @@ def test_other_bad_requests_say_what_is_wrong(gateway: Gateway):
         ("GET", "/v1/topics/absent", None, {}, 404, "absent"),
         ("POST", "/v1/topics", {"name": topic}, {}, 409, topic),
         ("POST", "/v1/topics", {"name": "a b"}, {}, 400, "a b"),
-        ("POST", to, b"x", {"Content-Encoding": "gzip"}, 415, "gzip"),
+        ("POST", to, b"x", {"Content-Encoding": "br"}, 415, "gzip"),
         ("POST", to, b"{}", {"Content-Type": "application/json; charset=latin-1"}, 415, "latin-1"),
-        ("POST", to, b'{"value": 1}', {"Content-Type": "application/x-www-form-urlencoded"}, 415, "JSON"),
+        ("POST", to, b'{"value": 1', {"Content-Type": "application/x-www-form-urlencoded"}, 400, "JSON"),
         ("POST", to, b"x", {"Sec-Fetch-Site": "cross-site"}, 403, "another site"),
         ("POST", to, b"x", {"Origin": "http://evil.example"}, 403, "another site"),
         ("GET", read, None, {"Host": "evil.example:7075"}, 403, "--allow-host"),

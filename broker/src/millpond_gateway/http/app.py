@@ -22,18 +22,14 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from millpond.errors import InvalidRequest, MillpondError
 from millpond.tracing import continuing
-from millpond_gateway.http.bodies import Body, BodyBudget, media_type
+from millpond_gateway.http.bodies import Body, BodyBudget
 from millpond_gateway.http.callers import Callers
 from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, error_object, status_of
 from millpond_gateway.http.gateway import Gateways
 from millpond_gateway.http.headers import header_of
 from millpond_gateway.http.openapi import describe
-from millpond_gateway.http.operations import Call, Operation
-from millpond_gateway.http.requests import (
-    convert_parameters,
-    parse_json,
-    parse_query,
-)
+from millpond_gateway.http.operations import Call, Operation, TopicName
+from millpond_gateway.http.requests import convert_parameters, parse_request
 from millpond_gateway.http.routes import (
     consuming,
     groups,
@@ -64,9 +60,6 @@ PAGE_HEADERS: Final = {
     "X-Content-Type-Options": "nosniff",
     "Cache-Control": "no-cache",
 }
-FORM: Final = "application/x-www-form-urlencoded"
-"""The content type that curl and others send by default."""
-
 
 Endpoint = Callable[[Request], Awaitable[Response]]
 
@@ -98,10 +91,6 @@ GROUPS: Final = "/v1/groups/"
 """Paths below this are routed before they are decoded, since a group's name may have slashes."""
 
 
-class _NoParameters(msgspec.Struct, forbid_unknown_fields=True):
-    """The query type of operations that have no parameters."""
-
-
 class _DirectDispatch:
     """Calls the endpoint directly for paths without parameters, since Starlette's middleware and routing take
     longer than such an endpoint. All other requests go to Starlette.
@@ -128,12 +117,11 @@ class _DirectDispatch:
         await answer(scope, receive, send)
 
 
-def make_app(gateways: Gateways, callers: Callers) -> ASGIApp:
+def make_app(gateways: Gateways, callers: Callers, bodies: BodyBudget) -> ASGIApp:
     """Return the application. It works for as long as the pool is open."""
     by_path: dict[str, dict[str, Operation]] = {}
     for operation in OPERATIONS:
         by_path.setdefault(operation.path, {})[operation.method] = operation
-    bodies = BodyBudget()
     endpoints = {
         path: _make_endpoint(gateways, callers, bodies, methods) for path, methods in by_path.items()
     }
@@ -148,7 +136,7 @@ def make_app(gateways: Gateways, callers: Callers) -> ASGIApp:
         if "{" not in path
     }
     description = encode(describe(OPERATIONS))
-    schemas = SchemaRoutes(gateways, callers, "/schemas").answer
+    schemas = SchemaRoutes(gateways, callers, bodies, "/schemas").answer
 
     async def openapi(_request: Request) -> Response:
         return Response(description, media_type="application/json")
@@ -192,7 +180,7 @@ def _make_endpoint(
             callers.check(request)
             path = convert_parameters(request.path_params, paths[method]) if request.path_params else None
             with gateways.of(callers.token_of(request)) as gateway, Body(bodies) as source:
-                query, body = await _parse_request(operation, request, source)
+                query, body = await parse_request(operation, request, source)
                 call = Call(request, path, query, body)
                 if (parent := header_of(request, b"traceparent")) is None:
                     answer = await operation.run(gateway, call)
@@ -201,6 +189,8 @@ def _make_endpoint(
                         answer = await operation.run(gateway, call)
         except (MillpondError, Refusal) as error:
             return error_response(error)
+        except (ValueError, OverflowError) as error:  # this is how the SDK refuses an argument
+            return error_response(InvalidRequest(reason=str(error)))
         except ClientDisconnect:  # half a body; there is nobody left to tell
             return Response(status_code=400)
         if isinstance(answer, Response):
@@ -216,28 +206,8 @@ def _path_type(operation: Operation) -> type[Any]:
     if operation.path_types is not None:
         kind: type[Any] = operation.path_types
         return kind
-    return msgspec.defstruct("Path", [(name, str) for name in re.findall(r"{(\w+)}", operation.path)])
-
-
-async def _parse_request(operation: Operation, request: Request, source: Body) -> tuple[Any, Any]:
-    """Return a request's query parameters and body, parsed into the operation's types."""
-    query = parse_query(request, operation.query or _NoParameters)
-    if operation.body is None:
-        return query, None
-    kind = media_type(request)
-    body = await source.read(request)
-    if not body and operation.is_body_optional:
-        body = b"{}"
-    if not operation.takes_bytes:
-        return query, await parse_json(body, operation.body, operation.plain_body)
-    if kind == FORM and body.lstrip()[:1] in (b"{", b"["):
-        what = "to send JSON, set Content-Type: application/json; for bytes, application/octet-stream"
-        raise Refusal(415, "UNSUPPORTED_TYPE", what)
-    if kind != "application/json":
-        return query, body
-    if request.query_params:
-        raise InvalidRequest(reason="with JSON, key, partition and timestamp are fields of the message")
-    return query, await parse_json(body, operation.body, operation.plain_body)
+    names = re.findall(r"{(\w+)}", operation.path)
+    return msgspec.defstruct("Path", [(name, TopicName if name == "topic" else str) for name in names])
 
 
 def error_response(error: MillpondError | Refusal) -> Response:

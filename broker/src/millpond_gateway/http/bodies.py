@@ -1,52 +1,84 @@
-"""Reads request bodies within their limits."""
+"""Reads and decompresses request bodies, within limits for each body and for all of them together."""
 
 from __future__ import annotations
 
 import asyncio
 import re
+import zlib
+from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
 from contextlib import AbstractContextManager
 from typing import Final
 
 from starlette.requests import ClientDisconnect, Request
 
-from millpond.errors import RecordTooLarge
+from millpond.errors import InvalidRequest, RecordTooLarge
 from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.headers import header_of
+from millpond_gateway.http.json_limits import count_items
 from millpond_gateway.http.server import WHOLE
 
 BODY_BYTES_MAX: Final = 16 << 20
+"""The limit for a body as it arrives, and again after decompression."""
 BODY_SECONDS: Final = 30.0
-"""How long a body may take to arrive."""
-BODIES_BYTES_MAX: Final = 256 << 20
+"""How long a body may take to arrive, and how long it then waits for memory to be parsed in."""
+BODIES_BYTES_MAX: Final = 128 << 20
 """The limit for the bodies of all unanswered requests together."""
+PARSED_BYTES_MAX: Final = 192 << 20
+"""The limit for the estimated memory of all parsed bodies, and of what is made from them."""
+SHARE_BYTES_MAX: Final = 144 << 20
+"""No request counts for more than this, so small requests go on beside the largest."""
+BYTES_PER_BYTE: Final = 6
+"""A text takes up to four bytes for each character, and is encoded again."""
+BYTES_PER_ITEM: Final = 400
+GZIP_MEMBERS_MAX: Final = 10_000
+"""How many gzip files may be joined in one body. Each takes time, even if it is empty."""
+GZIP_STEP_BYTES: Final = 4096
+"""This many bytes decompress to about 4 MiB at most."""
 
 
 class BodyBudget:
-    """Counts the bytes of all bodies, from their arrival until their requests are answered."""
+    """Counts the memory of all bodies, from their arrival until their requests are answered."""
 
     def __init__(self) -> None:
         self.bytes = 0
+        self.parsed_bytes = 0
+        self.freed: Final = asyncio.Event()
 
 
 class Body(AbstractContextManager["Body"]):
-    """Reads the body of a request. Enter it for as long as the body is needed."""
+    """The body of a request. Enter it for as long as the body, or what is parsed from it, is needed."""
 
     def __init__(self, bodies: BodyBudget) -> None:
         self._bodies = bodies
-        self.size = 0
+        self._bytes = 0
+        self._parsed_bytes = 0
+        self.data = b""
 
     def __exit__(self, *_: object) -> None:
-        self._bodies.bytes -= self.size
+        self._bodies.bytes -= self._bytes
+        self._bodies.parsed_bytes -= self._parsed_bytes
+        self._bodies.freed.set()
 
-    async def read(self, request: Request) -> bytes:
-        """Return the whole body. Raises RecordTooLarge and Refusal."""
-        encoding = header_of(request, b"content-encoding") or "identity"
-        if encoding.lower() != "identity":
-            what = f"a body with Content-Encoding {encoding} is not supported"
-            raise Refusal(415, "UNSUPPORTED_ENCODING", what)
-        length = header_of(request, b"content-length")
-        if length is not None and int(length) > BODY_BYTES_MAX:  # uvicorn refuses what is not a number
-            raise RecordTooLarge(size_bytes=int(length), limit_bytes=BODY_BYTES_MAX)
+    async def read(self, request: Request) -> None:
+        """Read the whole body into `data`, decompressed. Raises MillpondError and Refusal."""
+        length, transfer = header_of(request, b"content-length"), header_of(request, b"transfer-encoding")
+        if length is None and transfer is None:
+            return
+        if transfer is not None and transfer.lower() != "chunked":
+            raise Refusal(415, "UNSUPPORTED_ENCODING", f"Transfer-Encoding {transfer} is not supported")
+        encoding = (header_of(request, b"content-encoding") or "identity").lower()
+        if encoding not in ("identity", "gzip", "x-gzip"):
+            raise Refusal(
+                415, "UNSUPPORTED_ENCODING", f"Content-Encoding {encoding} is not supported; gzip is"
+            )
+        size = int(length.lstrip("0") or 0) if length else 0  # the parser refuses what is not a number
+        if size > BODY_BYTES_MAX:
+            raise RecordTooLarge(size_bytes=size, limit_bytes=BODY_BYTES_MAX)
+        self.data = await self._receive(request)
+        if encoding != "identity" and self.data:
+            self.data = self._decompress(self.data)
+
+    async def _receive(self, request: Request) -> bytes:
         if WHOLE in request.scope:
             message = await request.receive()
             if message["type"] != "http.request":
@@ -54,23 +86,74 @@ class Body(AbstractContextManager["Body"]):
             whole: bytes = message["body"]
             self._count_bytes(whole)
             return whole
-        pieces: list[bytes] = []
+        found = bytearray()
         try:
             async with asyncio.timeout(BODY_SECONDS):
                 async for piece in request.stream():
                     self._count_bytes(piece)
-                    pieces.append(piece)
+                    found += piece
         except TimeoutError:
             raise Refusal(408, "BODY_TIMEOUT", f"the body did not arrive within {BODY_SECONDS:g} s") from None
-        return b"".join(pieces)
+        return bytes(found)
+
+    def _decompress(self, packed: bytes) -> bytes:
+        self._bodies.bytes -= self._bytes  # the result takes its place
+        self._bytes = 0
+        found, position = bytearray(), 0
+        for _ in range(GZIP_MEMBERS_MAX):
+            member = zlib.decompressobj(16 + zlib.MAX_WBITS)
+            while not member.eof:
+                step = packed[position : position + GZIP_STEP_BYTES]
+                if not step:
+                    raise InvalidRequest(reason="the gzip of the body is truncated")
+                try:
+                    piece = member.decompress(step)
+                except zlib.error as error:
+                    raise InvalidRequest(reason=f"the body is not gzip: {error}") from None
+                self._count_bytes(piece)
+                found += piece
+                position += len(step) - len(member.unused_data)
+            if position == len(packed):
+                return bytes(found)
+        raise Refusal(413, "REQUEST_TOO_LARGE", f"the body joins more than {GZIP_MEMBERS_MAX:,} gzip files")
 
     def _count_bytes(self, piece: bytes) -> None:
-        self.size += len(piece)
+        self._bytes += len(piece)
         self._bodies.bytes += len(piece)
-        if self.size > BODY_BYTES_MAX:
-            raise RecordTooLarge(size_bytes=self.size, limit_bytes=BODY_BYTES_MAX)
+        if self._bytes > BODY_BYTES_MAX:
+            raise RecordTooLarge(size_bytes=self._bytes, limit_bytes=BODY_BYTES_MAX)
         if self._bodies.bytes > BODIES_BYTES_MAX:
-            raise Refusal(503, "TOO_BUSY", "too many large bodies arrived at the same time")
+            raise _too_busy()
+
+    async def as_json(self) -> bytes:
+        """Return the body without a byte order mark, once there is memory to parse it as JSON.
+
+        Raises InvalidRequest and Refusal beyond the limits of JSON.
+        """
+        if self.data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
+            raise Refusal(
+                415, "UNSUPPORTED_ENCODING", "the body has the byte order mark of UTF-16; send UTF-8"
+            )
+        self.data = self.data.removeprefix(BOM_UTF8)
+        needed = min(
+            BYTES_PER_BYTE * len(self.data) + BYTES_PER_ITEM * count_items(self.data), SHARE_BYTES_MAX
+        )
+        bodies = self._bodies
+        if bodies.parsed_bytes + needed > PARSED_BYTES_MAX:
+            try:
+                async with asyncio.timeout(BODY_SECONDS):
+                    while bodies.parsed_bytes + needed > PARSED_BYTES_MAX:
+                        bodies.freed.clear()
+                        await bodies.freed.wait()
+            except TimeoutError:
+                raise _too_busy() from None
+        self._parsed_bytes += needed
+        bodies.parsed_bytes += needed
+        return self.data
+
+
+def _too_busy() -> Refusal:
+    return Refusal(503, "TOO_BUSY", "too many large bodies arrived at the same time")
 
 
 def media_type(request: Request) -> str:

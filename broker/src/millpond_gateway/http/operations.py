@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NamedTuple
 
 import msgspec
@@ -18,7 +19,14 @@ if TYPE_CHECKING:
 Count = Annotated[int, msgspec.Meta(ge=1, le=10_000)]
 Offset = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 Partition = Annotated[int, msgspec.Meta(ge=0, le=(1 << 31) - 1)]
-Timestamp = Annotated[int, msgspec.Meta(ge=0, le=(1 << 47) - 1, description="Milliseconds since 1970 UTC.")]
+TIME_MS_MAX: Final = (1 << 47) - 1
+Time = (
+    Annotated[int, msgspec.Meta(ge=0, le=TIME_MS_MAX, description="Milliseconds since 1970 UTC.")]
+    | Annotated[
+        str, msgspec.Meta(description="ISO 8601, with a time zone.", examples=["2027-01-31T09:00:00Z"])
+    ]
+)
+"""`milliseconds_of` converts it."""
 
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
 Priority = Literal["critical", "high", "normal", "low", "background"]
@@ -27,11 +35,35 @@ GroupName = Annotated[str, msgspec.Meta(max_length=249, examples=["mailer"])]
 TopicName = Annotated[str, msgspec.Meta(max_length=249, examples=["orders"])]
 
 
-def check_milliseconds(**times: int | None) -> None:
-    """Raise ValueError for a time that looks like seconds: as milliseconds it would be in 1970."""
-    for name, time in times.items():
-        if time is not None and 10**9 <= time < 10**10:
-            raise ValueError(f"{name}={time} looks like seconds; use milliseconds")
+EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+def milliseconds_of(time: int | str | None, name: str) -> int | None:
+    """Convert the `Time` in the field `name` to milliseconds since 1970. Raises InvalidRequest."""
+    if isinstance(time, str):
+        time = int(time) if time.isdecimal() and len(time) < 30 else _parse_iso_time(time, name)
+    if time is not None and 10**9 <= time < 10**10:  # as milliseconds, this would be in 1970
+        raise InvalidRequest(reason=f"{name}={time} looks like seconds; use milliseconds")
+    if time is not None and not 0 <= time <= TIME_MS_MAX:
+        raise InvalidRequest(reason=f"{name}: must be from 0 to {TIME_MS_MAX} milliseconds since 1970")
+    return time
+
+
+def datetime_of(time: int | str, name: str) -> datetime:
+    """Convert the `Time` in the field `name` to a datetime. Raises InvalidRequest."""
+    return EPOCH + timedelta(milliseconds=milliseconds_of(time, name) or 0)
+
+
+def _parse_iso_time(text: str, name: str) -> int:
+    date_end = len("2027-01-31T")
+    try:  # in a query string, the + of a time zone arrives as a space
+        found = datetime.fromisoformat(text[:date_end] + text[date_end:].replace(" ", "+").upper())
+    except ValueError:
+        what = "must be milliseconds since 1970, or a time such as 2027-01-31T09:00:00Z"
+        raise InvalidRequest(reason=f"{name}: {what}") from None
+    if found.tzinfo is None:
+        raise InvalidRequest(reason=f"{name}: {text!r} has no time zone; add Z for UTC, or one like +01:00")
+    return (found - EPOCH) // timedelta(milliseconds=1)
 
 
 KEY_CHARACTERS_MAX: Final = 200
@@ -68,11 +100,9 @@ class Operation:
     answer: Any = None
     query: type[msgspec.Struct] | None = None
     body: Any = None
-    plain_body: Any = None
-    """A narrower type for most bodies, which is read much faster."""
     is_body_optional: bool = False
     takes_bytes: bool = False
-    """Whether a body that is not JSON is accepted, as the value of a message."""
+    """Whether a body need not be JSON. `run` then gets the `Body`, and parses it itself."""
     takes_key: bool = False
     """Whether a request may have the header Idempotency-Key."""
     status: int = 200

@@ -1,4 +1,4 @@
-"""Parses JSON and query parameters into typed values."""
+"""Parses a request's JSON and query parameters into typed values. An option may stand in either."""
 
 from __future__ import annotations
 
@@ -9,12 +9,15 @@ from collections.abc import Mapping
 from functools import lru_cache
 from itertools import repeat
 from operator import attrgetter, is_not
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeVar, cast, get_args
+from urllib.parse import parse_qsl
 
 import msgspec
 from starlette.requests import Request
 
 from millpond.errors import InvalidRequest
+from millpond_gateway.http.bodies import Body, media_type
+from millpond_gateway.http.operations import Operation
 
 T = TypeVar("T")
 
@@ -26,6 +29,63 @@ _ESCAPED_LETTER: Final = re.compile(rb"\\u00[67]")
 """A name may be written with escapes. Encoders do that with other characters only."""
 
 
+async def parse_request(operation: Operation, request: Request, body: Body) -> tuple[Any, Any]:
+    """Return a request as its operation's types `query` and `body`. Raises MillpondError and Refusal."""
+    parameters = parameters_of(request)
+    await body.read(request)
+    if operation.takes_bytes:
+        return _parse_query(parameters, operation.query), body
+    text = b""
+    if body.data:
+        media_type(request)  # only its charset matters
+        text = await body.as_json()
+    if text.strip() in (b"", b"null"):
+        if operation.body is None:
+            return _parse_query(parameters, operation.query), None
+        if parameters or operation.is_body_optional:
+            text = b"{}"
+    if operation.body is not None and operation.query is None and not parameters:
+        return None, await parse_json(text, operation.body)
+    return await _parse_together(operation, parameters, text)
+
+
+async def _parse_together(operation: Operation, parameters: dict[str, str], text: bytes) -> tuple[Any, Any]:
+    """Pool the parameters and the fields of the body, and give each to the type that declares it."""
+    of_query = _field_types(operation.query)
+    types = {**_field_types(operation.body), **of_query}
+    if unknown := [name for name in parameters if name not in types]:
+        raise InvalidRequest(reason=f"unknown parameter `{unknown[0]}`")
+    fields: dict[str, Any] = await parse_json(text, dict[str, msgspec.Raw])
+    for name, given in parameters.items():
+        if name in fields:
+            raise InvalidRequest(reason=f"{name!r} is given twice, in the query and in the body")
+        takes_any_json = msgspec.Raw in get_args(types[name])
+        try:
+            fields[name] = given if takes_any_json else msgspec.convert(given, types[name], strict=False)
+        except (ValueError, OverflowError) as error:
+            raise InvalidRequest(reason=f"{name}: {error}") from None
+
+    def parse(chosen: dict[str, Any], kind: Any) -> Any:
+        return decode_json(msgspec.json.encode(chosen), kind or _NoParameters)
+
+    if operation.body is None:
+        return parse(fields, operation.query), None
+    query = {name: fields.pop(name) for name in of_query if name in fields}
+    return parse(query, operation.query), parse(fields, operation.body)
+
+
+class _NoParameters(msgspec.Struct, forbid_unknown_fields=True):
+    """The query type of operations that have no parameters."""
+
+
+@lru_cache(maxsize=256)
+def _field_types(kind: Any) -> Mapping[str, Any]:
+    """Return the type of each field of a struct. Other types have no fields."""
+    if not (isinstance(kind, type) and issubclass(kind, msgspec.Struct)):
+        return {}
+    return {field.encode_name: field.type for field in msgspec.structs.fields(kind)}
+
+
 @lru_cache(maxsize=256)
 def _decoder(kind: Any) -> msgspec.json.Decoder[Any]:
     return msgspec.json.Decoder(kind)
@@ -34,23 +94,17 @@ def _decoder(kind: Any) -> msgspec.json.Decoder[Any]:
 async def parse_json(body: bytes, kind: Any, plain: Any = None) -> Any:
     """Return the JSON of a body as that type, or as the narrower type `plain` if that is possible.
 
-    Raises InvalidRequest, which names the field.
+    `body` comes from `Body.as_json`, which checks its limits. Raises InvalidRequest, which names the field.
     """
     if plain is not None:
         try:
             value = _decoder(plain).decode(body)
-        except (ValueError, RecursionError):
+        except ValueError:
             pass  # what is wrong with it is found below
         else:
             if _surely_repeats_no_field(body, value):
                 return value
-    try:
-        value = _decoder(kind).decode(body)
-    except msgspec.ValidationError as error:
-        raise InvalidRequest(reason=_readable_error(error)) from None
-    except (ValueError, RecursionError) as error:
-        what = "the body is empty" if not body.strip() else f"the body is not JSON: {error}"
-        raise InvalidRequest(reason=what) from None
+    value = decode_json(body, kind)
     if not _surely_repeats_no_field(body, value):
         if len(body) < LONG_BYTES:
             _refuse_repeated_fields(body)
@@ -59,16 +113,35 @@ async def parse_json(body: bytes, kind: Any, plain: Any = None) -> Any:
     return value
 
 
-def parse_query(request: Request, kind: type[T]) -> T:
-    """Parse the query string into `kind`. Raises InvalidRequest, which names the parameter."""
-    if not request.scope["query_string"]:
-        return cast(T, _default_query(cast(Any, kind)))
+def decode_json(body: bytes, kind: Any) -> Any:
+    """Like `parse_json`, without the check for repeated fields."""
+    try:
+        return _decoder(kind).decode(body)
+    except msgspec.ValidationError as error:
+        raise InvalidRequest(reason=_readable_error(error)) from None
+    except ValueError as error:
+        what = "the body is empty" if not body.strip() else f"the body is not JSON: {error}"
+        raise InvalidRequest(reason=what) from None
+
+
+def parameters_of(request: Request) -> dict[str, str]:
+    """Return the parameters of the query string. Raises InvalidRequest."""
     found: dict[str, str] = {}
-    for name, text in request.query_params.multi_items():
-        if name in found:
-            raise InvalidRequest(reason=f"parameter {name!r} is given twice")
-        found[name] = text
-    return convert_parameters(found, kind)
+    if query := request.scope["query_string"]:
+        try:
+            pairs = parse_qsl(query.decode(), keep_blank_values=True, errors="strict")
+        except UnicodeDecodeError:
+            raise InvalidRequest(reason="the query string is not UTF-8") from None
+        for name, text in pairs:
+            if name in found:
+                raise InvalidRequest(reason=f"parameter {name!r} is given twice")
+            found[name] = text
+    return found
+
+
+def _parse_query(parameters: Mapping[str, str], kind: Any) -> Any:
+    kind = kind or _NoParameters
+    return convert_parameters(parameters, kind) if parameters else _default_query(kind)
 
 
 @lru_cache(maxsize=256)
@@ -118,46 +191,35 @@ def _quoted_field_names(kind: Any) -> tuple[tuple[str, bytes], ...]:
     return tuple((name, b'"%s"' % name.encode()) for name in kind.__struct_fields__)
 
 
-class _ObjectWithRepeatedField(dict[str, Any]):
-    """A JSON object in which the field `name` occurs twice."""
+class _Repeated(NamedTuple):
+    """Stands for a JSON object in or below which the field `name` occurs twice."""
 
-    name = ""
+    name: str
 
 
 def _refuse_repeated_fields(body: bytes) -> None:
     """Raise InvalidRequest if the JSON repeats a field anywhere outside a message's value."""
-    found = False
-
-    def object_of(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        nonlocal found
-        made = dict(pairs)
-        if len(made) == len(pairs):
-            return made
-        found = True
-        repeated = _ObjectWithRepeatedField(made)
-        seen: set[str] = set()
-        for name, _ in pairs:
-            if name in seen:
-                repeated.name = name
-                break
-            seen.add(name)
-        return repeated
-
     try:
-        whole = json.loads(body, object_pairs_hook=object_of, parse_int=str, parse_float=str)
-    except (ValueError, RecursionError) as error:
+        whole = json.loads(body, object_pairs_hook=_repeated_in_object, parse_int=len, parse_float=len)
+    except ValueError as error:
         raise InvalidRequest(reason=f"the body is not JSON: {error}") from None
-    if found and (name := _find_repeated_field(whole)) is not None:
-        raise InvalidRequest(reason=f"field {name!r} is given twice")
+    if (found := _repeated_in(whole)) is not None:
+        raise InvalidRequest(reason=f"field {found.name!r} is given twice")
 
 
-def _find_repeated_field(value: object) -> str | None:
-    if isinstance(value, _ObjectWithRepeatedField):
-        return value.name
-    if isinstance(value, dict):
-        parts = [part for name, part in value.items() if name != "value"]
-    elif isinstance(value, list):
-        parts = value
-    else:
-        return None
-    return next((name for part in parts if (name := _find_repeated_field(part)) is not None), None)
+def _repeated_in_object(pairs: list[tuple[str, Any]]) -> _Repeated | None:
+    """Replace an object while it is parsed, so that it takes no memory."""
+    seen: set[str] = set()
+    for name, part in pairs:
+        if name in seen:
+            return _Repeated(name)
+        seen.add(name)
+        if name != "value" and (found := _repeated_in(part)) is not None:
+            return found
+    return None
+
+
+def _repeated_in(part: object) -> _Repeated | None:
+    if isinstance(part, list):
+        return next(filter(None, map(_repeated_in, part)), None)
+    return part if isinstance(part, _Repeated) else None

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
-from collections.abc import Sequence
-from itertools import repeat
+import uuid
+from collections.abc import Mapping, Sequence
+from itertools import chain, repeat
 from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
@@ -18,9 +20,13 @@ from millpond.errors import (
     RecordTooLarge,
     UnknownTopic,
 )
+from millpond.gateways import find_topic
 from millpond_gateway.http.errors import error_object
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Priority
+
+CALLS_MAX: Final = 256
+"""How many calls of the SDK one request makes at a time."""
 
 
 class Result(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -29,6 +35,9 @@ class Result(msgspec.Struct, kw_only=True, omit_defaults=True):
     For a message that is sent later, its id, and when it is due.
     """
 
+    topic: Annotated[
+        str | None, msgspec.Meta(description="Each priority other than normal has a topic of its own.")
+    ] = None
     partition: int | None = None
     offset: int | None = None
     timestamp: Annotated[
@@ -57,7 +66,7 @@ class SendOptions(NamedTuple):
 
     partition: int | None = None
     priority: Priority | None = None
-    ttl: float | None = None
+    """None stands for normal, too."""
 
 
 class RequestSender:
@@ -73,7 +82,60 @@ class RequestSender:
         self.results: list[Result] = [_PENDING] * len(columns.values)
         self.errors: list[MillpondError] = []
 
-    async def schedule(self, index: int, message: Any) -> None:
+    async def send_all(self, ways: dict[SendOptions, Sequence[int]], later: Mapping[int, Any]) -> None:
+        """Send the messages with the indexes in `ways`, and schedule those in `later`. Messages for the same
+        partition keep their order.
+        """
+        try:
+            for priority in dict.fromkeys(way.priority for way in ways):
+                if self._could_overtake(ways, priority):
+                    await self._choose_partitions(ways, priority)
+        except MillpondError as error:
+            self._record_errors(dict.fromkeys(range(len(self.results)), error))
+            return
+        calls = chain(
+            (self._send(way, indexes, number) for number, (way, indexes) in enumerate(ways.items())),
+            (self._schedule(index, message) for index, message in later.items()),
+        )
+
+        async def make_calls() -> None:
+            for call in calls:
+                await call
+
+        if (count := len(ways) + len(later)) == 1:
+            await make_calls()
+            return
+        async with asyncio.TaskGroup() as tasks:
+            for _ in range(min(count, CALLS_MAX)):
+                tasks.create_task(make_calls())
+
+    def _could_overtake(self, ways: Mapping[SendOptions, Sequence[int]], priority: Priority | None) -> bool:
+        """Whether messages that name no partition could reach one in different batches, out of order."""
+        unplaced, keys = ways.get(SendOptions(None, priority)), self._columns.keys
+        if unplaced is None:
+            return False
+        if any(way.priority == priority and way.partition is not None for way in ways):
+            return True
+        if keys is None or self._key is not None:  # the SDK then has one partition for those without a key
+            return False
+        return None in keys and 0 < sum(keys[index] is None for index in unplaced) < len(unplaced)
+
+    async def _choose_partitions(
+        self, ways: dict[SendOptions, Sequence[int]], priority: Priority | None
+    ) -> None:
+        """Move the messages that name no partition to the call for their partition."""
+        topic = await find_topic(await self._gateway.cluster.client(), self._topic)
+        keys = self._columns.keys
+        anywhere = topic.partition_for((self._key or uuid.uuid4().hex).encode())  # the same at a repeat
+        moved: dict[SendOptions, list[int]] = {}
+        for index in ways.pop(SendOptions(None, priority)):
+            key = None if keys is None else keys[index]
+            partition = anywhere if key is None else topic.partition_for(key)
+            moved.setdefault(SendOptions(partition, priority), []).append(index)
+        for way, indexes in moved.items():
+            ways[way] = sorted([*ways.get(way, ()), *indexes])
+
+    async def _schedule(self, index: int, message: Any) -> None:
         """Schedule one message for later delivery."""
         values, keys, headers, _ = self._columns
         try:
@@ -97,9 +159,10 @@ class RequestSender:
         except ValueError as error:  # such as an id that is empty
             self._record_errors({index: InvalidRequest(reason=str(error))})
         else:
-            self.results[index] = Result(id=made.id, at=round(1000 * made.at.timestamp()))
+            topic = producer.topic(self._topic, priority=message.priority).name
+            self.results[index] = Result(topic=topic, id=made.id, at=round(1000 * made.at.timestamp()))
 
-    async def send(self, way: SendOptions, indexes: Sequence[int], number: int = 0) -> None:
+    async def _send(self, way: SendOptions, indexes: Sequence[int], number: int) -> None:
         """Send the messages with these indexes. `number` tells several calls for one request apart."""
 
         def select_rows(column: list[Any] | None) -> list[Any] | None:
@@ -139,7 +202,7 @@ class RequestSender:
             )
             self._record_errors(dict.fromkeys(large or indexes, error))
             if 0 < len(large) < len(indexes):
-                await self.send(way, sorted(set(indexes).difference(large)), number)
+                await self._send(way, sorted(set(indexes).difference(large)), number)
         except ValueError as error:
             self._record_errors(dict.fromkeys(indexes, InvalidRequest(reason=str(error))))
         if sent is not None:
@@ -148,7 +211,7 @@ class RequestSender:
     def _record_results(self, sent: SendResult, indexes: Sequence[int]) -> None:
         times = sent.timestamps if self._key is None else repeat(None)
         found = [
-            Result(partition=where, offset=offset, timestamp=timestamp)
+            Result(topic=sent.topic, partition=where, offset=offset, timestamp=timestamp)
             for where, offset, timestamp in zip(sent.partitions, sent.offsets, times, strict=False)
         ]
         if len(found) == len(self.results) and not self.errors:
@@ -170,8 +233,11 @@ class RequestSender:
 
     def _record_errors(self, reasons: dict[int, MillpondError]) -> None:
         self.errors += reasons.values()
+        shared: dict[int, Result] = {}  # most often, one error concerns many messages
         for index, reason in reasons.items():
-            self.results[index] = Result(error=error_object(reason))
+            if id(reason) not in shared:
+                shared[id(reason)] = Result(error=error_object(reason))
+            self.results[index] = shared[id(reason)]
 
 
 async def send_one(

@@ -24,6 +24,14 @@ Text = Annotated[
     str | dict[str, str] | None,
     msgspec.Meta(description='Text, or other bytes as {"base64": "…"}.', examples=["customer-7"]),
 ]
+Key = Annotated[
+    str | int | float | dict[str, str] | None,
+    msgspec.Meta(
+        description='Text, a number, which is stored as text, or other bytes as {"base64": "…"}.',
+        examples=["customer-7"],
+    ),
+]
+"""A key, or the value of a header, as callers send it."""
 
 
 class Message(msgspec.Struct, kw_only=True):
@@ -103,17 +111,19 @@ def value_of(raw: msgspec.Raw, where: str = "value") -> tuple[bytes | None, bool
 
 
 def bytes_of(text: object, where: str) -> bytes | None:
-    """Convert a key or header value from text or {"base64": …} to bytes. Raises InvalidRequest."""
+    """Convert a key or header value from text, a number or {"base64": …} to bytes. Raises InvalidRequest."""
     if text is None:
         return None
     if isinstance(text, str):
         return _encode_utf8(text, where)
+    if isinstance(text, int | float):
+        return str(text).encode()
     if isinstance(text, dict) and text.keys() == {"base64"} and isinstance(text["base64"], str):
         try:
             return base64.b64decode(text["base64"], validate=True)
         except (binascii.Error, ValueError):
             raise InvalidRequest(reason=f"{where}: the base64 is not valid") from None
-    raise InvalidRequest(reason=f'{where}: must be text, {{"base64": "…"}} or null')
+    raise InvalidRequest(reason=f'{where}: must be text, a number, {{"base64": "…"}} or null')
 
 
 def utf8_column(texts: list[Any], where: str) -> list[bytes | None]:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from datetime import UTC, datetime
-from typing import Annotated, get_args
+from datetime import datetime
+from typing import Annotated, Final, get_args
 
 import msgspec
 
@@ -18,11 +18,18 @@ from millpond_gateway.http.operations import (
     Operation,
     Partition,
     Priority,
-    Timestamp,
+    Time,
     TopicName,
     Wait,
+    datetime_of,
 )
 from millpond_gateway.http.values import Message, message_of
+
+BUILT_IN_TOPICS: Final = frozenset(
+    "kafka.gateways kafka.refusals kafka.transactions millpond.replies millpond.traces"
+    " mqtt.live mqtt.messages mqtt.queues mqtt.retained mqtt.sessions".split()
+)
+"""The topics that gateways and the SDK create for themselves."""
 
 
 class Consume(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -39,7 +46,7 @@ class Read(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """Where to begin: at an offset, a time, or by default with the oldest message."""
 
     offset: Offset | None = None
-    timestamp: Timestamp | None = None
+    timestamp: Time | None = None
     limit: Count = 100
     wait: Wait = 0
 
@@ -78,7 +85,7 @@ async def consume(gateway: Gateway, call: Call) -> Messages:
 
 
 def _main_topic_names(topics: Iterable[str]) -> list[str]:
-    """Return the topic names without the priority and dead-letter topics that belong to another topic."""
+    """Return the user's topics, without the priority and dead-letter topics that belong to another one."""
     names = set(topics)
     kinds = {"dlq", *get_args(Priority)}
 
@@ -86,7 +93,7 @@ def _main_topic_names(topics: Iterable[str]) -> list[str]:
         owner, _, kind = name.rpartition(".")
         return kind in kinds and owner in names
 
-    return sorted(name for name in names if not is_companion(name))
+    return sorted(name for name in names - BUILT_IN_TOPICS if not is_companion(name))
 
 
 async def read(gateway: Gateway, call: Call) -> Messages:
@@ -96,7 +103,7 @@ async def read(gateway: Gateway, call: Call) -> Messages:
     if wanted.timestamp is not None:
         if start is not None:
             raise InvalidRequest(reason="parameters 'offset' and 'timestamp' exclude each other")
-        start = datetime.fromtimestamp(wanted.timestamp / 1000, tz=UTC)
+        start = datetime_of(wanted.timestamp, "timestamp")
     key = TopicPartition(call.path.topic, call.path.partition)
     return await _read_messages(gateway, call, key, start, limit=wanted.limit, wait=wanted.wait)
 

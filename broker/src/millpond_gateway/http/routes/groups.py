@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Annotated, Any, Literal
 from urllib.parse import quote
 
 import msgspec
 
+from millpond.errors import InvalidRequest
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.members import SILENCE_SECONDS, Member
-from millpond_gateway.http.operations import Call, Count, Offset, Operation, Timestamp, TopicName, Wait
+from millpond_gateway.http.operations import (
+    Call,
+    Count,
+    Offset,
+    Operation,
+    Time,
+    TopicName,
+    Wait,
+    datetime_of,
+)
 from millpond_gateway.http.pages import Next, Page, page_of
 from millpond_gateway.http.values import Message, message_of
 
@@ -80,8 +90,10 @@ class Reset(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """Where a group goes on in a topic: an offset, an end, or a time. `dry_run` only says where that is."""
 
     topic: TopicName
-    to: Offset | Literal["beginning", "end"] = "beginning"
-    timestamp: Timestamp | None = None
+    to: Annotated[
+        Offset | Literal["beginning", "end"] | None, msgspec.Meta(description="By default the beginning.")
+    ] = None
+    timestamp: Time | None = None
     dry_run: bool = False
 
 
@@ -178,12 +190,16 @@ async def describe_group(gateway: Gateway, call: Call) -> dict[str, Any]:
 async def reset_offsets(gateway: Gateway, call: Call) -> Offsets:
     """Let a group without members go on elsewhere in a topic."""
     wanted: Reset = call.body
-    is_time = wanted.timestamp is not None
+    to: int | datetime | Literal["beginning", "end"] = "beginning" if wanted.to is None else wanted.to
+    if wanted.timestamp is not None:
+        if wanted.to is not None:
+            raise InvalidRequest(reason="'to' and 'timestamp' exclude each other")
+        to = datetime_of(wanted.timestamp, "timestamp")
     admin = (await gateway.cluster.client()).admin
     found = await admin.reset_offsets(
         call.path.group,
         wanted.topic,
-        to=datetime.fromtimestamp((wanted.timestamp or 0) / 1000, tz=UTC) if is_time else wanted.to,
+        to=to,
         dry_run=wanted.dry_run,
     )
     return Offsets(offsets={key.partition: offset for key, offset in found.items()})

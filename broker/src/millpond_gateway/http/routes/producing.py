@@ -2,27 +2,44 @@
 
 from __future__ import annotations
 
-import asyncio
+from codecs import BOM_UTF8
+from collections.abc import Sequence
 from typing import Annotated, Any, Final
 
 import msgspec
 from starlette.responses import Response
 
 from millpond.errors import InvalidRequest
+from millpond.gateways import expiring
+from millpond_gateway.http.bodies import BODY_BYTES_MAX, Body, media_type
 from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, encode, error_object, status_of
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.headers import header_of
+from millpond_gateway.http.json_limits import MESSAGES_MAX, check_count
+from millpond_gateway.http.message_bodies import (
+    JSON_TYPE,
+    Meaning,
+    is_valid,
+    list_of_lines,
+    outline_of,
+    syntax_of,
+)
 from millpond_gateway.http.operations import (
     Call,
     Operation,
     Partition,
     Priority,
     Seconds,
-    Timestamp,
+    Time,
     TopicName,
+    milliseconds_of,
 )
+from millpond_gateway.http.requests import decode_json, parse_json
 from millpond_gateway.http.sending import Columns, RequestSender, Result, SendOptions, send_one
-from millpond_gateway.http.values import CONTENT_TYPE, Text, bytes_of, headers_of, utf8_column, value_of
+from millpond_gateway.http.values import CONTENT_TYPE, Key, bytes_of, headers_of, utf8_column, value_of
+
+HEADERS_MAX: Final = 200_000
+"""The limit for the headers of all messages of a request. Each is copied several times on its way."""
 
 Value = Annotated[
     msgspec.Raw,
@@ -44,7 +61,7 @@ class Produce(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     topic: TopicName
     value: Value
-    key: Text = None
+    key: Key = None
 
 
 class Produced(msgspec.Struct, kw_only=True):
@@ -54,27 +71,32 @@ class Produced(msgspec.Struct, kw_only=True):
     offset: int
 
 
-class NewMessage(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """A message to produce. Messages with the same key go to the same partition, and stay in order.
+class MessageOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """The options that stand in a message, or in the query for all messages."""
 
-    With `delay`, `at`, `cron` or `every` it enters its topic later, and replaces one with the same `id`.
-    """
-
-    value: Value
-    key: Text = None
-    headers: dict[str, Text] | None = None
     partition: Partition | None = None
-    timestamp: Timestamp | None = None
+    timestamp: Time | None = None
     priority: Priority | None = None
     ttl: TimeToLive | None = None
     delay: Seconds | None = None
-    at: Timestamp | None = None
+    at: Time | None = None
     cron: Annotated[str | None, msgspec.Meta(description="Five fields, or @daily etc. It needs an id.")] = (
         None
     )
     every: Annotated[float, msgspec.Meta(ge=1, le=1e9, description="Seconds. It needs an id.")] | None = None
     timezone: str | None = None
     id: str | None = None
+
+
+class NewMessage(MessageOptions, kw_only=True, forbid_unknown_fields=True):
+    """A message to produce. Messages with the same key go to the same partition, and stay in order.
+
+    With `delay`, `at`, `cron` or `every` it enters its topic later, and replaces one with the same `id`.
+    """
+
+    value: Value
+    key: Key = None
+    headers: dict[str, Key] | None = None
 
 
 class TextMessage(msgspec.Struct, forbid_unknown_fields=True, gc=False):
@@ -90,12 +112,21 @@ class Results(msgspec.Struct, kw_only=True):
     results: list[Result]
 
 
-class OfBytes(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """What goes with a value that is sent as it is."""
+class ForAll(MessageOptions, kw_only=True, forbid_unknown_fields=True):
+    """What the body is, and options for all of its messages."""
 
     key: str | None = None
-    partition: Partition | None = None
-    timestamp: Timestamp | None = None
+    meaning: Annotated[
+        Meaning | None,
+        msgspec.Meta(description="Whether the body has messages, is one value, or is a list of values."),
+    ] = msgspec.field(default=None, name="as")
+
+
+_FOR_ALL: Final = ("key", *MessageOptions.__struct_fields__)
+_MESSAGES: Final = NewMessage | Annotated[list[NewMessage], msgspec.Meta(min_length=1)]
+_TEXT_MESSAGES: Final = Annotated[list[TextMessage], msgspec.Meta(min_length=1)]
+_VALUES: Final = Annotated[list[msgspec.Raw], msgspec.Meta(min_length=1)]
+_OUTLINE: Final = outline_of(NewMessage)
 
 
 async def produce(gateway: Gateway, call: Call) -> Produced:
@@ -116,66 +147,120 @@ async def produce(gateway: Gateway, call: Call) -> Produced:
 async def produce_many(gateway: Gateway, call: Call) -> Results | Response:
     """Write one or many messages. All of them are on disk when this answers 200.
 
-    A body of another type than JSON is the value of one message, as it is.
+    The body is JSON or JSON Lines. A body of another type is the value of one message, as it is. So is any
+    body with `as=value`, such as the JSON of a webhook.
 
     If some fail, the status is an error, and `results` tells what became of each.
     """
-    if isinstance(call.body, bytes):
-        return await _produce_bytes(gateway, call)
-    messages: list[NewMessage] | list[TextMessage] = call.body if isinstance(call.body, list) else [call.body]
-    if isinstance(messages[0], TextMessage):
-        sending = RequestSender(gateway, call.path.topic, _text_columns(messages), call.key)
-        await sending.send(SendOptions(), range(len(messages)))
+    body: Body = call.body
+    for_all = {name: given for name in _FOR_ALL if (given := getattr(call.query, name)) is not None}
+    syntax = syntax_of(body.data, media_type(call.request), call.query.meaning, _OUTLINE)
+    if syntax == "bytes":
+        value, headers = _whole_value(call)
+        if for_all.keys() <= {"key", "partition", "timestamp"}:
+            return await _produce_bytes(gateway, call, value, headers)
+        message = NewMessage(value=msgspec.Raw(), headers=dict(headers), **for_all)
+        sending = await _send_messages(gateway, call, [message], [(value, False)])
     else:
-        sending = await _send_messages(gateway, call, messages)
+        text = await body.as_json()
+        messages = await _parse_messages(call, list_of_lines(text) if syntax == "lines" else text, for_all)
+        if isinstance(messages[0], TextMessage):
+            sending = RequestSender(gateway, call.path.topic, _text_columns(messages), call.key)
+            await sending.send_all({SendOptions(): range(len(messages))}, {})
+        else:
+            sending = await _send_messages(
+                gateway, call, messages, [value_of(each.value) for each in messages]
+            )
     if not sending.errors:
         return Results(results=sending.results)
     error = next((each for each in sending.errors if not each.retriable), sending.errors[0])
     status = status_of(error)
-    body = encode({"error": error_object(error), "results": sending.results})
-    headers = {"Retry-After": RETRY_AFTER_SECONDS} if status in (429, 503) else None
-    return Response(body, status, headers, "application/json")
+    answer = encode({"error": error_object(error), "results": sending.results})
+    retry = {"Retry-After": RETRY_AFTER_SECONDS} if status in (429, 503) else None
+    return Response(answer, status, retry, "application/json")
+
+
+def _whole_value(call: Call) -> tuple[bytes, dict[str, str]]:
+    """Return the body as the value of a message, and the headers that keep its content type."""
+    if media_type(call.request) == JSON_TYPE:  # without a charset, since readers compare it
+        return call.body.data.removeprefix(BOM_UTF8), {CONTENT_TYPE: JSON_TYPE}
+    kind = header_of(call.request, b"content-type")
+    return call.body.data, {} if kind is None else {CONTENT_TYPE: kind}
+
+
+async def _parse_messages(call: Call, text: bytes, for_all: dict[str, Any]) -> list[Any]:
+    """Return the messages of a JSON body, with the options `for_all`. Raises InvalidRequest and Refusal."""
+    if call.query.meaning == "values":
+        values = decode_json(text, _VALUES)
+        check_count(len(values), MESSAGES_MAX, "messages")
+        messages = [NewMessage(value=value) for value in values]
+    else:
+        try:
+            found = await parse_json(text, _MESSAGES, None if for_all else _TEXT_MESSAGES)
+        except InvalidRequest as error:
+            if not is_valid(text):
+                raise
+            hint = "to store JSON that is not a message, add ?as=value, or ?as=values for each item of a list"
+            raise InvalidRequest(reason=f"{error.reason}; {hint}") from None
+        messages = found if isinstance(found, list) else [found]
+    repeated_bytes = len(messages) * sum(len(given) for given in for_all.values() if isinstance(given, str))
+    check_count(repeated_bytes, BODY_BYTES_MAX, "characters of parameters, counted once for each message")
+    for name, given in for_all.items():
+        for message in messages:
+            if getattr(message, name) is not None:
+                raise InvalidRequest(reason=f"{name!r} is given twice, in the query and in the body")
+            setattr(message, name, given)
+    return messages
 
 
 def _text_columns(messages: list[Any]) -> Columns:
     keys = [message.key for message in messages]
     return Columns(
         values=utf8_column([message.value for message in messages], "value"),
-        keys=utf8_column(keys, "key") if any(keys) else None,
+        keys=None if keys.count(None) == len(keys) else utf8_column(keys, "key"),
     )
 
 
-async def _send_messages(gateway: Gateway, call: Call, messages: list[NewMessage]) -> RequestSender:
-    """Send or schedule messages of any form, with one SDK call for each set of options."""
-    values = [value_of(message.value) for message in messages]
+async def _send_messages(
+    gateway: Gateway, call: Call, messages: list[NewMessage], values: list[tuple[bytes | None, bool]]
+) -> RequestSender:
+    """Send or schedule messages of any form. `values` has the result of `value_of` for each."""
+    check_count(
+        sum(len(each.headers) for each in messages if each.headers), HEADERS_MAX, "headers of messages"
+    )
+    ways: dict[SendOptions, Any] = {}
+    later: dict[int, NewMessage] = {}
+    headers = []
+    for index, (message, (_, is_json)) in enumerate(zip(messages, values, strict=True)):
+        pairs = headers_of(message.headers, is_json=is_json)
+        if is_scheduled(message):
+            message.at = milliseconds_of(message.at, "at")
+            later[index] = message
+        else:
+            if message.ttl is not None:  # as a header, since an SDK call has one for all of its messages
+                pairs = expiring(pairs, message.ttl).multi_items()
+            priority = None if message.priority == "normal" else message.priority
+            ways.setdefault(SendOptions(message.partition, priority), []).append(index)
+        headers.append(pairs)
+    _check_scheduled(list(later.values()), call.key)
     columns = Columns(
         values=[value for value, _ in values],
         keys=[None if each.key is None else bytes_of(each.key, "key") for each in messages],
-        headers=[
-            headers_of(message.headers, is_json=is_json)
-            for message, (_, is_json) in zip(messages, values, strict=True)
-        ],
-        timestamps=[message.timestamp for message in messages],
+        headers=headers,
+        timestamps=[milliseconds_of(message.timestamp, "timestamp") for message in messages],
     )
     sending = RequestSender(gateway, call.path.topic, columns, call.key)
-    # A call of the SDK has one partition, priority and time to live for all of its messages.
-    indexes: dict[SendOptions, list[int]] = {}
-    later = []
-    for index, message in enumerate(messages):
-        if is_scheduled(message):
-            later.append(index)
-        else:
-            way = SendOptions(message.partition, message.priority, message.ttl)
-            indexes.setdefault(way, []).append(index)
-    if later and call.key is not None:
+    await sending.send_all(ways, later)
+    return sending
+
+
+def _check_scheduled(messages: Sequence[NewMessage], idempotency_key: str | None) -> None:
+    if messages and idempotency_key is not None:
         what = "an Idempotency-Key is for messages that are sent at once; the others can have an id"
         raise InvalidRequest(reason=what)
-    async with asyncio.TaskGroup() as tasks:
-        for number, (way, chosen) in enumerate(indexes.items()):
-            tasks.create_task(sending.send(way, chosen, number))
-        for index in later:
-            tasks.create_task(sending.schedule(index, messages[index]))
-    return sending
+    ids = [message.id for message in messages if message.id is not None]
+    if len(set(ids)) < len(ids):
+        raise InvalidRequest(reason="several messages have the same id, so only one of them would be sent")
 
 
 _FOR_LATER: Final = ("delay", "at", "cron", "every")
@@ -209,21 +294,21 @@ def is_scheduled(message: NewMessage) -> bool:
     return bool(times)
 
 
-async def _produce_bytes(gateway: Gateway, call: Call) -> Results:
-    options: OfBytes = call.query
-    kind = header_of(call.request, b"content-type")
+async def _produce_bytes(gateway: Gateway, call: Call, value: bytes, headers: dict[str, str]) -> Results:
+    options: ForAll = call.query
     ack = await send_one(
         gateway,
         call.path.topic,
-        call.body,
+        value,
         idempotency_key=call.key,
-        key=None if options.key is None else options.key.encode(),
-        headers=None if kind is None else ((CONTENT_TYPE, kind.encode("latin-1")),),
+        key=bytes_of(options.key, "key"),
+        headers=headers_of(headers, is_json=False),
         partition=options.partition,
-        timestamp=options.timestamp,
+        timestamp=milliseconds_of(options.timestamp, "timestamp"),
     )
     timestamp = ack.timestamp if call.key is None else None
-    return Results(results=[Result(partition=ack.partition, offset=ack.offset, timestamp=timestamp)])
+    result = Result(topic=ack.topic, partition=ack.partition, offset=ack.offset, timestamp=timestamp)
+    return Results(results=[result])
 
 
 OPERATIONS = (
@@ -232,9 +317,8 @@ OPERATIONS = (
         method="POST",
         path="/v1/topics/{topic}/messages",
         run=produce_many,
-        query=OfBytes,
-        body=NewMessage | Annotated[list[NewMessage], msgspec.Meta(min_length=1)],
-        plain_body=Annotated[list[TextMessage], msgspec.Meta(min_length=1)],
+        query=ForAll,
+        body=_MESSAGES,
         takes_bytes=True,
         takes_key=True,
         answer=Results,

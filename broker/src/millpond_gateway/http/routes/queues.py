@@ -17,9 +17,9 @@ from millpond_gateway.http.operations import (
     GroupName,
     Operation,
     Seconds,
-    Timestamp,
+    Time,
     TopicName,
-    check_milliseconds,
+    milliseconds_of,
 )
 from millpond_gateway.http.pages import (
     After,
@@ -103,13 +103,9 @@ class Chosen(OfGroup, kw_only=True, forbid_unknown_fields=True):
     """Which messages of a queue: written or dead `since` a time, with this text in their `reason`."""
 
     state: State | None = None
-    since: Timestamp | None = None
+    since: Time | None = None
     reason: str | None = None
     limit: Count | None = None
-
-    def __post_init__(self) -> None:
-        """Raises ValueError."""
-        check_milliseconds(since=self.since)
 
 
 class PageOfChosen(Chosen, kw_only=True, forbid_unknown_fields=True):
@@ -242,7 +238,7 @@ async def peek(gateway: Gateway, call: Call) -> QueuedMessages:
         topic,
         group,
         state=wanted.state or "ready",
-        since=wanted.since,
+        since=milliseconds_of(wanted.since, "since"),
         reason=wanted.reason,
         limit=wanted.limit or 100,
         after=flatten_offsets(before),
@@ -284,7 +280,7 @@ async def redrive(gateway: Gateway, call: Call) -> Changed:
     count = await admin.redrive(
         topic,
         group,
-        since=wanted.since,
+        since=milliseconds_of(wanted.since, "since"),
         reason=wanted.reason,
         limit=wanted.limit,
         id=wanted.id,
@@ -301,7 +297,7 @@ async def purge(gateway: Gateway, call: Call) -> Changed:
         topic,
         group,
         state=wanted.state,
-        since=wanted.since,
+        since=milliseconds_of(wanted.since, "since"),
         reason=wanted.reason,
         limit=wanted.limit,
         id=wanted.id,

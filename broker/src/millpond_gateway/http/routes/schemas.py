@@ -74,11 +74,11 @@ class Refused(Exception):
 class SchemaRoutes:
     """Serves the schema registry's API below the path `prefix`."""
 
-    def __init__(self, gateways: Gateways, callers: Callers, prefix: str = "") -> None:
+    def __init__(self, gateways: Gateways, callers: Callers, bodies: BodyBudget, prefix: str = "") -> None:
         self._gateways = gateways
         self._callers = callers
         self._prefix = prefix
-        self._bodies = BodyBudget()
+        self._bodies = bodies
 
     async def answer(self, request: Request) -> Response:
         """Answer one request of the registry's API."""
@@ -90,8 +90,9 @@ class SchemaRoutes:
         try:
             self._callers.check(request)
             with self._gateways.of(self._callers.token_of(request)) as gateway, Body(self._bodies) as source:
+                await source.read(request)
                 body = (
-                    _parse_json_object(await source.read(request))
+                    _parse_json_object(await source.as_json())
                     if request.method in ("POST", "PUT")
                     else {}
                 )
@@ -106,9 +107,9 @@ class SchemaRoutes:
         return Response(encode(answer), media_type=MEDIA_TYPE)
 
 
-def make_schema_app(gateways: Gateways, callers: Callers) -> Starlette:
+def make_schema_app(gateways: Gateways, callers: Callers, bodies: BodyBudget) -> Starlette:
     """Return an application that has nothing but the registry, at the paths that Confluent's has."""
-    answer = SchemaRoutes(gateways, callers).answer
+    answer = SchemaRoutes(gateways, callers, bodies).answer
     return Starlette(routes=[Route("/{rest:path}", answer, methods=METHODS)])
 
 

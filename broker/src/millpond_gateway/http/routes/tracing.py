@@ -18,9 +18,9 @@ from millpond_gateway.http.operations import (
     Offset,
     Operation,
     Partition,
-    Timestamp,
+    Time,
     TopicName,
-    check_milliseconds,
+    milliseconds_of,
 )
 from millpond_gateway.http.values import Message, message_of
 
@@ -98,29 +98,17 @@ class Found(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     partition: Partition | None = None
     group: GroupName | None = None
     status: Literal["ok", "error"] | None = None
-    since: Annotated[
-        Timestamp | None, msgspec.Meta(description="Milliseconds since 1970 UTC. By default, an hour ago.")
-    ] = None
-    until: Timestamp | None = None
+    since: Annotated[Time | None, msgspec.Meta(description="By default, an hour ago.")] = None
+    until: Time | None = None
     limit: Count = 100
-
-    def __post_init__(self) -> None:
-        """Raises ValueError."""
-        check_milliseconds(since=self.since, until=self.until)
 
 
 class Counted(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """Which recorded traces to count."""
 
     topic: TopicName | None = None
-    since: Annotated[
-        Timestamp | None, msgspec.Meta(description="Milliseconds since 1970 UTC. By default, an hour ago.")
-    ] = None
-    until: Timestamp | None = None
-
-    def __post_init__(self) -> None:
-        """Raises ValueError."""
-        check_milliseconds(since=self.since, until=self.until)
+    since: Annotated[Time | None, msgspec.Meta(description="By default, an hour ago.")] = None
+    until: Time | None = None
 
 
 class Step(msgspec.Struct, kw_only=True):
@@ -180,8 +168,8 @@ async def list_traces(gateway: Gateway, call: Call) -> RecordedTraces:
         partition=wanted.partition,
         group=wanted.group,
         status=wanted.status,
-        since=wanted.since,
-        until=wanted.until,
+        since=milliseconds_of(wanted.since, "since"),
+        until=milliseconds_of(wanted.until, "until"),
         limit=wanted.limit,
     )
     return RecordedTraces(traces=[_trace_response(trace) for trace in found])
@@ -196,7 +184,9 @@ async def count_traces(gateway: Gateway, call: Call) -> TraceStats:
     """Count recorded traces, and tell how long their steps took."""
     wanted: Counted = call.query
     return await (await gateway.cluster.client()).admin.trace_stats(
-        topic=wanted.topic, since=wanted.since, until=wanted.until
+        topic=wanted.topic,
+        since=milliseconds_of(wanted.since, "since"),
+        until=milliseconds_of(wanted.until, "until"),
     )
 
 

@@ -1,0 +1,97 @@
+"""Decides whether a body is one value, JSON or JSON Lines, from its content type and its first bytes."""
+
+from __future__ import annotations
+
+import re
+from codecs import BOM_UTF8
+from typing import Any, Final, Literal
+
+import msgspec
+
+from millpond.errors import InvalidRequest
+from millpond_gateway.http.errors import Refusal
+from millpond_gateway.http.json_limits import MESSAGES_MAX, check_count
+
+JSON_TYPE: Final = "application/json"
+LINES_TYPES: Final = tuple(
+    f"application/{prefix}{name}" for prefix in ("", "x-") for name in ("ndjson", "jsonl", "jsonlines")
+)
+FORM_TYPE: Final = "application/x-www-form-urlencoded"
+DEFAULT_TYPES: Final = ("", "text/plain", FORM_TYPE)
+"""What clients send if their user names no type: Java's HttpClient none, fetch text, and curl a form."""
+
+Meaning = Literal["messages", "value", "values"]
+Syntax = Literal["bytes", "json", "lines"]
+
+_FIRST_BYTE: Final = re.compile(rb"\S")
+_LINE: Final = re.compile(rb"\S[^\n]*")
+_LIST_OF_OBJECTS: Final = re.compile(rb'\s*\[\s*\{\s*"')
+
+
+def outline_of(message: type[msgspec.Struct]) -> Any:
+    """Return a type that matches the field names of a message, and allocates nothing for their contents."""
+    fields = [(name, msgspec.Raw, msgspec.Raw()) for name in message.__struct_fields__ if name != "value"]
+    return msgspec.defstruct("Outline", [("value", msgspec.Raw), *fields], forbid_unknown_fields=True)
+
+
+def syntax_of(body: bytes, content_type: str, meaning: Meaning | None, outline: Any) -> Syntax:
+    """Return how to read a body. `meaning` is the parameter `as`, and `outline` is from `outline_of`.
+
+    Raises Refusal for a list of messages whose content type says that it is something else.
+    """
+    if meaning == "value":
+        return "bytes"
+    if content_type in LINES_TYPES:
+        return "lines"
+    body = body.removeprefix(BOM_UTF8)
+    is_json = meaning is not None or content_type == JSON_TYPE
+    if not is_json and content_type not in DEFAULT_TYPES:
+        if _is_list_of_messages(body):
+            what = f"send a list as {JSON_TYPE}, not as {content_type}; or add ?as=value to store it whole"
+            raise Refusal(415, "UNSUPPORTED_TYPE", what)
+        return "bytes"
+    found = _FIRST_BYTE.search(body)
+    first = b"" if found is None else found[0]
+    if (first == b"{" or meaning == "values") and _has_lines(body, msgspec.Raw if is_json else outline):
+        return "lines"
+    if is_json or (content_type == FORM_TYPE and first in (b"{", b"[")):
+        return "json"
+    if first == b"[" and (_is_list_of_messages(body) or is_valid(body)):
+        return "json"
+    return "json" if first == b"{" and is_valid(body, outline) else "bytes"
+
+
+def is_valid(text: bytes | memoryview, kind: Any = msgspec.Raw) -> bool:
+    """Whether a text is JSON of this type. The default type allows any, and allocates nothing."""
+    try:
+        msgspec.json.decode(text, type=kind)
+    except (ValueError, RecursionError):
+        return False
+    return True
+
+
+def _is_list_of_messages(body: bytes) -> bool:
+    """Whether a body looks like one, even if it is truncated or has a mistake."""
+    return _LIST_OF_OBJECTS.match(body) is not None and b'"value"' in body
+
+
+def _has_lines(body: bytes, kind: Any) -> bool:
+    """Whether the first line is JSON of this type, and more follows."""
+    first = _LINE.search(body)
+    return (
+        first is not None and _FIRST_BYTE.search(body, first.end()) is not None and is_valid(first[0], kind)
+    )
+
+
+def list_of_lines(body: bytes) -> bytes:
+    """Convert JSON Lines to a JSON list. Blank lines are skipped. Raises InvalidRequest and Refusal."""
+    lines: list[bytes] = []
+    for line in _LINE.finditer(body):
+        lines.append(line[0])
+        check_count(len(lines), MESSAGES_MAX, "messages")
+        try:
+            msgspec.json.decode(lines[-1], type=msgspec.Raw)
+        except ValueError as error:
+            number = body.count(b"\n", 0, line.start()) + 1
+            raise InvalidRequest(reason=f"line {number} is not JSON: {error}") from None
+    return b"[%s]" % b",".join(lines)
