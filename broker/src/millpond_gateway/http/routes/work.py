@@ -51,13 +51,19 @@ class Work(msgspec.Struct, kw_only=True):
 
 class Settle(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """What became of a message: `ack` is done, `nack` has failed and comes again later, `reject` makes it a
-    dead letter, and `release` gives it back without a failure. `delay` is in seconds.
+    dead letter, and `release` gives it back without a failure. `delay` is in seconds. The default is
+    `ack`, unless there is a `delay` or a `reason`: those need an outcome.
     """
 
     receipt: str
-    outcome: Literal["ack", "nack", "reject", "release"] = "ack"
+    outcome: Literal["ack", "nack", "reject", "release"] | msgspec.UnsetType = msgspec.UNSET
     delay: Seconds | None = None
     reason: str = ""
+
+    def __post_init__(self) -> None:
+        """Raises ValueError for a failure without an outcome, which would be taken as a success."""
+        if self.outcome is msgspec.UNSET and (self.delay or self.reason):
+            raise ValueError("a delay or a reason needs an outcome, such as nack")
 
 
 class Extend(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -111,7 +117,7 @@ async def settle(gateway: Gateway, call: Call) -> Settled | Response:
     async def change(numbers: list[int]) -> list[MillpondError | None]:
         chosen = (wanted[number] for number in numbers)
         return await receipts.settle(
-            Outcome(each.receipt, each.outcome, each.delay, each.reason) for each in chosen
+            Outcome(each.receipt, each.outcome or "ack", each.delay, each.reason) for each in chosen
         )
 
     return await _apply_to_receipts([each.receipt for each in wanted], change)
