@@ -41,7 +41,7 @@ class Subscription(msgspec.Struct, frozen=True, array_like=True):
     """The subscription that a member's id encodes."""
 
     group: str
-    topics: tuple[str, ...]
+    topics: Annotated[tuple[str, ...], msgspec.Meta(min_length=1, max_length=20)]
     silence_s: Annotated[float, msgspec.Meta(ge=1, le=1800)]
     start: str
     token: str

@@ -11,7 +11,7 @@ import msgspec
 
 from millpond import TopicPartition
 from millpond.errors import InvalidRequest
-from millpond_gateway.http.operations import Count
+from millpond_gateway.http.operations import Count, Offset, Partition
 
 T = TypeVar("T")
 K = TypeVar("K")
@@ -23,7 +23,7 @@ Next = Annotated[
 After = Annotated[str | None, msgspec.Meta(description="The `next` of the page before.")]
 
 
-Offsets = dict[str, dict[int, int]]
+Offsets = dict[str, dict[Partition, Offset]]
 """The next offset for each topic and partition."""
 
 
@@ -79,6 +79,6 @@ def decode_opaque(text: str, kind: type[T]) -> T:
     """Decode a text from `encode_opaque`. Raises ValueError."""
     try:
         data = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
-    except binascii.Error:
+        return msgspec.json.decode(data, type=kind)
+    except (binascii.Error, RecursionError):
         raise ValueError(text) from None
-    return msgspec.json.decode(data, type=kind)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
@@ -29,7 +29,7 @@ class _Cursor(NamedTuple):
 
     at: int
     id: str
-    seen: int
+    seen: Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Waiting(msgspec.Struct, kw_only=True):
