@@ -5,8 +5,9 @@ Below `/schemas`, its paths `schemas/ids/…` can be shortened to `ids/…`.
 
 from __future__ import annotations
 
+import re
 from base64 import b64encode
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 from urllib.parse import unquote
 
 import msgspec
@@ -18,6 +19,7 @@ from starlette.routing import Route
 from millpond.admin.schemas import Schema, SchemaReference, SchemaVersion
 from millpond.errors import (
     IncompatibleSchema,
+    InvalidRequest,
     InvalidSchema,
     MillpondError,
     SchemaProtected,
@@ -27,6 +29,7 @@ from millpond_gateway.http.bodies import Body, BodyBudget
 from millpond_gateway.http.callers import Callers
 from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, status_of
 from millpond_gateway.http.gateway import Gateways
+from millpond_gateway.http.requests import parameters_of, parse_json
 
 if TYPE_CHECKING:
     from millpond.admin import Admin
@@ -39,6 +42,17 @@ MODES: Final = "READWRITE READONLY IMPORT".split()
 ID_MAX: Final = (1 << 31) - 1
 ALL_MAX: Final = 1000
 """Versions in one answer with their schemas, as in Confluent's registry. Others come with `offset`."""
+PARAMETERS: Final = frozenset(
+    "deleted deletedOnly defaultToGlobal force format latestOnly limit normalize offset permanent subject"
+    " subjectPrefix verbose".split()
+)
+WITHOUT_EFFECT: Final = frozenset(
+    "aliases contextPrefix fetchMaxId findTags lookupDeletedSchema lookupDeletedSubject recursive"
+    " referenceFormat".split()
+)
+"""Parameters that Confluent's clients send by themselves. They concern what this registry does not have."""
+SCHEMA_FIELDS: Final = frozenset("schema schemaType references id version subject guid ts deleted".split())
+"""Clients also send back the last four, from a version that they have read."""
 
 _MISSING: Final = {"subject": 40401, "version": 40402, "schema": 40403}
 _PROTECTED: Final = {
@@ -89,15 +103,14 @@ class SchemaRoutes:
             parts = ("schemas", *parts)
         try:
             self._callers.check(request)
+            if parts[:1] == ("associations",):  # serializers ask for these, and go on without them after 404
+                raise Refused(404, "there is no such path")
             with self._gateways.of(self._callers.token_of(request)) as gateway, Body(self._bodies) as source:
-                await source.read(request)
-                body = (
-                    _parse_json_object(await source.as_json())
-                    if request.method in ("POST", "PUT")
-                    else {}
-                )
+                body = await _parse_body(request, source)
                 asked = _RegistryRequest((await gateway.cluster.client()).admin, request, body)
                 answer = await asked.answer(parts)
+        except (ValueError, OverflowError) as error:  # this is how the SDK refuses an argument
+            return _error_response(Refused(422, str(error)))
         except ClientDisconnect:
             return Response(status_code=400)
         except (MillpondError, Refusal, Refused) as error:
@@ -119,7 +132,7 @@ class _RegistryRequest:
     def __init__(self, admin: Admin, request: Request, body: dict[str, Any]) -> None:
         self._admin = admin
         self._method = "GET" if request.method == "HEAD" else request.method
-        self._query = request.query_params
+        self._query = _parse_parameters(request)
         self._body = body
 
     async def answer(self, parts: tuple[str, ...]) -> Any:
@@ -135,8 +148,10 @@ class _RegistryRequest:
                 return self._paginate(await self._list_subjects())
             case ("subjects", subject, *rest):
                 return await self._answer_subject(subject, tuple(rest))
-            case ("compatibility", "subjects", subject, "versions", *rest) if self._method == "POST":
-                return await self._check_compatibility(subject, *rest[:1])
+            case ("compatibility", "subjects", subject, "versions", *rest) if (
+                self._method == "POST" and len(rest) < 2
+            ):
+                return await self._check_compatibility(subject, *rest)
             case ("config" | "mode" as setting, *rest) if len(rest) < 2:
                 return await self._answer_setting(setting, *rest)
             case ("contexts",) if self._method == "GET":
@@ -156,7 +171,7 @@ class _RegistryRequest:
             case ("GET",):
                 return await self._list_schemas()
             case "GET", "ids", number, *rest if len(rest) < 2:
-                if not (number.isascii() and number.isdecimal() and int(number) <= ID_MAX):
+                if not _is_id(number):
                     raise Refused(40403, f"{number!r} is not the id of a schema")
                 schema, versions = await self._admin.get_schema_by_id(int(number))
                 shown = (
@@ -297,7 +312,7 @@ class _RegistryRequest:
             raise Refused(42201, "`schema` is required, and must be a string")
         if kind not in KINDS:
             raise Refused(42201, f"`schemaType` is one of {', '.join(KINDS)}, not {kind!r}")
-        if wrong := [name for name in ("metadata", "ruleSet") if self._body.get(name)]:
+        if wrong := [name for name, given in self._body.items() if given and name not in SCHEMA_FIELDS]:
             raise Refused(42201, f"`{wrong[0]}` is not supported")
         references = self._body.get("references") or []
         try:
@@ -355,7 +370,10 @@ class _RegistryRequest:
     # --- parameters -------------------------------------------------------------------------------------
 
     def _query_flag(self, name: str) -> bool:
-        return self._query.get(name, "").lower() == "true"
+        text = self._query.get(name, "").lower()
+        if text not in ("true", "false", ""):
+            raise Refused(422, f"`{name}` is true or false, not {text!r}")
+        return text == "true"
 
     def _paginate(self, found: list[Any]) -> list[Any]:
         try:
@@ -369,21 +387,44 @@ class _RegistryRequest:
 class _Reference(msgspec.Struct):
     name: str
     subject: str
-    version: int = -1
+    version: Annotated[int, msgspec.Meta(le=ID_MAX)] = -1
 
 
-def _parse_json_object(body: bytes) -> dict[str, Any]:
+async def _parse_body(request: Request, source: Body) -> dict[str, Any]:
+    """Return the JSON object of a POST or PUT. Other requests may only have an empty one."""
+    await source.read(request)
+    takes_body = request.method in ("POST", "PUT")
+    if not takes_body and source.data.strip() in (b"", b"{}", b"null"):
+        return {}
+    if not takes_body:
+        raise Refused(422, f"{request.method} takes its options in the query string, and no body")
     try:
-        return msgspec.json.decode(body, type=dict[str, Any])
-    except msgspec.DecodeError as error:
-        raise Refused(422, f"the body is not a JSON object: {error}") from None
+        found: dict[str, Any] = await parse_json(await source.as_json(), dict[str, Any])
+    except InvalidRequest as error:
+        raise Refused(422, error.reason) from None
+    return found
+
+
+def _parse_parameters(request: Request) -> dict[str, str]:
+    """Return the query's parameters. Confluent's Python client spells some like `deleted_only`."""
+    found = {
+        re.sub("_([a-z])", lambda match: match[1].upper(), name): text
+        for name, text in parameters_of(request).items()
+    }
+    if unknown := sorted(found.keys() - PARAMETERS - WITHOUT_EFFECT):
+        raise Refused(422, f"unknown parameter `{unknown[0]}`")
+    return found
+
+
+def _is_id(text: str) -> bool:
+    return text.isascii() and text.isdecimal() and len(text) <= len(str(ID_MAX)) and int(text) <= ID_MAX
 
 
 def _parse_version(version: str) -> int:
     """Parse a version number. `latest` and -1 become 0. Raises Refused."""
     if version in ("latest", "-1"):
         return 0
-    if version.isascii() and version.isdecimal() and 0 < int(version) <= ID_MAX:
+    if _is_id(version) and int(version) > 0:
         return int(version)
     raise Refused(42202, f"{version!r} is neither a positive number nor `latest`")
 
