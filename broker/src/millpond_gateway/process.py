@@ -25,6 +25,7 @@ from millpond_gateway.http.routes.schemas import make_schema_app
 from millpond_gateway.http.server import Server
 from millpond_gateway.mqtt.hubs import Options
 from millpond_gateway.shared.cluster import Cluster
+from millpond_gateway.shared.credential import ANONYMOUS
 from millpond_gateway.shared.listener import BACKLOG
 
 CREDENTIALS: Final = ("MILLPOND_TOKEN", "MILLPOND_TOKEN_FILE", "MILLPOND_CERTIFICATE")
@@ -97,7 +98,7 @@ async def run(
             gateways = await stack.enter_async_context(
                 Gateways(lambda credential: Gateway(Cluster(bootstrap, delivery_s, credential)))
             )
-            gateways.of(None)  # starts to connect before the first request arrives
+            gateways.of(ANONYMOUS)  # starts to connect before the first request arrives
             server = Server(make(gateways, callers, bodies), certificate, key)
             stops = gateways.drain, server.stop
             services.append(_Service(protocol, _address_of(listener), server.run_on(listener), stops))

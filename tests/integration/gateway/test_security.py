@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import base64
 import http.client
 import ssl
 import subprocess
 import time
+import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -44,6 +46,39 @@ def test_callers_are_who_their_token_says(secured: LocalCluster, guarded: Gatewa
             assert (answer.status, answer.error["code"]) == (401, "UNAUTHENTICATED"), shown
             assert answer.headers["WWW-Authenticate"] == "Bearer"
         assert guarded.ok("GET", "/readyz") == {"ready": True}, "that is for health checks"
+
+
+def basic(login: str) -> dict[str, str]:
+    return {"Authorization": f"Basic {base64.b64encode(login.encode()).decode()}"}
+
+
+def test_http_basic_carries_a_password_or_a_token(secured: LocalCluster, guarded: Gateway):
+    token = secured.admin_token
+    with millpond.sync.connect(secured.bootstrap, token=token) as client:
+        client.admin.create_user("berta", "a long: pässword")
+    for path in ("/v1/topics", "/schemas/subjects"):
+        for login in (f"any:{token}", f"{token}:", "berta:a long: pässword"):
+            assert guarded.call("GET", path, **basic(login)).status == 200, (path, login)
+        for shown in (basic("berta:another"), basic(":"), basic("any:mpt_x"), {"Authorization": "Basic ?"}):
+            assert guarded.call("GET", path, **shown).status == 401, (path, shown)
+    refused = guarded.call("POST", "/v1/topics", {"name": "hers"}, **basic("berta:a long: pässword"))
+    assert refused.status == 403, "she has her own rights"
+
+
+def test_a_client_that_waits_for_a_challenge_gets_one_but_a_browser_does_not(
+    secured: LocalCluster, guarded: Gateway
+):
+    url = f"http://{guarded.address}/v1/topics"
+    passwords = urllib.request.HTTPPasswordMgrWithDefaultRealm()
+    passwords.add_password(None, url, "any", secured.admin_token)
+    with urllib.request.build_opener(urllib.request.HTTPBasicAuthHandler(passwords)).open(url) as answer:
+        assert answer.status == 200
+    from_page = guarded.call("GET", "/v1/topics", Sec_Fetch_Mode="cors")
+    assert from_page.headers.get_all("WWW-Authenticate") == ["Bearer"]
+
+
+def test_the_password_of_a_proxy_keeps_nobody_out_of_an_open_cluster(gateway: Gateway):
+    gateway.ok("GET", "/v1/topics", **basic("proxy-user:its password"))
 
 
 def test_clients_of_mqtt_are_who_their_password_says(secured: LocalCluster, guarded: Gateway):
@@ -87,6 +122,7 @@ def test_a_gateway_with_rights_refuses_what_is_no_token(
     with running(secured.bootstrap) as gateway:
         assert gateway.call("GET", "/v1/cluster").status == 200
         assert gateway.call("GET", "/v1/cluster", Authorization="Bearer mtp_x").status == 401
+        assert gateway.call("GET", "/v1/cluster", **basic("nobody:wrong")).status == 401
 
 
 def test_a_token_that_was_revoked_opens_nothing(secured: LocalCluster, guarded: Gateway):

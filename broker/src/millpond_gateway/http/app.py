@@ -23,7 +23,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from millpond.errors import InvalidRequest, MillpondError
 from millpond.tracing import continuing
 from millpond_gateway.http.bodies import Body, BodyBudget
-from millpond_gateway.http.callers import Callers
+from millpond_gateway.http.callers import Callers, add_challenges
 from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, error_object, status_of
 from millpond_gateway.http.gateway import Gateways
 from millpond_gateway.http.headers import header_of
@@ -179,7 +179,7 @@ def _make_endpoint(
         try:
             callers.check(request)
             path = convert_parameters(request.path_params, paths[method]) if request.path_params else None
-            with gateways.of(callers.token_of(request)) as gateway, Body(bodies) as source:
+            with await gateways.of_caller(callers, request) as gateway, Body(bodies) as source:
                 query, body = await parse_request(operation, request, source)
                 call = Call(request, path, query, body)
                 if (parent := header_of(request, b"traceparent")) is None:
@@ -188,9 +188,9 @@ def _make_endpoint(
                     with continuing(parent, ",".join(request.headers.getlist("tracestate"))):
                         answer = await operation.run(gateway, call)
         except (MillpondError, Refusal) as error:
-            return error_response(error)
+            return error_response(request, error)
         except (ValueError, OverflowError) as error:  # this is how the SDK refuses an argument
-            return error_response(InvalidRequest(reason=str(error)))
+            return error_response(request, InvalidRequest(reason=str(error)))
         except ClientDisconnect:  # half a body; there is nobody left to tell
             return Response(status_code=400)
         if isinstance(answer, Response):
@@ -210,28 +210,29 @@ def _path_type(operation: Operation) -> type[Any]:
     return msgspec.defstruct("Path", [(name, TopicName if name == "topic" else str) for name in names])
 
 
-def error_response(error: MillpondError | Refusal) -> Response:
+def error_response(request: Request, error: MillpondError | Refusal) -> Response:
     """Return the JSON response for an error, with its status and headers."""
     status = status_of(error)
     headers = {}
     if status in (429, 503):
         headers["Retry-After"] = RETRY_AFTER_SECONDS
-    if status == 401:
-        headers["WWW-Authenticate"] = "Bearer"
     if status in (408, 413):
         headers["Connection"] = "close"  # the rest of the body is not read
-    return Response(encode({"error": error_object(error)}), status, headers, "application/json")
+    response = Response(encode({"error": error_object(error)}), status, headers, "application/json")
+    if status == 401:
+        add_challenges(response, request)
+    return response
 
 
 async def _no_route_response(request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException), "it handles these"
     code = "METHOD_NOT_ALLOWED" if error.status_code == 405 else "UNKNOWN_ROUTE"
     what = f"{request.method} {request.url.path} is not a route; see /docs"
-    answer = error_response(Refusal(error.status_code, code, what))
+    answer = error_response(request, Refusal(error.status_code, code, what))
     answer.headers.update(error.headers or {})
     return answer
 
 
-async def _internal_error_response(_request: Request, error: Exception) -> Response:
+async def _internal_error_response(request: Request, error: Exception) -> Response:
     """Answer a request that hit a bug in the gateway. The server logs the traceback."""
-    return error_response(Refusal(500, "INTERNAL", f"the gateway failed: {type(error).__name__}"))
+    return error_response(request, Refusal(500, "INTERNAL", f"the gateway failed: {type(error).__name__}"))

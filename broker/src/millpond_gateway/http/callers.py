@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+from base64 import b64decode
 from collections.abc import Collection
+from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final
 
 from starlette.requests import Request
+from starlette.responses import Response
 
 from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.headers import header_of
-from millpond_gateway.shared.credential import TOKEN_PREFIX
+from millpond_gateway.shared.credential import ANONYMOUS, TOKEN_PREFIX, Credential, credential_of
 
 READING: Final = ("GET", "HEAD")
 
 
 class Callers:
-    """Guards against cross-site request forgery and DNS rebinding, and reads a caller's token.
+    """Guards against cross-site request forgery and DNS rebinding, and reads a caller's credential.
 
     Headers that browsers add reveal a write from another site's page. To read, such a page must first point
     its own host name here. So a gateway on loopback answers only to `localhost`, to IP addresses, and to the
@@ -26,7 +29,7 @@ class Callers:
     def __init__(self, *, is_local: bool, names: Collection[str] = (), has_rights: bool = False) -> None:
         """`has_rights`: the gateway has a credential of its own, whose rights anonymous callers get."""
         self._is_local = is_local
-        self._has_rights = has_rights
+        self.has_rights: Final = has_rights
         self._known = {"localhost", *(name.lower() for name in names)}
 
     def check(self, request: Request) -> None:
@@ -50,19 +53,34 @@ class Callers:
         if is_other:
             raise Refusal(403, "OTHER_SITE", "a page of another site may not change anything here")
 
-    def token_of(self, request: Request) -> str | None:
-        """Return a caller's token, or None. Any other Authorization header is taken to be for a proxy, and
-        ignored. It is refused if ignoring it would give the caller the gateway's rights.
+    def credential_of(self, request: Request) -> Credential:
+        """Return a caller's credential: a bearer token, or what HTTP Basic carries. Any other Authorization
+        header is taken to be for a proxy, and ignored. It is refused if ignoring it would give the caller the
+        gateway's rights.
         """
         shown = header_of(request, b"authorization")
         if shown is None:
-            return None
-        kind, _, token = shown.partition(" ")
-        if kind.lower() == "bearer" and token.strip().startswith(TOKEN_PREFIX):
-            return token.strip()
-        if self._has_rights:
+            return ANONYMOUS
+        kind, _, text = shown.partition(" ")
+        if kind.lower() == "bearer" and text.strip().startswith(TOKEN_PREFIX):
+            return Credential(text.strip())
+        if kind.lower() == "basic":
+            with suppress(ValueError):
+                name, _, password = b64decode(text.strip(), validate=True).decode().partition(":")
+                is_only_token = name.startswith(TOKEN_PREFIX) and not password
+                return Credential(name) if is_only_token else credential_of(name, password)
+        if self.has_rights:
             raise Refusal(401, "UNAUTHENTICATED", "the authorization is not a token of this cluster")
-        return None
+        return ANONYMOUS
+
+
+def add_challenges(response: Response, request: Request) -> None:
+    """Say how to authenticate. Some clients send a password only after that, but a browser would open a dialog
+    over the gateway's page, which asks for a token itself.
+    """
+    response.headers.append("WWW-Authenticate", "Bearer")
+    if header_of(request, b"sec-fetch-mode") is None and header_of(request, b"referer") is None:
+        response.headers.append("WWW-Authenticate", 'Basic realm="millpond", charset="UTF-8"')
 
 
 def _is_ip_address(name: str) -> bool:

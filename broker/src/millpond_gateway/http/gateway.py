@@ -1,4 +1,4 @@
-"""The state that HTTP operations work with. Each token has its own."""
+"""The state that HTTP operations work with. Each credential has its own."""
 
 from __future__ import annotations
 
@@ -6,17 +6,20 @@ import asyncio
 from contextlib import AbstractContextManager
 from typing import Final
 
-from millpond.errors import BrokerNotReady
+from starlette.requests import Request
+
+from millpond.errors import BrokerNotReady, Unauthenticated
+from millpond_gateway.http.callers import Callers
 from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.members import Members
 from millpond_gateway.http.readers import Readers
 from millpond_gateway.shared.cluster import Cluster
-from millpond_gateway.shared.credential import Credential
+from millpond_gateway.shared.credential import ANONYMOUS, Credential
 from millpond_gateway.shared.pool import Admit, Pool
 
 
 class Gateway:
-    """One token's connection to the cluster, and the consumers that are kept between its requests."""
+    """One credential's connection to the cluster, and the consumers that are kept between its requests."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster: Final = cluster
@@ -40,16 +43,31 @@ class Gateway:
 
 
 class Gateways(Pool[Gateway]):
-    """The pool of an HTTP port: one `Gateway` for each token."""
+    """The pool of an HTTP port: one `Gateway` for each credential."""
 
-    def of(self, token: str | None) -> AbstractContextManager[Gateway]:
-        """Return a token's gateway, to be entered for one request. Raises Refusal and the errors of
+    def of(self, credential: Credential) -> AbstractContextManager[Gateway]:
+        """Return a credential's gateway, to be entered for one request. Raises Refusal and the errors of
         `Pool.use`.
         """
         try:
-            return self.use(Credential(token))
+            return self.use(credential)
         except BrokerNotReady:
-            raise Refusal(503, "TOO_BUSY", "too many new tokens arrived at the same time") from None
+            raise Refusal(503, "TOO_BUSY", "too many new credentials arrived at the same time") from None
+
+    async def of_caller(self, callers: Callers, request: Request) -> AbstractContextManager[Gateway]:
+        """Return the gateway for a request, as `of` does.
+
+        A name and password that the cluster refuses may be meant for a proxy. Such a caller is anonymous, if
+        the cluster allows that and the gateway has no rights of its own.
+        """
+        credential = callers.credential_of(request)
+        if credential.user is not None and not callers.has_rights and not self.refuses_anonymous:
+            try:
+                with self.of(credential) as gateway:
+                    await gateway.cluster.client()
+            except Unauthenticated:
+                credential = ANONYMOUS
+        return self.of(credential)
 
     def drain(self) -> None:
         """End long polls and streams. Connections stay open, so that other requests can finish."""

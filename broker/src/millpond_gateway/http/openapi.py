@@ -60,9 +60,12 @@ def describe(operations: Sequence[Operation]) -> dict[str, Any]:
         "paths": paths,
         "components": {
             "schemas": components,
-            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+            "securitySchemes": {
+                "token": {"type": "http", "scheme": "bearer"},
+                "password": {"type": "http", "scheme": "basic"},
+            },
         },
-        "security": [{}, {"token": []}],  # needed in some clusters
+        "security": [{}, {"token": []}, {"password": []}],  # needed in some clusters
     }
     _add_formats_and_types(found)
     return found

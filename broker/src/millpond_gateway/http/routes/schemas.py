@@ -26,7 +26,7 @@ from millpond.errors import (
     UnknownSchema,
 )
 from millpond_gateway.http.bodies import Body, BodyBudget
-from millpond_gateway.http.callers import Callers
+from millpond_gateway.http.callers import Callers, add_challenges
 from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, status_of
 from millpond_gateway.http.gateway import Gateways
 from millpond_gateway.http.requests import parameters_of, parse_json
@@ -105,16 +105,19 @@ class SchemaRoutes:
             self._callers.check(request)
             if parts[:1] == ("associations",):  # serializers ask for these, and go on without them after 404
                 raise Refused(404, "there is no such path")
-            with self._gateways.of(self._callers.token_of(request)) as gateway, Body(self._bodies) as source:
+            with (
+                await self._gateways.of_caller(self._callers, request) as gateway,
+                Body(self._bodies) as source,
+            ):
                 body = await _parse_body(request, source)
                 asked = _RegistryRequest((await gateway.cluster.client()).admin, request, body)
                 answer = await asked.answer(parts)
         except (ValueError, OverflowError) as error:  # this is how the SDK refuses an argument
-            return _error_response(Refused(422, str(error)))
+            return _error_response(request, Refused(422, str(error)))
         except ClientDisconnect:
             return Response(status_code=400)
         except (MillpondError, Refusal, Refused) as error:
-            return _error_response(error)
+            return _error_response(request, error)
         if isinstance(answer, str):
             return Response(answer, media_type=MEDIA_TYPE)
         return Response(encode(answer), media_type=MEDIA_TYPE)
@@ -429,16 +432,17 @@ def _parse_version(version: str) -> int:
     raise Refused(42202, f"{version!r} is neither a positive number nor `latest`")
 
 
-def _error_response(error: MillpondError | Refusal | Refused) -> Response:
+def _error_response(request: Request, error: MillpondError | Refusal | Refused) -> Response:
     code, headers = _code_of(error), {}
     status = int(str(code)[:3])
     if status in (429, 503):
         headers["Retry-After"] = RETRY_AFTER_SECONDS
-    if status == 401:
-        headers["WWW-Authenticate"] = "Bearer"
     text = error.reason if isinstance(error, InvalidSchema) else str(error)
     body = encode({"error_code": code, "message": f"{_WORDS[code]}: {text}" if code in _WORDS else text})
-    return Response(body, status, headers, MEDIA_TYPE)
+    response = Response(body, status, headers, MEDIA_TYPE)
+    if status == 401:
+        add_challenges(response, request)
+    return response
 
 
 def _code_of(error: MillpondError | Refusal | Refused) -> int:
