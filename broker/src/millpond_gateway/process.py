@@ -68,6 +68,7 @@ async def run(
     *,
     delivery_s: float,
     names: Collection[str] = (),
+    origins: Collection[str] = (),
     certificate: str | None = None,
     key: str | None = None,
     schemas: str | None = None,
@@ -80,6 +81,7 @@ async def run(
 
     delivery_s: messages that the cluster does not take within this many seconds are refused.
     names: hosts as which it is reached, beside localhost.
+    origins: other sites whose pages may call over HTTP, or `*`.
     certificate, key: files, to serve HTTPS.
     schemas: host:port where the schema registry is served by itself, at the paths that Confluent's has.
     stops_with_stdin: the end of standard input ends it, too.
@@ -93,13 +95,15 @@ async def run(
         for protocol, address, make in (("http", http, make_app), ("schemas", schemas, make_schema_app)):
             if address is None:
                 continue
-            listener = _listen(address, f"--{protocol}")
-            callers = Callers(is_local=_is_local(listener), names=names, has_rights=_has_own_credential())
+            listener = stack.enter_context(_listen(address, f"--{protocol}"))
+            callers = Callers(
+                is_local=_is_local(listener), names=names, origins=origins, has_rights=_has_own_credential()
+            )
             gateways = await stack.enter_async_context(
                 Gateways(lambda credential: Gateway(Cluster(bootstrap, delivery_s, credential)))
             )
             gateways.of(ANONYMOUS)  # starts to connect before the first request arrives
-            server = Server(make(gateways, callers, bodies), certificate, key)
+            server = Server(callers.with_cors(make(gateways, callers, bodies)), certificate, key)
             stops = gateways.drain, server.stop
             services.append(_Service(protocol, _address_of(listener), server.run_on(listener), stops))
         if mqtt is not None:

@@ -14,7 +14,9 @@ from pathlib import Path
 import pytest
 
 import millpond.sync
+from millpond.errors import InvalidConfig
 from millpond.testing import LocalCluster
+from millpond_gateway.http.callers import Callers
 from millpond_gateway.mqtt.packets import ReasonCode
 from tests.support.awake import awake
 from tests.support.gateway import Gateway, running
@@ -194,3 +196,28 @@ def test_what_is_not_allowed_is_403_and_what_a_quota_forbids_429(secured: LocalC
     assert int(second.headers["Retry-After"]) > 0
     group = guarded.call("POST", "/subscribe", {"group": "g", "topics": ["orders"]}, **shown)
     assert (group.status, group.error["code"]) == (403, "FORBIDDEN")
+
+
+def test_pages_of_the_allowed_origins_may_call(cluster: LocalCluster, gateway: Gateway):
+    message = {"topic": gateway.topic(), "value": "x"}
+    shop = {"Origin": "https://shop.example", "Sec-Fetch-Site": "cross-site"}
+    other = shop | {"Origin": "https://other.example"}
+    asking = {"Access-Control-Request-Method": "POST", "Access-Control-Request-Headers": "authorization"}
+    allowed = "Access-Control-Allow-Origin"
+    with running(cluster.bootstrap, "--allow-origin", "https://Shop.example:443/") as opened:
+        preflight = opened.call("OPTIONS", "/produce", **shop, **asking)
+        assert (preflight.status, preflight.headers[allowed]) == (200, shop["Origin"])
+        assert preflight.headers["Access-Control-Allow-Headers"] == "authorization"
+        for body, status in ((message, 200), ({}, 400)):
+            answer = opened.call("POST", "/produce", body, **shop)
+            assert (answer.status, answer.headers[allowed]) == (status, shop["Origin"])
+        for at, page in ((opened, other), (gateway, shop)):
+            assert allowed not in at.call("OPTIONS", "/produce", **page, **asking).headers
+            assert allowed not in at.call("GET", "/v1/topics", **page).headers
+            assert at.call("POST", "/produce", message, **page).status == 403
+
+
+@pytest.mark.parametrize("origin", ["shop.example", "https://shop.example/cart", "https://*.example"])
+def test_an_origin_that_no_browser_sends_is_refused(origin: str):
+    with pytest.raises(InvalidConfig, match="a scheme and a host"):
+        Callers(is_local=True, origins=[origin])

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import re
 from base64 import b64decode
 from collections.abc import Collection
 from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final
 
+from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import Request
 from starlette.responses import Response
+from starlette.types import ASGIApp
 
+from millpond.errors import InvalidConfig
 from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.headers import header_of
 from millpond_gateway.shared.credential import ANONYMOUS, TOKEN_PREFIX, Credential, credential_of
@@ -26,8 +30,18 @@ class Callers:
     names that it was given.
     """
 
-    def __init__(self, *, is_local: bool, names: Collection[str] = (), has_rights: bool = False) -> None:
-        """`has_rights`: the gateway has a credential of its own, whose rights anonymous callers get."""
+    def __init__(
+        self,
+        *,
+        is_local: bool,
+        names: Collection[str] = (),
+        origins: Collection[str] = (),
+        has_rights: bool = False,
+    ) -> None:
+        """`origins`: other sites whose pages may call, or `*`. `has_rights`: the gateway has a credential of
+        its own, whose rights anonymous callers get. Raises InvalidConfig for what is not an origin.
+        """
+        self._origins = frozenset(map(_normalize_origin, origins))
         self._is_local = is_local
         self.has_rights: Final = has_rights
         self._known = {"localhost", *(name.lower() for name in names)}
@@ -50,8 +64,21 @@ class Callers:
             is_other = origin is not None and origin.partition("://")[2] != host
         else:
             is_other = site in ("cross-site", "same-site")
-        if is_other:
-            raise Refusal(403, "OTHER_SITE", "a page of another site may not change anything here")
+        if is_other and self._origins.isdisjoint(("*", header_of(request, b"origin"))):
+            what = "a page of another site may not change anything here, unless --allow-origin names it"
+            raise Refusal(403, "OTHER_SITE", what)
+
+    def with_cors(self, app: ASGIApp) -> ASGIApp:
+        """Wrap an application, so that browsers let pages of the allowed origins call it."""
+        if not self._origins:
+            return app
+        return CORSMiddleware(
+            app,
+            allow_origins=sorted(self._origins),
+            allow_methods=["*"],
+            allow_headers=["*"],
+            expose_headers=["Retry-After"],
+        )
 
     def credential_of(self, request: Request) -> Credential:
         """Return a caller's credential: a bearer token, or what HTTP Basic carries. Any other Authorization
@@ -75,12 +102,21 @@ class Callers:
 
 
 def add_challenges(response: Response, request: Request) -> None:
-    """Say how to authenticate. Some clients send a password only after that, but a browser would open a dialog
-    over the gateway's page, which asks for a token itself.
+    """Say how to authenticate. Some clients send a password only after that, but a browser would open a
+    dialog over the gateway's page, which asks for a token itself.
     """
     response.headers.append("WWW-Authenticate", "Bearer")
     if header_of(request, b"sec-fetch-mode") is None and header_of(request, b"referer") is None:
         response.headers.append("WWW-Authenticate", 'Basic realm="millpond", charset="UTF-8"')
+
+
+def _normalize_origin(text: str) -> str:
+    """Return an origin as browsers send it: in lower case, and without a slash or a default port."""
+    origin = text.lower().removesuffix("/")
+    if origin != "*" and not re.fullmatch(r"[a-z][a-z0-9+.-]*://[^/?#@*\s]+", origin):
+        what = f"{text!r} is neither * nor a scheme and a host, such as https://shop.example"
+        raise InvalidConfig(key="--allow-origin", reason=what)
+    return origin.removesuffix({"http": ":80", "https": ":443"}.get(origin.partition(":")[0], ""))
 
 
 def _is_ip_address(name: str) -> bool:

@@ -39,6 +39,13 @@ DELIVERY_SECONDS: Final = 5.0
     help="Another host name that requests may use, such as that of a proxy. Others are refused.",
 )
 @click.option(
+    "--allow-origin",
+    "origins",
+    metavar="ORIGIN",
+    multiple=True,
+    help="Another site whose pages may call over HTTP (CORS), such as https://shop.example, or * for all.",
+)
+@click.option(
     "--http-certificate",
     type=click.Path(exists=True, dir_okay=False),
     help="A certificate, to serve HTTPS. It is read again when it changes.",
@@ -128,6 +135,7 @@ def command(
     http: str | None,
     schemas: str | None,
     names: tuple[str, ...],
+    origins: tuple[str, ...],
     http_certificate: str | None,
     http_key: str | None,
     mqtt: str | None,
@@ -156,6 +164,10 @@ def command(
     """
     if http_key and not http_certificate:
         raise click.UsageError("--http-key needs --http-certificate")
+    if http is None and mqtt is None and schemas is None and kafka is None:
+        http = HTTP
+    if http is None and schemas is None and (http_certificate or origins):
+        raise click.UsageError("--http-certificate and --allow-origin need --http or --schemas")
     mqtt_options = _protocol_options("mqtt", mqtt, options)
     kafka_options = _protocol_options("kafka", kafka, options)
     from millpond_gateway.process import Kafka, Mqtt, run  # noqa: PLC0415 - needs the extra, for this command only
@@ -171,10 +183,11 @@ def command(
     asyncio.run(
         run(
             bootstrap,
-            http or (HTTP if mqtt is None and schemas is None and kafka is None else None),
+            http,
             ready,
             delivery_s=delivery_s,
             names=names,
+            origins=origins,
             certificate=http_certificate,
             key=http_key,
             schemas=schemas,
