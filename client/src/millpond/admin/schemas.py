@@ -85,8 +85,9 @@ class SchemaAdmin:
         """Add a schema as the next version of a subject, and return that version. If the subject already has
         the schema, nothing changes.
 
-        With `normalize`, schemas that differ only in the order of their names are the same. `id` and
-        `version` can be chosen in mode IMPORT. Raises InvalidSchema, IncompatibleSchema and SchemaProtected.
+        Another spelling of a schema is the same schema. `normalize` stores a new one with sorted keys. `id`
+        and `version` can be chosen in mode IMPORT. Raises InvalidSchema, IncompatibleSchema and
+        SchemaProtected.
         """
         request = {
             "subject": subject,

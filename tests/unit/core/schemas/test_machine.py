@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from millpond.wire.errors import InvalidRequest, InvalidSchema, MillpondError, SchemaProtected, UnknownSchema
@@ -56,6 +58,50 @@ def test_the_same_schema_has_one_id(registry):
     assert registry.register("b", ONE).id == first.id
     second = registry.register("a", TWO)
     assert (second.version, second.id) == (2, first.id + 1)
+
+
+LINE = {"type": "fixed", "name": "Line", "size": 1}
+FIELDS = [
+    {"name": "a", "type": "double", "default": 1},
+    {"name": "b", "type": LINE},
+    {"name": "c", "type": "Line"},
+]
+SAVED = {"namespace": "shop", "type": "record", "name": "User", "aliases": ["Old"], "fields": FIELDS}
+PRINTED = {
+    "type": "record",
+    "name": "shop.User",
+    "fields": [
+        {"default": 1.0, "name": "a", "type": {"type": "double"}, "order": "ascending"},
+        {"name": "b", "type": LINE | {"namespace": "shop"}, "aliases": []},
+        {"name": "c", "type": "shop.Line", "doc": None},
+    ],
+    "aliases": ["shop.Old"],
+}
+
+
+def avro(document):
+    return Schema("AVRO", json.dumps(document))
+
+
+def test_another_spelling_is_the_same_schema(registry):
+    first = registry.register("a", avro(SAVED))
+    assert registry.register("a", avro(PRINTED)) == first
+    assert registry.register("b", avro(PRINTED)) == first._replace(subject="b")
+    for change in ({"doc": "A user."}, {"namespace": "other"}, {"fields": FIELDS[1:] + FIELDS[:1]}):
+        assert registry.register("a", avro(SAVED | change)).id != first.id
+    titled = registry.register("c", Schema("JSON", '{"title":"C","type":"object"}'))
+    assert registry.register("c", Schema("JSON", '{"type":"object","title":"C"}')) == titled
+
+
+def test_spellings_that_have_ids_of_their_own_keep_them(registry):
+    registry.ask(Configure("a", None, "IMPORT", force=False))
+    for number, document in enumerate((SAVED, PRINTED), 1):
+        registry.register("a", avro(document), id=number)
+    registry.ask(Configure("a", None, "", force=False))
+    assert [registry.register("a", avro(document)).id for document in (SAVED, PRINTED)] == [1, 2]
+    for permanent in (False, True):
+        registry.ask(Delete("a", 1, permanent))
+    assert registry.register("b", avro(SAVED)).id == 2
 
 
 def test_a_registration_that_rests_on_what_has_changed_does_nothing(registry):

@@ -160,6 +160,8 @@ class SchemaMachine:
             events.append(schema_added_event(schema_id, schema))
             if (size := len(self.codec.encode(events[0]))) > EVENT_BYTES_MAX:
                 raise InvalidSchema(reason=f"it takes {size} bytes, more than {EVENT_BYTES_MAX}")
+        else:
+            schema = state.schema(schema_id)  # it may be spelled differently
         events.append(e.VersionAdded(subject, version, schema_id))
         return Decision(events, reply=Found(subject, version, schema_id, deleted=False, schema=schema))
 

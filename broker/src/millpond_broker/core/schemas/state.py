@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from millpond.wire.errors import InvalidSchema, UnknownSchema
 from millpond_broker.core.coordination import Event
 from millpond_broker.core.schemas import events as e
+from millpond_broker.core.schemas.spelling import common_spelling
 
 USED_MAX: Final = 200
 """The maximum number of schemas that one schema may reference, directly or indirectly."""
@@ -65,11 +66,26 @@ class Basis(NamedTuple):
     versions: tuple[Found, ...]
 
 
-def fingerprint_of(schema: Schema) -> bytes:
-    """Return a hash that is equal for equal schemas. For Protobuf, spaces and comments do not count."""
-    parts = [schema.kind, schema.descriptor or schema.text]
-    parts += [str(part) for reference in schema.references for part in reference]
-    return sha256("\0".join(parts).encode(errors="surrogatepass")).digest()
+class Fingerprints(NamedTuple):
+    """Hashes of a schema with its references. For Protobuf, both are of the descriptor.
+
+    Two spellings of a schema may have been registered under two ids. Each keeps its own: `exact` goes first.
+    """
+
+    exact: bytes
+    any_spelling: bytes
+
+
+def fingerprints_of(schema: Schema) -> Fingerprints:
+    """Return the hashes by which a schema is found."""
+    references = [str(part) for reference in schema.references for part in reference]
+    texts = schema.descriptor or schema.text, schema.descriptor or common_spelling(schema.kind, schema.text)
+    return Fingerprints(
+        *(
+            sha256("\0".join([name, schema.kind, text, *references]).encode(errors="surrogatepass")).digest()
+            for name, text in zip(Fingerprints._fields, texts, strict=True)
+        )
+    )
 
 
 class Schemas:
@@ -82,9 +98,10 @@ class Schemas:
         self.size_bytes = 0
         """The size of all schemas together."""
         self._schemas: dict[int, Schema] = {}
-        self._ids: dict[bytes, int] = {}
-        self._keys: dict[int, bytes] = {}
-        """The `fingerprint_of` each schema, by its id."""
+        self._ids: dict[bytes, set[int]] = {}
+        """By fingerprint, the ids of the schemas that have it."""
+        self._keys: dict[int, Fingerprints] = {}
+        """By schema id."""
         self._uses: dict[int, int] = {}
         """By schema id, how many versions have that schema."""
 
@@ -117,8 +134,9 @@ class Schemas:
         references = tuple(Reference(*each) for each in zip(parts, parts, parts, strict=True))  # type: ignore[arg-type]  # as they were stored
         schema = Schema(event.kind, event.text, references, event.descriptor)
         self._schemas[event.id] = schema
-        self._keys[event.id] = key = fingerprint_of(schema)
-        self._ids.setdefault(key, event.id)
+        self._keys[event.id] = fingerprints_of(schema)
+        for key in self._keys[event.id]:
+            self._ids.setdefault(key, set()).add(event.id)
         self._uses[event.id] = 0
         self.last_id = max(self.last_id, event.id)
         self.size_bytes += _size(schema)
@@ -142,8 +160,10 @@ class Schemas:
     def _remove_schema(self, schema_id: int) -> None:
         schema = self._schemas.pop(schema_id)
         del self._uses[schema_id]
-        if self._ids.get(key := self._keys.pop(schema_id)) == schema_id:
-            del self._ids[key]
+        for key in self._keys.pop(schema_id):
+            self._ids[key].remove(schema_id)
+            if not self._ids[key]:
+                del self._ids[key]
         self.size_bytes -= _size(schema)
 
     def snapshot(self) -> Iterator[Event]:
@@ -189,8 +209,8 @@ class Schemas:
         return schema_id in self._schemas
 
     def id_of(self, schema: Schema) -> int | None:
-        """Return the id of an equal schema that is already stored, or None."""
-        return self._ids.get(fingerprint_of(schema))
+        """Return the id of a schema that is already stored, in any spelling, or None."""
+        return next((min(self._ids[key]) for key in fingerprints_of(schema) if key in self._ids), None)
 
     def versions(self, subject: str, *, deleted: bool = False) -> list[Found]:
         """Return a subject's versions in order, including soft-deleted ones if `deleted`."""
@@ -220,10 +240,11 @@ class Schemas:
     def find(self, subject: str, schema: Schema, *, deleted: bool = False) -> Found:
         """Return the latest version of a subject with this schema. Raises UnknownSchema."""
         self.version(subject, 0, deleted=deleted)
-        key = fingerprint_of(schema)
-        for found in reversed(self.versions(subject, deleted=deleted)):
-            if self._keys[found.id] == key:
-                return found
+        versions = self.versions(subject, deleted=deleted)
+        for key in fingerprints_of(schema):
+            for found in reversed(versions):
+                if key in self._keys[found.id]:
+                    return found
         raise UnknownSchema(missing="schema", reason=f"subject {subject!r} has no such schema")
 
     def with_id(self, schema_id: int) -> list[Found]:
