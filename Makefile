@@ -136,10 +136,10 @@ deploy-check: $(VENV)/.installed-dev .tools/.installed ## the Helm chart and the
 	@$(MAKE) --no-print-directory .tools/.kubernetes || echo "NOT TESTED on Kubernetes' control plane: etcd and its servers cannot be had here"
 	PATH="$(CURDIR)/.tools/bin:$$PATH" $(BIN)/python -m pytest --quiet tests/deploy
 
-kafka-check: $(VENV)/.installed-dev .kafka/.installed .kafka/programs/.installed .kafka/kcat/.installed ## Kafka's own tools, Kafka Connect, kcat and other clients against the Kafka gateway: needs Java 17 and Maven, and uses Go and Node.js
+kafka-check: $(VENV)/.installed-dev .kafka/.installed .kafka/programs/.installed .kafka/avro/.installed .kafka/kcat/.installed ## Kafka's own tools, Kafka Connect, kcat and other clients against the Kafka gateway: needs Java 17 and Maven, and uses Go and Node.js
 	@for kit in go node python; do $(MAKE) --no-print-directory .kafka/$$kit/.installed || \
 		echo "NOT TESTED: the programs in $(PROGRAMS)/$$kit, whose tools or libraries cannot be had here"; done
-	KAFKA_JARS='$(CURDIR)/.kafka' $(BIN)/python -m pytest --quiet tests/integration/kafka/test_programs.py tests/integration/kafka/test_tools.py tests/integration/kafka/test_java_programs.py tests/integration/kafka/test_mirror_maker.py tests/integration/kafka/differential
+	KAFKA_JARS='$(CURDIR)/.kafka' $(BIN)/python -m pytest --quiet tests/integration/kafka/test_programs.py tests/integration/kafka/test_tools.py tests/integration/kafka/test_java_programs.py tests/integration/kafka/test_mirror_maker.py tests/integration/kafka/differential tests/integration/schemas/test_avro_like_java.py
 
 upgrade: $(VENV)/.installed-dev ## three brokers of an earlier version, FROM=commit, get today's one by one under load, with an account of every record
 	$(BIN)/python -m tests.upgrade $(if $(FROM),--commit $(FROM))
@@ -266,6 +266,10 @@ CONTROL_PLANE := etcd kube-apiserver kube-controller-manager
 
 .kafka/programs/.installed: tests/integration/kafka/programs/java/pom.xml
 	mvn --quiet --batch-mode --file $< dependency:copy-dependencies -DoutputDirectory='$(CURDIR)/.kafka/programs'
+	@touch $@
+
+.kafka/avro/.installed: tests/integration/schemas/java/pom.xml
+	mvn --quiet --batch-mode --file $< dependency:copy-dependencies -DoutputDirectory='$(CURDIR)/.kafka/avro'
 	@touch $@
 
 # This machine's own, or else Debian's, which is only unpacked.

@@ -186,6 +186,8 @@ class _Parser:
             size = document.get("size")
             if not isinstance(size, int) or not 0 <= size < 1 << 31:
                 _refuse(name, f'"size" is {brief(size)}, not a number of bytes')
+            if isinstance(size, bool):
+                self.faults.append(f'{name}: "size" is not a number of bytes')
             found.size, found.logical = size, _logical(document, kind, size)
         return found
 
