@@ -147,6 +147,17 @@ async def test_one_bad_record_fails_by_itself(client):
     assert sum(partition.log_end for partition in described.partitions) == 401
 
 
+async def test_a_value_that_takes_for_ever_is_refused(client):
+    levels = {f"d{at}": {"anyOf": [{"$ref": f"#/$defs/d{at + 1}"}] * 2} for at in range(60)}
+    name = await topic(client, schema="required")
+    endless = {"$ref": "#/$defs/d0", "$defs": levels | {"d60": {"type": "integer"}}}
+    await client.admin.register_schema(f"{name}-value", endless)
+    async with client.producer() as producer:
+        with pytest.raises(InvalidRecord, match="takes too long"):
+            await producer.send(name, b'"text"')
+        await producer.send(name, b"7")
+
+
 async def test_other_schemas_do_not_count(client):
     name, other = await topic(client, schema="required"), f"other-{uuid4().hex[:8]}"
     foreign = await client.admin.register_schema(other, {})

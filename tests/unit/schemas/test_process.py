@@ -10,6 +10,7 @@ import pytest
 
 from millpond.wire.errors import BrokerNotReady, InvalidSchema
 from millpond_broker.schemas.checker.messages import ResolvedSchema, Stored
+from millpond_broker.schemas.checker.pool import CheckerPool
 from millpond_broker.schemas.checker.process import ProcessChecker
 
 ANSWERS = """
@@ -52,6 +53,23 @@ async def test_a_caller_who_gives_up_takes_nothing_from_others() -> None:
         assert checking._process is process
     finally:
         await checking.close()
+
+
+async def test_a_topic_occupies_one_process_and_others_get_another():
+    pool = CheckerPool(ProcessChecker, patience_s=0)
+
+    async def borrowed(topic_id):
+        async with pool.lend(topic_id) as checker:
+            return checker
+
+    first = await borrowed(b"slow")
+    assert await borrowed(b"other") is first
+    async with asyncio.TaskGroup() as tasks, pool.lend(b"slow"):
+        queued = [tasks.create_task(borrowed(b"slow")) for _ in range(10)]
+        assert await tasks.create_task(borrowed(b"other")) is not first
+        assert not any(task.done() for task in queued)
+    assert {task.result() for task in queued} == {first}
+    await pool.close()
 
 
 async def test_the_next_question_gets_a_new_process() -> None:

@@ -1,4 +1,4 @@
-"""Checks the values of batches for topics with the setting `schema`, in a process of their own."""
+"""Checks the values of batches for topics with the setting `schema`, in processes of their own."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.peers.control_messages import SchemaQuery
 from millpond_broker.schemas.checker.messages import LoadSchema, ResolvedSchema, ValidateBatch, Verdict
-from millpond_broker.schemas.checker.process import ProcessChecker, SchemaChecker
+from millpond_broker.schemas.checker.pool import CheckerPool
+from millpond_broker.schemas.checker.process import ProcessChecker
 from millpond_broker.schemas.registry import SchemaRegistry
 from millpond_broker.system import Clock
 
@@ -36,26 +37,20 @@ class _LatestSchemaId(NamedTuple):
 
 
 class RecordChecks:
-    """Validates batches in the checker process, and loads the schemas that it needs from the registry."""
+    """Validates batches in checker processes, and loads the schemas that they need from the registry."""
 
-    def __init__(
-        self,
-        metadata: Proposing,
-        registry: SchemaRegistry,
-        clock: Clock,
-        checking: SchemaChecker | None = None,
-    ) -> None:
+    def __init__(self, metadata: Proposing, registry: SchemaRegistry, clock: Clock) -> None:
         self._metadata = metadata
         self._registry = registry
         self._clock = clock
-        self._checking = checking or ProcessChecker()
+        self._checkers = CheckerPool(ProcessChecker)
         self._latest: dict[str, _LatestSchemaId] = {}
         self._counts: dict[bytes, Counter[str]] = {}
         """By topic id: how many records were checked, and how many were refused."""
 
     async def close(self) -> None:
-        """End the checker process."""
-        await self._checking.close()
+        """End the checker processes."""
+        await self._checkers.close()
 
     def are_needed(self, topic_id: bytes) -> bool:
         """Whether the topic's `schema` setting requires its batches to be validated."""
@@ -73,10 +68,14 @@ class RecordChecks:
         began, unregistered = self._clock.monotonic(), set[int]()
         since = int(began / CACHE_SECONDS)
         latest, requested = await self._latest_schema_id(subject, began - FRESH_SECONDS), set[int]()
+        fetched: list[LoadSchema] = []
         while True:
             question = ValidateBatch(subject, since, latest, tuple(sorted(unregistered)), only_ids, batch)
             try:
-                verdict = await self._checking.validate_batch(question)
+                async with self._checkers.lend(topic_id) as checker:  # perhaps another one each time
+                    for each in fetched:
+                        await checker.load_schema(each)
+                    verdict = await checker.validate_batch(question)
                 requested.update(verdict.unknown)
                 if len(requested) > SCHEMAS_MAX:
                     raise InvalidSchema(reason=f"a batch names more than {SCHEMAS_MAX} schemas")
@@ -85,7 +84,7 @@ class RecordChecks:
                     if schema is None:
                         unregistered.add(schema_id)
                     else:
-                        await self._checking.load_schema(LoadSchema(subject, since, schema_id, schema))
+                        fetched.append(LoadSchema(subject, since, schema_id, schema))
             except InvalidSchema as error:
                 raise InvalidRecord(reason=f"topic {topic.name!r}: {error.reason}") from None
             if verdict.unknown:

@@ -20,7 +20,7 @@ MODULES: Final = {"JSON": "json_schema", "AVRO": "avro", "PROTOBUF": "protobuf"}
 _validator: Final = Validator()
 
 
-def answer(question: Question) -> Answer:
+def answer(question: Question, validator: Validator = _validator) -> Answer:
     """Handle a request with the module for its schema kind, and return the response. Raises InvalidSchema."""
     try:
         if isinstance(question, Read):
@@ -29,10 +29,10 @@ def answer(question: Question) -> Answer:
             )
             return stored
         if isinstance(question, LoadSchema):
-            _validator.load_schema(question, _module_for_kind(question.schema.kind).checker(question.schema))
+            validator.load_schema(question, _module_for_kind(question.schema.kind).checker(question.schema))
             return []
         return (
-            _validator.validate_batch(question) if isinstance(question, ValidateBatch) else _compare(question)
+            validator.validate_batch(question) if isinstance(question, ValidateBatch) else _compare(question)
         )
     except RecursionError:
         raise InvalidSchema(reason="it is nested too deeply") from None

@@ -27,7 +27,9 @@ class _LoadedSchema(NamedTuple):
 class Validator:
     """Caches schemas, and validates values against them."""
 
-    def __init__(self) -> None:
+    def __init__(self, limit_time: Callable[[int], None] = lambda _: None) -> None:
+        """`limit_time` is called with the size of a batch's values before they are checked."""
+        self._limit_time = limit_time
         self._loaded: dict[tuple[str, int], _LoadedSchema] = {}
 
     def load_schema(self, question: LoadSchema, check: Checker) -> None:
@@ -58,6 +60,7 @@ class Validator:
             each for each, learnt in known.items() if learnt is None or learnt.since != question.since
         ]:
             return Verdict(tuple(unknown))
+        self._limit_time(sum(len(value) for value in column if value is not None))
         wrong, first = [], ""
         for position, (value, head) in enumerate(zip(column, heads, strict=True)):
             if value is None:

@@ -1,0 +1,53 @@
+"""Shares checker processes among topics, so that slow values of one topic do not hold up the others."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+from weakref import WeakValueDictionary
+
+from millpond_broker.schemas.checker.process import SchemaChecker
+
+PROCESSES_MAX: Final = 4
+"""Each takes some 40 MiB, and stays once it has started."""
+PATIENCE_SECONDS: Final = 0.5
+"""How long a batch waits for a running process before another starts, which takes about as long."""
+
+
+class CheckerPool:
+    """Lends checkers. A topic has at most one at a time."""
+
+    def __init__(self, make: Callable[[], SchemaChecker], patience_s: float = PATIENCE_SECONDS) -> None:
+        self._all = [make() for _ in range(PROCESSES_MAX)]
+        self._unused = self._all[1:]
+        self._idle: asyncio.LifoQueue[SchemaChecker] = asyncio.LifoQueue(PROCESSES_MAX)
+        """The one that was used last goes first, since it has the most schemas loaded."""
+        self._idle.put_nowait(self._all[0])
+        self._turns: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
+        self._patience_s = patience_s
+
+    @asynccontextmanager
+    async def lend(self, topic_id: bytes) -> AsyncIterator[SchemaChecker]:
+        """Wait for the topic's turn, and for a checker."""
+        turn = self._turns.setdefault(topic_id, asyncio.Lock())
+        async with turn:
+            checker = await self._take()
+            try:
+                yield checker
+            finally:
+                self._idle.put_nowait(checker)
+
+    async def _take(self) -> SchemaChecker:
+        if self._unused and self._idle.empty():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._patience_s):
+                    return await self._idle.get()
+            if self._unused:
+                return self._unused.pop()
+        return await self._idle.get()
+
+    async def close(self) -> None:
+        """End all processes."""
+        await asyncio.gather(*(checker.close() for checker in self._all))
