@@ -203,7 +203,7 @@ IMPURE_MODULES: Final = frozenset(
     " multiprocessing os pathlib queue random sched secrets select selectors shutil signal socket"
     " socketserver ssl subprocess tempfile threading time urllib uuid".split()
 )
-IN_MEMORY: Final = frozenset(("io.BytesIO",))
+IN_MEMORY: Final = frozenset(("io.BytesIO", "urllib.parse.urljoin"))
 """What these modules have that does no input or output."""
 IMPURE_NAMES: Final = frozenset(
     "datetime.datetime.now datetime.datetime.today datetime.datetime.utcnow datetime.date.today"
@@ -244,7 +244,7 @@ FENCES: Final = (
     Fence("millpond_broker.v1", _PROTOBUF_USERS),
     Fence("fastavro", ("millpond.serde",)),
     Fence("grpc_tools", ("millpond_broker.schemas.checker.protobuf",)),
-    Fence("jsonschema_rs", ("millpond_broker.schemas.checker", "millpond.serde")),
+    Fence("jsonschema_rs", ("millpond_broker.schemas.checker", "millpond.wire.json_schema")),
     Fence("click", ("millpond.cli",)),
     Fence("rich", ("millpond.cli",)),
     Fence("msgspec", ("millpond_gateway.http", "millpond_gateway.mqtt.queues")),

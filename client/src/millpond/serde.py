@@ -12,7 +12,6 @@ import json
 from base64 import b64encode
 from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar
-from urllib.parse import urljoin
 
 from millpond._core.durations import Duration
 from millpond._core.serdes import SerdeContext
@@ -24,7 +23,7 @@ from millpond.wire.avro.reading import Reader
 from millpond.wire.avro.schema import Type, document_of, parse
 from millpond.wire.companions import PRIORITIES, companion_id
 from millpond.wire.errors import InvalidRecord
-from millpond.wire.schemas import Framed, Kind, framed, position_in, unframed
+from millpond.wire.schemas import Framed, Kind, framed, position_in, reference_key, unframed
 
 if TYPE_CHECKING:
     from millpond.sync import Client as SyncClient
@@ -146,10 +145,10 @@ class JsonSchema(_SchemaSerde[Any]):
         subject: str | None = None,
         register: bool = False,
     ) -> None:
-        import jsonschema_rs  # noqa: PLC0415 - needs the extra
+        from millpond.wire import json_schema  # noqa: PLC0415 - needs the extra
 
         super().__init__(client, _schema_of(schema, "JSON"), subject=subject, register=register)
-        self._library = jsonschema_rs
+        self._library = json_schema
         self._validators: dict[int, Any] = {}
 
     def encode(self, value: Any, ctx: SerdeContext) -> bytes:
@@ -162,8 +161,7 @@ class JsonSchema(_SchemaSerde[Any]):
             error = next(iter(validator.iter_errors(value)))
         except (TypeError, ValueError) as failure:
             raise InvalidRecord(reason=f"{version.subject}: the value is not JSON: {failure}") from None
-        where = "/".join(map(str, error.instance_path)) or "the value"
-        raise InvalidRecord(reason=f"{version.subject}: {where}: {error.message}")
+        raise InvalidRecord(reason=f"{version.subject}: {self._library.reason_of(error)}")
 
     def decode(self, data: bytes, _ctx: SerdeContext) -> Any:
         """Deserialize JSON, with or without a schema id before it."""
@@ -172,16 +170,12 @@ class JsonSchema(_SchemaSerde[Any]):
 
     async def _compile_schema(self, version: SchemaVersion, admin: SchemaAdmin) -> None:
         assert version.schema is not None, "this is not a list"
-        value = json.loads(version.schema.text)
-        own = value.get("$id") if isinstance(value, dict) else None
-        used = [
-            (_resolve_reference_uri(name, own), json.loads(each.text))
-            for name, each in await _referenced_schemas(version.schema, admin)
-        ]
-        has_draft = isinstance(value, dict) and "$schema" in value
-        make = self._library.validator_for if has_draft else self._library.Draft7Validator
-        registry = self._library.Registry(used, draft=self._library.Draft7) if used else None
-        self._validators[version.id] = make(value, registry=registry, offline=True)
+        used = {
+            key: json.loads(each.text)
+            for key, each in (await referenced_schemas(version.schema, admin)).items()
+        }
+        documents = self._library.Documents(json.loads(version.schema.text), used)
+        self._validators[version.id] = self._library.validator(documents)
 
 
 class Avro(_SchemaSerde[Any]):
@@ -344,30 +338,25 @@ def _position(descriptor: Any) -> tuple[int, ...]:
 
 async def avro_type(schema: Schema, admin: SchemaAdmin) -> Type:
     """Parse an Avro schema with the schemas that it references. Raises InvalidSchema."""
-    used = [json.loads(each.text) for _, each in await _referenced_schemas(schema, admin)]
+    used = [json.loads(each.text) for each in (await referenced_schemas(schema, admin)).values()]
     return parse(json.loads(schema.text), used).type
 
 
-async def _referenced_schemas(schema: Schema, admin: SchemaAdmin) -> list[tuple[str, Schema]]:
-    """Return the schemas that `schema` references, each after its own references."""
+async def referenced_schemas(schema: Schema, admin: SchemaAdmin) -> dict[str, Schema]:
+    """Return the schemas that `schema` references, each after its own references, by the keys that brokers
+    give them.
+    """
     found: dict[str, Schema] = {}
-    for reference in schema.references:
-        if reference.name not in found:
-            version = await admin.get_schema(reference.subject, reference.version, deleted=True)
-            assert version.schema is not None, "this is not a list"
-            found |= {
-                name: used
-                for name, used in await _referenced_schemas(version.schema, admin)
-                if name not in found
-            }
-            found[reference.name] = version.schema
-    return list(found.items())
+    moved: dict[str, str] = {}
 
+    async def add(user: str, references: tuple[SchemaReference, ...]) -> None:
+        for reference in references:
+            key = moved[reference.name] = reference_key(schema.kind, user, reference.name)
+            if key not in found:
+                version = await admin.get_schema(reference.subject, reference.version, deleted=True)
+                assert version.schema is not None, "this is not a list"
+                await add(key, version.schema.references)
+                found[key] = version.schema
 
-def _resolve_reference_uri(name: str, own_id: object) -> str:
-    """Resolve a reference of a JSON Schema whose `$id` is `own_id`, in the same way as brokers do."""
-    if "://" in name or name.startswith("urn:"):
-        return name
-    if isinstance(own_id, str) and "://" in own_id:
-        return urljoin(own_id, name)
-    return f"json-schema:///{name.lstrip('/')}"
+    await add("", schema.references)
+    return found | {name: found[key] for name, key in moved.items() if name not in found}

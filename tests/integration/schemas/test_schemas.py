@@ -245,13 +245,38 @@ async def test_a_serializer_finds_what_a_schema_names_relative_to_its_id(client,
     orders, context = JsonSchema(client, subject=subject), millpond.SerdeContext("orders", "value")
     with monkeypatch.context() as patch:
         patch.setattr(
-            "millpond.serde._referenced_schemas", AsyncMock(side_effect=BrokerNotReady(reason="no leader"))
+            "millpond.serde.referenced_schemas", AsyncMock(side_effect=BrokerNotReady(reason="no leader"))
         )
         with pytest.raises(BrokerNotReady):
             orders.encode({"price": 9.5}, context)
     assert orders.encode({"price": 9.5}, context).endswith(b'{"price":9.5}')
     with pytest.raises(InvalidRecord, match="price"):
         orders.encode({"price": "high"}, context)
+
+
+async def test_a_reference_is_resolved_against_the_schema_in_which_it_stands(client, admin):
+    """Two folders have a `money.json` each."""
+    name = await topic(client, schema="required")
+
+    async def register(subject, document=None, **used):
+        document = document or {"properties": {key: {"$ref": path} for key, (path, _) in used.items()}}
+        references = tuple(SchemaReference(name=path, subject=other) for path, other in used.values())
+        await admin.register_schema(
+            f"{name}-{subject}", Schema(text=json.dumps(document), references=references)
+        )
+        return f"{name}-{subject}"
+
+    line = await register("line", price=("money.json", await register("text", {"type": "string"})))
+    cents = await register("cents", {"type": "integer"})
+    await register("value", line=("common/line.json", line), total=("money.json", cents))
+    serde, context = JsonSchema(client), millpond.SerdeContext(name, "value")
+    async with client.producer() as producer:
+        await producer.send(name, serde.encode({"line": {"price": "1.50"}, "total": 150}, context))
+        for value, place in (({"line": {"price": 150}}, "line/price: "), ({"total": "1.50"}, "total: ")):
+            with pytest.raises(InvalidRecord, match=place):
+                serde.encode(value, context)
+            with pytest.raises(InvalidRecord, match=place):
+                await producer.send(name, json.dumps(value).encode())
 
 
 async def test_a_serializer_writes_priorities_with_the_subject_of_their_topic(client):

@@ -8,6 +8,7 @@ message of a schema is a single zero.
 from __future__ import annotations
 
 from typing import Final, Literal, NamedTuple
+from urllib.parse import urljoin
 
 SCHEMAS_TOPIC: Final = "__schemas"
 """The internal topic whose single partition stores all schemas."""
@@ -32,6 +33,27 @@ HEAD_BYTES: Final = 5
 ID_MAX: Final = (1 << 31) - 1
 DEPTH_MAX: Final = 100
 """The deepest nesting of a Protobuf message in its schema."""
+BASE_URI: Final = "schema:///"
+"""The base URI of a JSON Schema without an `$id`."""
+
+
+def resolve_uri(base: str, name: str) -> str:
+    """Resolve a reference of a JSON Schema against a URI or a relative path."""
+    try:
+        if (
+            base.startswith(BASE_URI) and ":" not in name.partition("/")[0]
+        ):  # `urljoin` knows only some schemes
+            return BASE_URI + urljoin(base.removeprefix(BASE_URI), name).lstrip("/")
+        return urljoin(base, name)
+    except ValueError:
+        return name
+
+
+def reference_key(kind: str, user: str, name: str) -> str:
+    """Return what identifies a referenced schema among all that a schema uses. `user` is the key of the
+    schema that names it. In JSON Schema, `money.json` in `common/line.json` is `common/money.json`.
+    """
+    return resolve_uri(user, name) if kind == "JSON" else name
 
 
 class Framed(NamedTuple):

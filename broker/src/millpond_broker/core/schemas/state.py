@@ -7,6 +7,7 @@ from hashlib import sha256
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import InvalidSchema, UnknownSchema
+from millpond.wire.schemas import reference_key
 from millpond_broker.core.coordination import Event
 from millpond_broker.core.schemas import events as e
 from millpond_broker.core.schemas.spelling import common_spelling
@@ -272,12 +273,13 @@ class Schemas:
         return Basis(level, tuple(versions if level.endswith("_TRANSITIVE") else versions[-1:]))
 
     def used_by(self, schema: Schema, *, is_new: bool = False) -> dict[str, Schema]:
-        """Return the schemas that `schema` references, directly or not, by name. Raises InvalidSchema.
+        """Return the schemas that `schema` references, directly or not, by `reference_key`.
 
         Each comes after the schemas that it references itself. A new schema may not reference deleted
-        versions.
+        versions. Raises InvalidSchema.
         """
         found: dict[str, Schema] = {}
+        moved: dict[str, str] = {}  # a name may also be meant relative to the outermost schema
         # A version references only older ones, so this loop ends.
         waiting = [(reference, False) for reference in reversed(schema.references)]
         while waiting:
@@ -297,10 +299,13 @@ class Schemas:
                 if len(waiting) + len(found) > 2 * USED_MAX:
                     raise InvalidSchema(reason=f"it uses more than {USED_MAX} other schemas")
                 waiting.append((reference, True))
-                waiting += [(each, False) for each in reversed(used.references) if each.name not in found]
+                for each in reversed(used.references):
+                    if (key := reference_key(schema.kind, name, each.name)) not in found:
+                        waiting.append((each._replace(name=key), False))
+                    moved[each.name] = key
             elif found[name] != used:
                 raise InvalidSchema(reason=f"{name!r} refers to two different schemas")
-        return found
+        return found | {name: found[key] for name, key in moved.items() if name not in found}
 
 
 def _size(schema: Schema) -> int:

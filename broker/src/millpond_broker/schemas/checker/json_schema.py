@@ -5,25 +5,27 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Sequence
-from typing import Any, Final, NoReturn
-from urllib.parse import urljoin
+from typing import Any, Final, NamedTuple, NoReturn
 
 import jsonschema_rs
 
 from millpond.wire.errors import InvalidSchema
+from millpond.wire.json_schema import PATTERNS, Documents, reason_of, registry, validator, with_drafts
+from millpond.wire.schemas import BASE_URI
 from millpond_broker.schemas.checker.messages import ResolvedSchema, Stored
 from millpond_broker.schemas.checker.texts import compact, parse_json
 from millpond_broker.schemas.checker.values import Checker
 
-BASE: Final = "json-schema:///"
-"""The base URI of a schema that declares none, and of its references."""
-DRAFT: Final = jsonschema_rs.Draft7
-"""The draft of schemas that declare none, as in Confluent's registry."""
-PATTERNS: Final = jsonschema_rs.FancyRegexOptions(backtrack_limit=100_000, size_limit=10 << 20)
-"""A pattern that exceeds these limits matches nothing."""
 REASONS_MAX: Final = 5
 COMPARISONS_MAX: Final = 200
 """How many parts of a schema are compared in order to name the incompatible ones."""
+
+
+class _Side(NamedTuple):
+    """What the library needs, besides the JSON, of the reader's or the writer's schema."""
+
+    registry: Any
+    checks_formats: bool
 
 
 def _refuse_constant(name: str) -> NoReturn:
@@ -36,27 +38,20 @@ _VALUES: Final = json.JSONDecoder(parse_constant=_refuse_constant)
 
 def read(schema: ResolvedSchema, *, normalize: bool, strict: bool) -> Stored:
     """Validate a JSON Schema, and return the form in which it is stored. Raises InvalidSchema."""
-    del strict
-    value = parse_json(schema.text)
-    if not isinstance(value, dict | bool):
+    documents = _documents(schema)
+    if not isinstance(documents.root, dict | bool):
         raise InvalidSchema(reason="a JSON Schema is an object, true or false")
-    validator(schema)
-    return Stored(compact(value, normalize=normalize), "")
+    validator(documents, strict=strict)
+    return Stored(compact(documents.root, normalize=normalize), "")
 
 
-def validator(schema: ResolvedSchema) -> Any:
-    """Return the library's validator for the schema. Raises InvalidSchema."""
-    value = parse_json(schema.text)
-    make = jsonschema_rs.validator_for if _has_draft(value) else jsonschema_rs.Draft7Validator
-    try:
-        return make(value, registry=_reference_registry(schema), pattern_options=PATTERNS, offline=True)
-    except (ValueError, jsonschema_rs.ValidationError, jsonschema_rs.ReferencingError) as error:
-        raise InvalidSchema(reason=str(error).partition("\n")[0]) from None
+def _documents(schema: ResolvedSchema) -> Documents:
+    return Documents(parse_json(schema.text), {name: parse_json(text) for name, text, _ in schema.used})
 
 
 def checker(schema: ResolvedSchema) -> Checker:
     """Return a function that checks values against the schema."""
-    its = validator(schema)
+    its = validator(_documents(schema))
 
     def check(value: bytes, start: int) -> str:
         try:
@@ -69,23 +64,31 @@ def checker(schema: ResolvedSchema) -> Checker:
             first = next(iter(its.iter_errors(found)))
         except (ValueError, RecursionError) as error:  # such as too deep nesting; other values may be valid
             return f"it cannot be checked: {error}"
-        where = "/".join(map(str, first.instance_path)) or "the value"
-        return f"{where}: {first.message}"
+        return reason_of(first)
 
     return check
 
 
 def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
     """Return the parts of the reader's schema that reject values which the writer's schema accepts."""
-    new, old = parse_json(reader.text), parse_json(writer.text)
-    old = _with_explicit_properties(old, new)
-    ours = _reference_registry(reader)
-    registries = ours, ours if reader.used == writer.used else _reference_registry(writer)
-    if _covers(new, old, registries):
+    given = _documents(reader), _documents(writer)
+    ours, theirs = with_drafts(given)
+    new, old = ours.root, _with_explicit_properties(theirs.root, ours.root)
+    shared = registry(ours)
+    # The library compares only schemas that agree on formats. It is safe to take the reader for stricter.
+    is_stricter = given[0].checks_formats and not given[1].checks_formats
+    sides = (
+        _Side(shared, given[0].checks_formats or given[1].checks_formats),
+        _Side(
+            shared if ours.used == theirs.used else registry(theirs),
+            given[1].checks_formats or (is_stricter and not given[1].has_formats),
+        ),
+    )
+    if _covers(new, old, sides):
         return []
     looks = [COMPARISONS_MAX]
     found = []
-    for path in _narrowed_parts(new, old, registries, "#", looks):
+    for path in _narrowed_parts(new, old, sides, "#", looks):
         found.append(f"{path} does not accept every value of the writer's schema")
         if len(found) == REASONS_MAX:
             break
@@ -114,53 +117,34 @@ def _with_explicit_properties(old: Any, new: Any) -> Any:
     return old | {"properties": dict(sorted(spelled.items()))} if spelled else old
 
 
-def _has_draft(value: Any) -> bool:
-    return isinstance(value, dict) and "$schema" in value
-
-
-def _reference_registry(schema: ResolvedSchema) -> Any:
-    value = parse_json(schema.text)
-    own = value.get("$id") if isinstance(value, dict) else None
-    base = own if isinstance(own, str) and "://" in own else ""
-    resources = []
-    for name, text, _ in schema.used:
-        is_whole = "://" in name or name.startswith("urn:")
-        uri = name if is_whole else urljoin(base, name) if base else BASE + name.lstrip("/")
-        resources.append((uri, parse_json(text)))
-    return jsonschema_rs.Registry(resources, draft=DRAFT) if resources else None
-
-
-def _covers(new: Any, old: Any, registries: tuple[Any, Any]) -> bool:
+def _covers(new: Any, old: Any, sides: tuple[_Side, _Side]) -> bool:
     """Whether `new` certainly accepts every value that `old` accepts."""
-    if new == old and registries[0] is registries[1] is None:
+    if new == old and sides[0] == sides[1]:
         return True
     try:
-        if registries[0] is not registries[1]:  # one name stands for different schemas
-            new, old = (_inline_references(*each) for each in zip((new, old), registries, strict=True))
-            registries = None, None
+        is_ambiguous = sides[0].registry is not sides[1].registry  # one name stands for different schemas
         reader, writer = (
             jsonschema_rs.canonicalize(
-                value,
-                draft=None if _has_draft(value) else DRAFT,
-                registry=registry,
+                _inline_references(value, side.registry) if is_ambiguous else value,
+                registry=None if is_ambiguous else side.registry,
+                base_uri=BASE_URI,
+                validate_formats=side.checks_formats,
                 pattern_options=PATTERNS,
                 offline=True,
             )
-            for value, registry in zip((new, old), registries, strict=True)
+            for value, side in zip((new, old), sides, strict=True)
         )
         return bool(reader.covers(writer) is jsonschema_rs.canonical.Containment.YES)
     except (ValueError, jsonschema_rs.ValidationError, jsonschema_rs.ReferencingError):
         return False
 
 
-def _inline_references(value: Any, registry: Any) -> Any:
-    """Return the schema with its references inlined."""
-    draft = None if _has_draft(value) else DRAFT
-    return jsonschema_rs.dereference(value, registry=registry, draft=draft, base_uri=BASE, offline=True)
+def _inline_references(value: Any, used: Any) -> Any:
+    return jsonschema_rs.dereference(value, registry=used, base_uri=BASE_URI, offline=True)
 
 
 def _narrowed_parts(
-    new: Any, old: Any, registries: tuple[Any, Any], path: str, looks: list[int]
+    new: Any, old: Any, sides: tuple[_Side, _Side], path: str, looks: list[int]
 ) -> Iterator[str]:
     """Yield the paths of the innermost subschemas of `new` that reject values which `old` accepts."""
     if not isinstance(new, dict) or not isinstance(old, dict):
@@ -171,12 +155,12 @@ def _narrowed_parts(
         if looks[0] <= 0:
             return
         looks[0] -= 1
-        if not _covers(_with_definitions(part, new), _with_definitions(before, old), registries):
+        if not _covers(_with_definitions(part, new), _with_definitions(before, old), sides):
             is_below = True
             yield from _narrowed_parts(
                 _with_definitions(part, new),
                 _with_definitions(before, old),
-                registries,
+                sides,
                 f"{path}/{name}",
                 looks,
             )
@@ -198,6 +182,6 @@ def _common_subschemas(new: dict[str, Any], old: dict[str, Any]) -> Iterator[tup
 
 def _with_definitions(part: Any, whole: dict[str, Any]) -> Any:
     """Return a part of a schema together with the definitions that it may reference."""
-    if not isinstance(part, dict):
-        return part
-    return {name: whole[name] for name in ("$schema", "$defs", "definitions") if name in whole} | part
+    if isinstance(part, bool):
+        part = {} if part else {"not": {}}
+    return {name: whole[name] for name in ("$schema", "$id", "$defs", "definitions") if name in whole} | part
