@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import socket
 from collections.abc import Iterator
 
@@ -14,6 +15,7 @@ from millpond_gateway.mqtt.packets import (
     Packet,
     Puback,
     Publish,
+    Pubrel,
     Subscribe,
     Subscription,
     Version,
@@ -23,6 +25,7 @@ from millpond_gateway.mqtt.packets.codec import encode
 from millpond_gateway.mqtt.sessions.incoming import RECEIVE_MAX
 from tests.support.gateway import running
 from tests.support.mqtt_client import MqttClient
+from tests.support.waiting import block_until
 
 V3, V5 = Version.V3_1_1, Version.V5_0
 
@@ -81,3 +84,75 @@ def test_a_client_that_ignores_the_receive_maximum_is_only_slowed(address: str, 
     with MqttClient(address) as client:
         client.send_bytes(b"".join(encode(Publish(name, b"x", 1, packet_id=each), V5) for each in numbers))
         assert [client.read() for _ in numbers] == [Puback(each) for each in numbers]
+
+
+@pytest.fixture(scope="module")
+def elsewhere(cluster: LocalCluster, address: str) -> Iterator[str]:
+    """A second gateway, once messages with QoS 0 reach it from the first."""
+
+    def is_reached() -> bool:
+        near.publish("hello", b"0", 0)
+        near.publish("hello", b"1", 1)
+        return far.payloads(1) == [b"0"]
+
+    with running(cluster.bootstrap, "--mqtt", "127.0.0.1:0") as gateway:
+        with MqttClient(address) as near, MqttClient(gateway.ready["mqtt"]) as far:
+            far.subscribe("hello", qos=0)
+            block_until(is_reached)
+        yield gateway.ready["mqtt"]
+
+
+def publish_at_once(client: MqttClient, name: str, levels: list[int]) -> list[bytes]:
+    """Send a message with each of these QoS to one of many topics, and return the payloads."""
+    packets = list[Packet]()
+    for number, qos in enumerate(levels, 1):
+        packets.append(Publish(f"{name}/{number % 17}", b"%d" % number, qos, packet_id=number if qos else 0))
+        packets += [Pubrel(number)] if qos == 2 else []
+    client.send_bytes(b"".join(encode(packet, V3) for packet in packets))
+    return [packet.payload for packet in packets if isinstance(packet, Publish)]
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_a_publisher_keeps_its_order_across_qos_topics_and_gateways(address, elsewhere, name, is_kept):
+    kept = {"clean": False, "session_expiry_s": 60} if is_kept else {}
+    with (
+        MqttClient(address, f"{name}-near", **kept) as near,
+        MqttClient(elsewhere, f"{name}-far", **kept) as far,
+        MqttClient(address, receive_max=1) as slow,
+        MqttClient(address, name, version=V3, clean=not is_kept) as publisher,
+    ):
+        for each in (near, far, slow):
+            each.subscribe(f"{name}/#")
+        sent = publish_at_once(publisher, name, random.Random(1).choices(range(3), k=120))
+        assert [each.payloads(len(sent)) for each in (near, far, slow)] == [sent] * 3
+
+
+def test_qos_0_waits_for_what_a_slow_subscriber_has_left_in_the_log(address: str, name: str):
+    with (
+        MqttClient(address, receive_max=10) as slow,
+        MqttClient(address) as watcher,
+        MqttClient(address, version=V3) as publisher,
+    ):
+        slow.subscribe(f"{name}/#")
+        watcher.subscribe(f"{name}/#", qos=0)
+        sent = publish_at_once(publisher, name, [1] * 1200 + [0, 1, 0])
+        assert watcher.payloads(len(sent)) == sent
+        assert slow.payloads(len(sent)) == sent
+
+
+def test_what_several_publishers_left_for_a_client_comes_in_the_order_of_time(cluster, address, name):
+    """A gateway that is started later has none of it in memory."""
+    kept, sent = {"clean": False, "session_expiry_s": 60}, [b"%d" % number for number in range(30)]
+    for reader in ("early", "late"):
+        with MqttClient(address, name + reader, **kept) as client:
+            client.subscribe(name, qos=1)
+    for payload in sent:
+        with MqttClient(address, f"{name}-{payload.decode()}", session_expiry_s=1) as publisher:
+            publisher.publish(name, payload)
+    with MqttClient(address, name + "early", **kept) as client:
+        assert client.payloads(len(sent)) == sent
+    with (
+        running(cluster.bootstrap, "--mqtt", "127.0.0.1:0") as later,
+        MqttClient(later.ready["mqtt"], name + "late", **kept) as client,
+    ):
+        assert client.payloads(len(sent)) == sent

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Coroutine, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
+from millpond import Ack
 from millpond.errors import MillpondError, Unauthenticated
 from millpond_gateway.mqtt.errors import answer_for_error, is_permanent_refusal
 from millpond_gateway.mqtt.messages import Message
@@ -43,6 +44,7 @@ from millpond_gateway.mqtt.packets import (
 from millpond_gateway.mqtt.packets.codec import Reader, UnsupportedVersion, encode
 from millpond_gateway.mqtt.packets.fields import Malformed
 from millpond_gateway.mqtt.queue_port import Answer, Delivery, Gone, TooLarge, Unavailable
+from millpond_gateway.mqtt.routing.order import Path, PublisherOrder, path_of
 from millpond_gateway.mqtt.routing.routes import Route
 from millpond_gateway.mqtt.sessions.incoming import RECEIVE_MAX, TOPIC_ALIAS_MAX, check_connect
 from millpond_gateway.mqtt.sessions.outgoing import OutgoingMessage
@@ -73,6 +75,8 @@ YIELD_PACKETS: Final = 100
 """Other tasks run after this many packets of one client, since each may fan out to many subscribers."""
 YIELD_RETAINED_MESSAGES: Final = 50
 """Retained messages are flushed, and other tasks run, after this many."""
+UNSAVED_MAX: Final = 1000
+"""Messages with QoS 0 do not wait for the session to be stored behind more packets than this."""
 WRITTEN_BYTES_MAX: Final = 1 << 20
 """With more than this unsent, a client gets no messages with QoS 0."""
 
@@ -112,11 +116,15 @@ class Connection:
         self._has_lost = False
         """Whether a warning has been logged that this client's messages are not stored."""
         self._unsaved: list[bytes] = []
-        """Packets to send once the session is stored, so that a QoS 2 exchange survives the gateway."""
+        """Packets to send once the session is stored, so that a QoS 2 exchange survives the gateway, and
+        the messages behind them.
+        """
+        self._needs_saving = False
         self._is_saving = False
         self._is_sending_retained = False
         self.tasks: Final[set[asyncio.Task[None]]] = set()
         """The running tasks that call the cluster for this client."""
+        self.order: Final = PublisherOrder()
         self.once: Final = asyncio.Lock()
         """Keeps messages with QoS 2 in order while they are stored."""
         self._is_stalled = False
@@ -320,6 +328,9 @@ class Connection:
                     await asyncio.wait([self._draining])
                 await self._wait_for_earlier_messages()
         self.end(Answer(ReasonCode.SESSION_TAKEN_OVER))  # nothing else leaves it open until now
+        if self.will is not None:
+            order = self.order
+            self.will.after = order.mark_for_log(now_ms()) if self.will.qos else order.mark_for_live()
 
     def _close(self) -> None:
         self._flush()
@@ -346,7 +357,7 @@ class Connection:
     def _try_handle_now(self, packet: Packet) -> bool:
         """Handle a packet at once, or return False if it has to wait for the cluster. Raises Malformed."""
         if type(packet) is Publish and self._hub is not None:
-            if self.session.incoming.must_wait(packet):
+            if self.session.incoming.must_wait(packet) or self._could_overtake(packet):
                 return False
             self._handle_publish(packet)
             return True
@@ -398,10 +409,12 @@ class Connection:
                 self.send(Unsuback(packet.packet_id, tuple(reasons)))  # [MQTT-3.10.4-4] and -5
 
     async def _wait_for_earlier_messages(self) -> None:
-        """Wait until the client's messages are stored, or refused."""
+        """Wait until the client's messages are refused, or stored and offered to this hub's clients."""
         if self._is_storing:
             assert self._acknowledging is not None, "that task is storing"
             await asyncio.wait([self._acknowledging])
+        if self.order.logged is not None:
+            await self.hub.log.wait_until_dispatched(*self.order.logged)
 
     def _accept_disconnect(self, packet: Disconnect) -> None:
         self.session.change_expiry(packet.properties.session_expiry_s)
@@ -489,6 +502,15 @@ class Connection:
 
     # --- messages of the client ---------------------------------------------------------------------------
 
+    def _could_overtake(self, publish: Publish) -> bool:
+        """Whether a message has to wait, because earlier ones are under way on another path."""
+        path, logged = path_of(publish, is_persistent=self.session.is_persistent), self.order.logged
+        if not self.order.changes_path(path):
+            return False
+        if self._is_storing:
+            return True
+        return path is Path.LIVE and logged is not None and not self.hub.log.has_dispatched(*logged)
+
     def _handle_publish(self, packet: Publish) -> None:
         """Store a message, or forward one with QoS 0."""
         publish = self.session.incoming.accept(packet)
@@ -496,6 +518,7 @@ class Connection:
             if self.session.incoming.held[packet.packet_id]:  # [MQTT-4.3.3-10]
                 self.send(Pubrec(packet.packet_id))
             return
+        self.order.path = path_of(publish, is_persistent=self.session.is_persistent) or self.order.path
         stored = self.hub.publish(self, publish)
         if stored is None:
             return
@@ -532,7 +555,10 @@ class Connection:
         without an acknowledgement, so that the client sends the message again.
         """
         try:
-            answer, is_final = self.hub.answer_of(await stored), True
+            outcome = await stored
+            if isinstance(outcome, Ack):
+                self.order.logged = outcome.partition, outcome.offset + 1
+            answer, is_final = self.hub.answer_of(outcome), True
             if answer.reason == 0 or (self.is_v5 and publish.qos):
                 return answer  # otherwise only the log can tell that it was refused
         except Unavailable as error:
@@ -558,8 +584,10 @@ class Connection:
         due = self.session.offer(message, wanted)
         if due is not None:
             self.send_message(due)
-        else:
-            self.send_queued()
+            return
+        if self.session.behind:  # in all partitions, or later messages would overtake those that it lacks
+            self.session.fall_behind(self.hub.log.ends)
+        self.send_queued()
 
     @property
     def has_room(self) -> bool:
@@ -568,10 +596,10 @@ class Connection:
         return not (self.is_ended or self._is_stalled or outgoing.waiting) and outgoing.has_credit
 
     def send_message(self, due: OutgoingMessage) -> None:
-        """Send a message with QoS 0, or queue one with a higher QoS."""
+        """Queue a message. One with QoS 0 is sent at once, unless earlier messages wait."""
         if due.qos:
             self.session.outgoing.add(due)
-        else:
+        elif not self.session.outgoing.queue_in_order(due, is_behind=bool(self.session.behind)):
             data = self.session.writer.encode_message(due, now_ms())
             if data is not None:
                 self.write_message(data)
@@ -580,17 +608,17 @@ class Connection:
         """Send an encoded PUBLISH with QoS 0. It is dropped if the client is stalled with too many unsent
         bytes.
         """
-        if not self._is_stalled or self._link.unsent_bytes < WRITTEN_BYTES_MAX:
+        if self._is_saving and len(self._unsaved) < UNSAVED_MAX:
+            self._unsaved.append(data)
+        elif not self._is_stalled or self._link.unsent_bytes < WRITTEN_BYTES_MAX:
             self._write(data)
 
     def send_queued(self) -> None:
-        """Send queued messages with QoS 1 and 2 while the client has room, and request a replay if it is
-        behind.
-        """
+        """Send queued messages while the client has room, and request a replay if it is behind."""
         if self.is_ended or self._is_stalled:
             return
         session = self.session
-        if session.outgoing.waiting and session.outgoing.has_credit:
+        if session.outgoing.waiting:
             for due, data in session.take_sendable(now_ms()):
                 self._write_publish(due, data)
         if session.behind and session.outgoing.is_drained:
@@ -622,6 +650,8 @@ class Connection:
         """Send a PUBLISH. With QoS 2 the session is stored first, as the client remembers the packet id."""
         if due.qos == 2 and self.session.is_persistent:
             self._send_after_saving(data)
+        elif self._is_saving and (due.qos or len(self._unsaved) < UNSAVED_MAX):
+            self._unsaved.append(data)
         else:
             self._write(data)
 
@@ -650,6 +680,7 @@ class Connection:
     def _send_after_saving(self, data: bytes) -> None:
         """Send these bytes once the session has been stored."""
         self._unsaved.append(data)
+        self._needs_saving = True
         if not self._is_saving:
             self._is_saving = True
             self._hubs.background.start(self._save_session_and_send(), "mqtt-save")
@@ -657,8 +688,10 @@ class Connection:
     async def _save_session_and_send(self) -> None:
         while self._unsaved and not self.is_ended:
             unsaved, self._unsaved = self._unsaved, []
+            needs_saving, self._needs_saving = self._needs_saving, False
             try:
-                await self.hub.sessions.save(self)
+                if needs_saving:
+                    await self.hub.sessions.save(self)
             except MillpondError as error:
                 self.end(answer_for_error(error))
                 return

@@ -17,7 +17,7 @@ from typing import Any, Final
 from millpond import Ack
 from millpond.errors import BrokerNotReady, MillpondError, PartialDelivery, RecordTooLarge
 from millpond_gateway.mqtt.connection import Connection
-from millpond_gateway.mqtt.messages import Message, check_fits_any_record, headers_of
+from millpond_gateway.mqtt.messages import Mark, Message, check_fits_any_record, headers_of
 from millpond_gateway.mqtt.packets import (
     NO_PROPERTIES,
     Properties,
@@ -34,6 +34,7 @@ from millpond_gateway.mqtt.routing.filters import SHARE, is_filter, parse_shared
 from millpond_gateway.mqtt.routing.live import LIVE, LiveForwarder
 from millpond_gateway.mqtt.routing.live import PARTITIONS as LIVE_PARTITIONS
 from millpond_gateway.mqtt.routing.log import MESSAGES, PARTITIONS, Batch, Log, messages_of
+from millpond_gateway.mqtt.routing.order import FORWARDED_MS, partition_of
 from millpond_gateway.mqtt.routing.retained import RETAINED, RetainedMessages
 from millpond_gateway.mqtt.routing.routes import Route, Routes
 from millpond_gateway.mqtt.routing.shares import Share, Shares, stored_filter_bytes
@@ -140,6 +141,11 @@ class Hub:
             await self._stopping.wait()
             for task in serving:
                 task.cancel()
+
+    @property
+    def log(self) -> Log:
+        """The log of messages with QoS 1 and 2, once the hub is open."""
+        return self._log
 
     @property
     def is_busy(self) -> bool:
@@ -253,15 +259,26 @@ class Hub:
 
     # --- messages -----------------------------------------------------------------------------------------
 
-    def _dispatch_batch(self, batch: Batch) -> None:
-        """Offer each message of a batch from the log to its subscribers."""
-        for message, wanted in messages_of(batch, self._routes.for_topic):
+    async def _dispatch_batch(self, batch: Batch) -> None:
+        """Offer each message of a batch from the log to its subscribers, after those that it follows."""
+        found = list(messages_of(batch, self._routes.for_topic))
+        since_ms = now_ms() - FORWARDED_MS
+        if awaited := [
+            message.after
+            for message, _ in found
+            if message.after and message.at_ms > since_ms and not self._live.has_passed(message.after)
+        ]:
+            await self._live.wait_until_passed(awaited)
+            found = list(messages_of(batch, self._routes.for_topic))  # clients may have come and gone
+        for message, wanted in found:
             for each in wanted:
                 each.client.offer(message, each)
 
-    def _dispatch_live(self, batch: Batch) -> None:
-        """Deliver the messages with QoS 0 that other hubs have forwarded."""
+    async def _dispatch_live(self, batch: Batch) -> None:
+        """Deliver the messages with QoS 0 that other hubs have forwarded, after those that they follow."""
         for message, _ in messages_of(batch, self._has_subscribers, but=self._live.own):
+            if (after := message.after) and after.place.isdigit():
+                await self._log.wait_until_dispatched(int(after.place), after.number)
             message.partition = message.offset = -1  # the message is not in the log
             self._fan_out(message, self._routes.for_topic(message.topic))
             for share in self._shares.matching(message.topic):
@@ -274,8 +291,14 @@ class Hub:
         """Send a message with QoS 0 to its subscribers, encoding it only once for most of them."""
         expires = message.properties.message_expiry_s is not None
         for each in wanted:
-            writer = each.client.session.writer
-            if expires or not (each.is_plain and writer.is_plain):
+            session = each.client.session
+            writer = session.writer
+            if (
+                expires
+                or session.behind
+                or session.outgoing.waiting
+                or not (each.is_plain and writer.is_plain)
+            ):
                 each.client.offer(message, each)
                 continue
             retain = message.retain and each.retain_as_published
@@ -292,7 +315,7 @@ class Hub:
             found[0].send_message(found[1])
         return found is not None
 
-    def _publish_live(self, message: Message) -> None:
+    def _publish_live(self, message: Message) -> Mark | None:
         """Deliver a message with QoS 0 to this hub's clients, and forward it to the other hubs."""
         self._fan_out(message, self._routes.for_topic(message.topic))
         served = [
@@ -300,8 +323,7 @@ class Hub:
             for share in self._shares.matching(message.topic)
             if self._give_to_share(share, message)
         ]
-        if self._has_others:
-            self._live.send(message, served)
+        return self._live.send(message, served) if self._has_others else None
 
     async def _store_copies(self, client: Connection, publish: Publish, retained: Message | None) -> None:
         """Retain a message, and store it in the queues that bind its topic. Neither step waits for the other,
@@ -328,7 +350,10 @@ class Hub:
         is_bound = queues.is_binding
         if not publish.qos:
             message = Message.of(publish, client.id, now_ms())
-            self._publish_live(message)
+            if self._has_others:
+                message.after = client.order.mark_for_live()
+            if (mark := self._publish_live(message)) is not None:
+                client.order.record_forwarded(mark, message.at_ms)
             if not (is_bound or publish.retain):
                 return None
             return self._start_storing(
@@ -338,9 +363,7 @@ class Hub:
             return self._start_storing(self._store_exactly_once(client, publish))
         if not self._waiting_for_room:
             with suppress(MillpondError):  # the task below waits for room, or meets the error again
-                delivery = self._messages.send_nowait(
-                    publish.payload, key=publish.topic.encode(), headers=headers_of(publish, client.id)
-                )
+                delivery = self._messages.send_nowait(publish.payload, **self._record_of(client, publish))
                 return (
                     self._start_storing(self._finish_storing(client, publish, delivery))
                     if publish.retain or is_bound
@@ -348,6 +371,14 @@ class Hub:
                 )
         self._waiting_for_room += 1
         return self._start_storing(self._store_when_there_is_room(client, publish))
+
+    def _record_of(self, client: Connection, publish: Publish) -> dict[str, Any]:
+        """Return the key, headers and partition of a message's record in the log."""
+        return {
+            "key": publish.topic.encode(),
+            "headers": headers_of(publish, client.id, client.order.mark_for_log(now_ms())),
+            "partition": partition_of(client.id, len(self._log.ends)),
+        }
 
     def _refuse(self, error: MillpondError) -> Awaitable[object]:
         """Return the outcome of a message that is refused at once. It is answered in its turn."""
@@ -370,9 +401,7 @@ class Hub:
     async def _store_when_there_is_room(self, client: Connection, publish: Publish) -> object:
         """Store a message once the producer's buffer has room. Waiting messages keep their order."""
         try:
-            delivery = await self._messages.enqueue(
-                publish.payload, key=publish.topic.encode(), headers=headers_of(publish, client.id)
-            )
+            delivery = await self._messages.enqueue(publish.payload, **self._record_of(client, publish))
         finally:
             self._waiting_for_room -= 1
         return await self._finish_storing(client, publish, delivery)
@@ -395,11 +424,13 @@ class Hub:
                 received[publish.packet_id] = f"{now_ms()}-{secrets.token_hex(12)}"
             name = received[publish.packet_id]
             await self.sessions.save(client)
+            record = self._record_of(client, publish)
             try:
                 result = await self._messages.send_many(
                     [publish.payload],
-                    keys=[publish.topic.encode()],
-                    headers=[headers_of(publish, client.id)],
+                    keys=[record["key"]],
+                    headers=[record["headers"]],
+                    partition=record["partition"],
                     idempotency_key=name,
                 )
             except PartialDelivery as error:
@@ -432,10 +463,14 @@ class Hub:
             if will.retain:
                 await self._retained.put(will)
             return
-        headers = headers_of(publish, will.sender)
-        await self._messages.send(will.payload, key=will.topic.encode(), headers=headers)
-        if will.retain:
+        if will.retain:  # first, so that whoever has got the will also finds it retained
             await self._retained.put(will)  # [MQTT-3.1.2-15]
+        await self._messages.send(
+            will.payload,
+            key=will.topic.encode(),
+            headers=headers_of(publish, will.sender, will.after),
+            partition=partition_of(will.sender, len(self._log.ends)),
+        )
 
     # --- subscriptions ------------------------------------------------------------------------------------
 

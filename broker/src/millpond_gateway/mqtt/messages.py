@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from millpond.errors import RecordTooLarge
 from millpond_gateway.mqtt.packets import NO_PROPERTIES, Properties, Publish, Version, Will
@@ -24,6 +24,7 @@ SENDER: Final = "mqtt-client"
 QOS: Final = "mqtt-qos"
 RETAIN: Final = "mqtt-retain"
 SERVED: Final = "mqtt-served"
+AFTER: Final = "mqtt-after"
 EXPIRY: Final = "mqtt-expiry"
 FORMAT: Final = "mqtt-payload-format"
 CONTENT_TYPE: Final = "content-type"
@@ -37,11 +38,32 @@ _STORED_BYTES_MAX: Final = 1 << 28
 _TEXTS: Final = MappingProxyType({CONTENT_TYPE: "content_type", RESPONSE_TOPIC: "response_topic"})
 
 
+class Mark(NamedTuple):
+    """Names a publisher's earlier message: in the log by its partition and the offset after it, and if it was
+    forwarded, by its hub and its number there.
+    """
+
+    place: str
+    number: int
+
+    def to_bytes(self) -> bytes:
+        """Encode the mark as the value of a header."""
+        return f"{self.place}:{self.number}".encode()
+
+    @classmethod
+    def from_bytes(cls, value: bytes) -> Mark | None:
+        """Decode the value of a header. Returns None for anything but a mark."""
+        place, _, number = value.partition(b":")
+        is_valid = place.isalnum() and number.isdigit() and len(value) < 40
+        return cls(place.decode(), int(number)) if is_valid else None
+
+
 class Message:
     """An MQTT application message. `partition` and `offset` are its position in the log, or -1."""
 
     __slots__ = (
         "_encoded",
+        "after",
         "at_ms",
         "offset",
         "partition",
@@ -80,6 +102,8 @@ class Message:
         self.offset = offset
         self.served: frozenset[str] = frozenset()
         """The shared subscriptions that another hub has already served. Only for messages with QoS 0."""
+        self.after: Mark | None = None
+        """The message of the same publisher that other hubs have to deliver before this one."""
         self._encoded: dict[tuple[Version, int, bool], tuple[bytes, bytes]] = {}
 
     @classmethod
@@ -117,9 +141,11 @@ class Message:
 # --- records ----------------------------------------------------------------------------------------------
 
 
-def headers_of(publish: Publish | Will, sender: str) -> list[tuple[str, bytes]]:
+def headers_of(publish: Publish | Will, sender: str, after: Mark | None = None) -> list[tuple[str, bytes]]:
     """Return the record headers that carry a message's sender, QoS, retain flag and properties."""
     headers = [(SENDER, sender.encode())]
+    if after is not None:
+        headers.append((AFTER, after.to_bytes()))
     if publish.qos != 1:
         headers.append((QOS, b"%d" % publish.qos))
     if publish.retain:
@@ -168,6 +194,7 @@ def message_of(
     are left out.
     """
     sender, qos, retain, served = "", 1, False, frozenset[str]()
+    after: Mark | None = None
     found: dict[str, Any] = {}
     users: list[tuple[str, str]] = []
     for name, value in headers:
@@ -179,6 +206,8 @@ def message_of(
             retain = True
         elif name == SERVED:
             served = frozenset(value.decode(errors="replace").split("\0"))
+        elif name == AFTER:
+            after = Mark.from_bytes(value)
         elif name == EXPIRY:
             found["message_expiry_s"] = _parse_uint32(value)
         elif name == FORMAT:
@@ -203,7 +232,7 @@ def message_of(
         partition=partition,
         offset=offset,
     )
-    message.served = served
+    message.served, message.after = served, after
     return message
 
 

@@ -1,18 +1,21 @@
 """Replays the log for clients that are behind, because they were offline or could not take more.
 
 Clients that wait at the same time share one pass. Most of them miss the last moments only, which the hub
-still has in memory.
+still has in memory. Partitions are merged by time, so that the latest message of a topic comes last, whoever
+published it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import AsyncGenerator, Iterable
 from typing import Final, Protocol
 
 from millpond.errors import MillpondError
-from millpond_gateway.mqtt.routing.log import MESSAGES, Batch, Log, messages_of, wait_until_dispatched
+from millpond_gateway.mqtt.messages import Message
+from millpond_gateway.mqtt.routing.log import Batch, Log, messages_of
 from millpond_gateway.mqtt.routing.routes import Routes
 from millpond_gateway.mqtt.sessions.session import Session
 
@@ -38,87 +41,122 @@ class ReplayClient(Protocol):
         ...
 
 
+class _Cursor:
+    """A pass's place in one partition."""
+
+    def __init__(self, log: Log, partition: int, offset: int) -> None:
+        self._log = log
+        self._partition = partition
+        self.read_offset = offset
+        """The offset after the last batch that was read."""
+        self.pending: Final = deque[Message]()
+        """The messages that were read and are wanted, but have not been replayed."""
+        self._batches: AsyncGenerator[Batch, None] | None = None
+        self._stop_offset = 0
+        """The offset that `_batches` reaches at least."""
+
+    @property
+    def resume_offset(self) -> int:
+        """The first offset that has not been replayed."""
+        return self.pending[0].offset if self.pending else self.read_offset
+
+    @property
+    def needs_reading(self) -> bool:
+        """Whether the partition may have an older message than the pending ones of other partitions."""
+        ends = self._log.ends
+        return not self.pending and self._partition < len(ends) and self.read_offset < ends[self._partition]
+
+    async def next_batch(self) -> Batch | None:
+        """Return the next batch. None: the cursor has skipped offsets that are gone, or hold no messages."""
+        log, partition = self._log, self._partition
+        if self.read_offset >= log.first_cached_offset(partition):
+            batch = log.cached_batch(partition, self.read_offset)
+            if batch is None:
+                self.read_offset = log.ends[partition]
+            return batch
+        if self._batches is None:
+            self._stop_offset = log.ends[partition]
+            self._batches = log.read_from_cluster(partition, self.read_offset)
+        batch = await anext(self._batches, None)
+        if batch is None:
+            self._batches, self.read_offset = None, max(self.read_offset, self._stop_offset)
+        else:  # otherwise the hub would dispatch these messages again
+            await log.wait_until_dispatched(partition, batch.next_offset)
+        return batch
+
+    async def close(self) -> None:
+        """Stop reading from the cluster."""
+        if self._batches is not None:
+            await self._batches.aclose()
+
+
 class _ReplayPass:
     """One pass over the log for a group of clients."""
 
     def __init__(self, log: Log, routes: Routes[ReplayClient], clients: Iterable[ReplayClient]) -> None:
-        self._log = log
         self._routes = routes
         self.group: Final = {client: frozenset(client.session.behind) for client in clients}
         """The partitions that each client gets from this pass. It may fall behind in others meanwhile."""
-        self._at: dict[int, int] = {}
-        """The offset that this pass has reached in each partition."""
+        firsts: dict[int, int] = {}
+        for client in self.group:
+            for partition, offset in client.session.behind.items():
+                firsts[partition] = min(offset, firsts.get(partition, offset))
+        self._cursors = {partition: _Cursor(log, partition, offset) for partition, offset in firsts.items()}
         self._since_pause = 0
 
     async def run(self) -> None:
         """Replay the log until each client has caught up, or its queue is full."""
-        for client in self.group:
-            for partition, offset in client.session.behind.items():
-                self._at[partition] = min(offset, self._at.get(partition, offset))
-        while self.group:
-            old = [at for at in self._at.items() if at[1] < self._log.first_cached_offset(at[0])]
-            if old:
-                async with asyncio.TaskGroup() as tasks:
-                    for partition, offset in old:
-                        tasks.create_task(
-                            self._replay_from_cluster(partition, offset), name="mqtt-catching-up"
-                        )
-            elif not await self._replay_from_cache():
-                break
-        for client, partitions in self.group.items():  # nothing was awaited since the last check
-            for partition in partitions:
-                del client.session.behind[partition]
-            if not client.session.behind:
-                client.session.finish_replay()
-
-    async def _replay_from_cluster(self, partition: int, offset: int) -> None:
-        consumer = await self._log.open_consumer(partition, offset)
+        cursors = self._cursors.values()
         try:
-            async for batch in consumer.batches():
-                self._replay_batch(batch)
-                if not self.group:
-                    return
-                await self._yield_periodically(len(batch))
-            self._at[partition] = max(self._at[partition], consumer.position(MESSAGES, partition))
+            while self.group:
+                if empty := next((each for each in cursors if each.needs_reading), None):
+                    await self._read_batch(empty)
+                elif pending := [each.pending for each in cursors if each.pending]:
+                    self._replay_oldest(pending)
+                else:
+                    break
+            for client, partitions in self.group.items():  # nothing was awaited since the last check
+                for partition in partitions:
+                    del client.session.behind[partition]
+                if not client.session.behind:
+                    client.session.finish_replay()
+            self.group.clear()
         finally:
-            await consumer.close()
-        await wait_until_dispatched(self._log, partition, self._at[partition])
+            for cursor in cursors:
+                await cursor.close()
 
-    async def _replay_from_cache(self) -> bool:
-        """Replay the next cached batch. Returns False if all partitions have been replayed to their end."""
-        for partition, at in self._at.items():
-            if at < self._log.ends[partition]:
-                batch = self._log.cached_batch(partition, at)
-                if batch is None:  # the offsets in between are gone, or held no messages
-                    self._at[partition] = self._log.ends[partition]
-                    return True
-                self._replay_batch(batch)
-                await self._yield_periodically(len(batch))
-                return True
-        return False
+    async def _read_batch(self, cursor: _Cursor) -> None:
+        batch = await cursor.next_batch()
+        if batch is not None:
+            found = (message for message, _ in messages_of(batch, self._is_wanted))
+            cursor.pending.extend(message for message in found if message.offset >= cursor.read_offset)
+            cursor.read_offset = max(cursor.read_offset, batch.next_offset)
+            await self._yield_periodically(len(batch))
 
-    def _replay_batch(self, batch: Batch) -> None:
-        """Queue a batch's messages for this pass's clients. A client whose queue is full leaves the pass."""
-        partition = batch.partition
-        for message, wanted in messages_of(batch, self._routes.for_topic):
-            if message.offset < self._at[partition]:
-                continue
-            for each in wanted:
-                if partition in self.group.get(each.client, ()):
+    def _is_wanted(self, topic: str) -> bool:
+        return any(each.client in self.group for each in self._routes.for_topic(topic))
+
+    def _replay_oldest(self, pending: list[deque[Message]]) -> None:
+        """Queue messages by their time, until one partition has no more. A client whose queue is full leaves
+        the pass.
+        """
+        while self.group and all(pending):
+            oldest = min(pending, key=lambda messages: messages[0].at_ms)
+            message = oldest[0]
+            for each in self._routes.for_topic(message.topic):
+                if message.partition in self.group.get(each.client, ()):
                     session = each.client.session
                     if session.outgoing.is_full:
-                        self.leave(each.client, partition, message.offset)
+                        self.leave(each.client)
                     else:
                         session.catch_up(message, each)
-        self._at[partition] = max(self._at[partition], batch.next_offset)
+            oldest.popleft()
 
-    def leave(self, client: ReplayClient, partition: int = -1, offset: int = 0) -> None:
-        """Remove a client from this pass, and note where the next one resumes: at `offset` in `partition`,
-        and elsewhere where this pass has got to.
-        """
+    def leave(self, client: ReplayClient) -> None:
+        """Remove a client from this pass, and note where the next one resumes."""
         behind = client.session.behind
         for each in self.group.pop(client):
-            behind[each] = max(behind[each], offset if each == partition else self._at[each])
+            behind[each] = max(behind[each], self._cursors[each].resume_offset)
         client.send_queued()
 
     async def _yield_periodically(self, records: int) -> None:

@@ -2,21 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from typing import Any, Final
 
 import millpond
 from millpond.errors import MillpondError
-from millpond_gateway.mqtt.messages import SERVED, Message, headers_of
+from millpond.gateways import find_topic
+from millpond_gateway.mqtt.messages import SERVED, Mark, Message, headers_of
 from millpond_gateway.mqtt.packets import Publish
 from millpond_gateway.mqtt.routing.log import Batch
+from millpond_gateway.mqtt.routing.order import partition_of
 
 LIVE: Final = "mqtt.live"
 PARTITIONS: Final = 2
 FROM: Final = "mqtt-hub"
 """The header that names the sending hub, whose own clients already have the message."""
+MARK: Final = "mqtt-mark"
+"""The header that numbers the messages of a hub."""
+LATE_SECONDS: Final = 1.0
+"""How long the log waits for a forwarded message, which may be lost."""
+HUBS_MAX: Final = 10_000
 
 _log: Final = logging.getLogger("millpond")
 
@@ -24,11 +33,17 @@ _log: Final = logging.getLogger("millpond")
 class LiveForwarder:
     """Forwards this hub's messages with QoS 0 to the other hubs, and reads theirs."""
 
-    def __init__(self, client: millpond.Client, own: str, dispatch: Callable[[Batch], None]) -> None:
+    def __init__(
+        self, client: millpond.Client, own: str, dispatch: Callable[[Batch], Awaitable[None]]
+    ) -> None:
         self._client = client
         self.own: Final = (FROM, own.encode())
         """The header on this hub's messages."""
         self._dispatch = dispatch
+        self._sent = Mark(own, 0)
+        self._passed: dict[str, int] = {}
+        """For each hub, the number of its last message that was dispatched here."""
+        self._advanced = asyncio.Event()
         self.lost = 0
         """How many messages could not be sent."""
 
@@ -37,23 +52,57 @@ class LiveForwarder:
         self._consumer = await self._client.consumer(LIVE, start="end", trouble_timeout=math.inf)
         producer: Any = await self._client.producer(acks="none", buffer_bytes=8 << 20, delivery_timeout=5.0)
         self._topic = producer.topic(LIVE)
+        partitions = len((await find_topic(self._client, LIVE)).partitions)
+        self._partition = partition_of(self._sent.place, partitions)
 
     async def follow(self) -> None:
         """Dispatch each new batch, until the consumer is closed."""
         async for batch in self._consumer.batches():
-            self._dispatch(batch)
+            await self._dispatch(batch)
+            if len(batch) and (mark := Mark.from_bytes(batch.headers[len(batch) - 1].get(MARK) or b"")):
+                self._record_passed(mark)
 
-    def send(self, message: Message, served: Iterable[str]) -> None:
-        """Forward a message to the other hubs. `served`: the shared subscriptions that already have it."""
+    def _record_passed(self, mark: Mark) -> None:
+        if len(self._passed) >= HUBS_MAX:
+            self._passed.clear()
+        self._passed[mark.place] = max(mark.number, self._passed.get(mark.place, 0))
+        self._advanced.set()
+
+    def has_passed(self, mark: Mark) -> bool:
+        """Whether this hub's clients have been offered a forwarded message."""
+        return mark.place == self._sent.place or self._passed.get(mark.place, 0) >= mark.number
+
+    async def wait_until_passed(self, marks: list[Mark]) -> None:
+        """Wait briefly until these forwarded messages have been dispatched. Then they count as lost."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LATE_SECONDS):
+                while not all(map(self.has_passed, marks)):
+                    self._advanced.clear()
+                    await self._advanced.wait()
+        for mark in marks:
+            self._record_passed(mark)
+
+    def send(self, message: Message, served: Iterable[str]) -> Mark:
+        """Forward a message to the other hubs, and return its mark. `served`: the shared subscriptions that
+        already have it.
+        """
+        self._sent = Mark(self._sent.place, self._sent.number + 1)
         publish = Publish(
             message.topic, message.payload, message.qos, message.retain, properties=message.properties
         )
-        headers = [*headers_of(publish, message.sender), self.own]
+        headers = [
+            *headers_of(publish, message.sender, message.after),
+            self.own,
+            (MARK, self._sent.to_bytes()),
+        ]
         if had := "\0".join(served):
             headers.append((SERVED, had.encode()))
         try:
-            self._topic.send_nowait(message.payload, key=message.topic.encode(), headers=headers)
+            self._topic.send_nowait(
+                message.payload, key=message.topic.encode(), headers=headers, partition=self._partition
+            )
         except MillpondError as error:
             if not self.lost:
                 _log.warning("messages with QoS 0 do not reach other gateways: %s", error)
             self.lost += 1
+        return self._sent

@@ -6,7 +6,7 @@ import asyncio
 import math
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import suppress
 from typing import Any, Final
 
@@ -29,10 +29,10 @@ Batch = Any
 
 class Log:
     """Reads new records of `mqtt.messages`, and caches the recent ones. `dispatch` gets each batch once, in
-    the order of its partition.
+    the order of its partition, and must not wait once it has begun to offer its messages.
     """
 
-    def __init__(self, client: millpond.Client, dispatch: Callable[[Batch], None]) -> None:
+    def __init__(self, client: millpond.Client, dispatch: Callable[[Batch], Awaitable[None]]) -> None:
         self._client = client
         self._dispatch = dispatch
         self.ends: list[int] = []
@@ -43,6 +43,7 @@ class Log:
         self._sizes: deque[tuple[int, int]] = deque()
         """Partition and size of each recent batch, the oldest first."""
         self._recent_bytes = 0
+        self._advanced = asyncio.Event()
 
     async def open(self) -> None:
         """Start reading at the end of the log."""
@@ -56,9 +57,10 @@ class Log:
         async for whole in self._consumer.batches():
             self._ensure_partition(whole.partition)
             for batch in _split_batch(whole):
-                self._dispatch(batch)
+                await self._dispatch(batch)
                 self.ends[batch.partition] = batch.next_offset
                 self._cache_batch(batch)
+                self._advanced.set()
                 if batch.next_offset < whole.next_offset:
                     await asyncio.sleep(0)
 
@@ -101,11 +103,30 @@ class Log:
         at = bisect_right(recent, offset, key=lambda batch: batch.next_offset)
         return recent[at] if at < len(recent) else None
 
-    async def open_consumer(self, partition: int, offset: int) -> Any:
-        """Open a consumer of one partition, from an offset up to its present end. The caller closes it."""
-        return await self._client.consumer(
+    async def read_from_cluster(self, partition: int, offset: int) -> AsyncGenerator[Batch, None]:
+        """Yield the batches of one partition, from an offset up to its present end."""
+        consumer = await self._client.consumer(
             MESSAGES, partitions=[partition], start=offset, stop="end", buffer_bytes=1 << 20
         )
+        try:
+            async for batch in consumer.batches():
+                yield batch
+        finally:
+            await consumer.close()
+
+    def has_dispatched(self, partition: int, offset: int) -> bool:
+        """Whether a partition has been dispatched up to this offset, or is not read at all."""
+        return partition >= len(self.ends) or self.ends[partition] >= offset
+
+    async def wait_until_dispatched(self, partition: int, offset: int) -> None:
+        """Wait briefly until a partition has been dispatched up to an offset that the cluster is known to
+        have. The records are on their way, unless the last offsets hold no messages.
+        """
+        with suppress(TimeoutError):
+            async with asyncio.timeout(PASSED_SECONDS):
+                while not self.has_dispatched(partition, offset):
+                    self._advanced.clear()
+                    await self._advanced.wait()
 
 
 def _split_batch(batch: Batch) -> Iterator[Batch]:
@@ -145,13 +166,3 @@ def messages_of(
                 offset=batch.offsets[index],
             )
             yield message, found
-
-
-async def wait_until_dispatched(log: Log, partition: int, offset: int) -> None:
-    """Wait briefly until the log has been dispatched up to this offset. Another consumer has read that far,
-    so the records are on their way, unless the last offsets hold no messages.
-    """
-    with suppress(TimeoutError):
-        async with asyncio.timeout(PASSED_SECONDS):
-            while log.ends[partition] < offset:  # noqa: ASYNC110 - a rare case, and a matter of milliseconds
-                await asyncio.sleep(0.005)

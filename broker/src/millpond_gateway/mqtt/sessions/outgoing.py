@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from dataclasses import dataclass
 from typing import Final
@@ -38,7 +39,16 @@ class OutgoingMessage:
 class Outgoing:
     """A client's queued messages, and those in flight: sent with QoS 1 or 2, and not yet acknowledged."""
 
-    __slots__ = ("_last_id", "_waiting_bytes", "receive_max", "reserved", "sent", "waiting")
+    __slots__ = (
+        "_deferred",
+        "_deferred_bytes",
+        "_last_id",
+        "_waiting_bytes",
+        "receive_max",
+        "reserved",
+        "sent",
+        "waiting",
+    )
 
     def __init__(self) -> None:
         self.receive_max = SENT_MAX
@@ -48,6 +58,9 @@ class Outgoing:
         self.reserved: set[int] = set()
         """Packet ids of messages that were sent on an earlier connection, and will be sent again."""
         self._waiting_bytes = 0
+        self._deferred: list[OutgoingMessage] = []
+        """Messages with QoS 0 that wait for earlier ones to be replayed from the log."""
+        self._deferred_bytes = 0
         self._last_id = 0
 
     @property
@@ -72,13 +85,36 @@ class Outgoing:
         self.waiting.append(due)
         self._waiting_bytes += len(due.message.payload)
 
+    def queue_in_order(self, due: OutgoingMessage, *, is_behind: bool) -> bool:
+        """Queue a message with QoS 0 behind earlier ones. Returns False if it has to be sent at once: none
+        wait, or too many, and overtaking is better than being lost.
+        """
+        if is_behind:
+            if len(self._deferred) >= WAITING_MAX or self._deferred_bytes >= WAITING_BYTES_MAX:
+                return False
+            self._deferred.append(due)
+            self._deferred_bytes += len(due.message.payload)
+        elif 0 < len(self.waiting) < 2 * WAITING_MAX and self._waiting_bytes < 2 * WAITING_BYTES_MAX:
+            self.add(due)
+        else:
+            return False
+        return True
+
+    def queue_deferred(self, until_ms: float = math.inf) -> None:
+        """Queue the deferred messages that were published up to this time."""
+        while self._deferred and self._deferred[0].message.at_ms <= until_ms:
+            due = self._deferred.pop(0)
+            self._deferred_bytes -= len(due.message.payload)
+            self.add(due)
+
     def take_next(self) -> OutgoingMessage | None:
-        """Take the next queued message and give it a packet id, if the client has room."""
-        if not self.waiting or not self.has_credit:
+        """Take the next queued message. One with QoS 1 or 2 needs credit, and gets a packet id."""
+        if not self.waiting or (self.waiting[0].qos and not self.has_credit):
             return None
         due = self.waiting.popleft()
         self._waiting_bytes -= len(due.message.payload)
-        self.put_in_flight(due)
+        if due.qos:
+            self.put_in_flight(due)
         return due
 
     def put_in_flight(self, due: OutgoingMessage) -> None:

@@ -178,8 +178,8 @@ class Session:
     # --- messages for the client --------------------------------------------------------------------------
 
     def offer(self, message: Message, wanted: Route[Any]) -> OutgoingMessage | None:
-        """Offer a message that matches the client's subscriptions. One with QoS 0 is returned, to be sent at
-        once. Others are queued for `take_sendable`, unless the session is behind.
+        """Offer a message that matches the client's subscriptions. One with QoS 0 is returned, to be sent
+        by the caller. Others are queued for `take_sendable`, unless the session is behind.
         """
         due = self._outgoing_for(message, wanted)
         if due is None or not due.qos:
@@ -204,9 +204,10 @@ class Session:
         due = self._outgoing_for(message, wanted)
         if due is None or not due.qos:
             return
+        self.outgoing.queue_deferred(message.at_ms)
         if (sent := self._resent.pop((partition, offset), None)) is not None:
             due.packet_id, due.is_duplicate = sent.packet_id, True  # [MQTT-4.4.0-1], [MQTT-3.3.1-1]
-        self._queue_or_fall_behind(due)
+        self._queue(due)
 
     def _outgoing_for(self, message: Message, wanted: Route[Any]) -> OutgoingMessage | None:
         """Apply a route's options to a message. Returns None if the client is not to get the message."""
@@ -223,10 +224,13 @@ class Session:
 
     def _queue_or_fall_behind(self, due: OutgoingMessage) -> None:
         """Queue a message, or mark the session as behind if its queue is full."""
-        message = due.message
         if self.outgoing.is_full:
-            self.behind[message.partition] = message.offset
-            return
+            self.behind[due.message.partition] = due.message.offset
+        else:
+            self._queue(due)
+
+    def _queue(self, due: OutgoingMessage) -> None:
+        message = due.message
         if message.offset >= 0 and self.is_persistent:
             self.progress.mark_taken(message.partition, message.offset)
         self.outgoing.add(due)
@@ -237,9 +241,7 @@ class Session:
         return OutgoingMessage(message, min(message.qos, held.subscription.qos), True, identifiers)
 
     def take_sendable(self, now_ms: int) -> Iterator[tuple[OutgoingMessage, bytes]]:
-        """Put queued messages with QoS 1 and 2 in flight while there is credit, and yield each with its
-        bytes.
-        """
+        """Take queued messages while there is credit, and yield each with its bytes."""
         while (due := self.outgoing.take_next()) is not None:
             data = self.writer.encode_message(due, now_ms)
             if data is None:  # [MQTT-3.1.2-25]: as if it had been sent
@@ -257,6 +259,7 @@ class Session:
     def finish_replay(self) -> None:
         """Finish a replay: forget the earlier connection's messages that were not found in the log."""
         self._resent.clear()
+        self.outgoing.queue_deferred()
         self.outgoing.reserved &= {due.packet_id for due in self.outgoing.waiting}
 
     # --- packets of the client ----------------------------------------------------------------------------
@@ -278,7 +281,7 @@ class Session:
         return answer
 
     def _record_progress(self, due: OutgoingMessage) -> None:
-        if due.message.offset >= 0 and self.is_persistent:
+        if due.qos and due.message.offset >= 0 and self.is_persistent:
             self.progress.mark_acknowledged(due.message.partition, due.message.offset)
 
     def change_expiry(self, expiry_s: int | None) -> None:
@@ -324,7 +327,7 @@ class Session:
         sent = [
             _to_sent_entry(due) for due in self.outgoing.sent.values() if due.delivery is None or due.qos == 2
         ]
-        waiting = [_to_sent_entry(due) for due in self.outgoing.waiting if due.message.offset < 0]
+        waiting = [_to_sent_entry(due) for due in self.outgoing.waiting if due.qos and due.message.offset < 0]
         return StoredSession(
             hub=hub,
             epoch=self.epoch,

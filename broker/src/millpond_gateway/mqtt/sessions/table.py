@@ -22,7 +22,7 @@ from millpond_gateway.mqtt.messages import Message
 from millpond_gateway.mqtt.packets import Connect
 from millpond_gateway.mqtt.peers import HELLO_SECONDS, Peers
 from millpond_gateway.mqtt.queue_port import Answer
-from millpond_gateway.mqtt.routing.log import Log, wait_until_dispatched
+from millpond_gateway.mqtt.routing.log import Log
 from millpond_gateway.mqtt.sessions.session import Session
 from millpond_gateway.mqtt.sessions.stored import StoredSession
 from millpond_gateway.shared.tasks import Background, result_of
@@ -235,8 +235,7 @@ class Sessions:
         """Set the offsets from which a resumed session replays the log. Waits for the hub to reach them."""
         for partition in range(max(len(at), len(self._log.ends))):
             session.behind[partition] = at[partition] if partition < len(at) else 0
-            if partition < len(self._log.ends):
-                await wait_until_dispatched(self._log, partition, session.behind[partition])
+            await self._log.wait_until_dispatched(partition, session.behind[partition])
         session.is_apart = True
 
     async def _take_over_session(self, client_id: str, before: StoredSession) -> StoredSession | None:
