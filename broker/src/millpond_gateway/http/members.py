@@ -22,7 +22,7 @@ from millpond import Consumer, TopicPartition
 from millpond.errors import CommitFenced, InvalidRequest, UnknownMember
 from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.pages import Offsets, decode_opaque, encode_opaque, flatten_offsets
-from millpond_gateway.http.readers import AnyRecord, IsGone
+from millpond_gateway.http.readers import AnyRecord, IsGone, count_fitting
 from millpond_gateway.shared.cluster import Cluster
 
 MEMBERS_MAX: Final = 1000
@@ -55,17 +55,17 @@ class Member:
         self.consumer: Final = consumer
         self.silence_s: Final = subscription.silence_s
         self.in_hand: list[AnyRecord] = []
-        """The records of the last answer, until the member confirms them."""
+        """Records that the member has not confirmed: those of the last answer, and any that did not fit."""
         self.lock: Final = asyncio.Lock()
         self.heard_at = 0.0
 
-    @property
-    def done_token(self) -> str:
-        """The token that a caller sends back as `done` to commit the records that it was given."""
-        offsets: Offsets = {}
-        for record in self.in_hand:
-            offsets.setdefault(record.topic, {})[record.partition] = record.offset + 1
-        return encode_opaque(offsets) if offsets else ""
+
+def done_token_of(records: list[AnyRecord]) -> str:
+    """Return the token that a caller sends back as `done` to commit these records."""
+    offsets: Offsets = {}
+    for record in records:
+        offsets.setdefault(record.topic, {})[record.partition] = record.offset + 1
+    return encode_opaque(offsets) if offsets else ""
 
 
 class Members:
@@ -74,6 +74,7 @@ class Members:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._members: dict[str, Member] = {}
+        self._joining = 0
         self._opening: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """A lock for each member that is rejoining, so that other members do not wait for it."""
 
@@ -90,17 +91,21 @@ class Members:
         )
 
     async def _open_member(self, subscription: Subscription) -> Member:
-        if len(self._members) >= MEMBERS_MAX:
+        if len(self._members) + self._joining >= MEMBERS_MAX:
             raise Refusal(503, "TOO_BUSY", f"this gateway has {MEMBERS_MAX} members of groups already")
-        client = await self._cluster.client()
-        consumer = await client.consumer(
-            *subscription.topics,
-            group=subscription.group,
-            commit="manual",
-            session_timeout=min(subscription.silence_s, SESSION_SECONDS),
-            start="end" if subscription.start == "end" else "beginning",
-            buffer_bytes=BUFFER_BYTES,
-        )
+        self._joining += 1
+        try:
+            client = await self._cluster.client()
+            consumer = await client.consumer(
+                *subscription.topics,
+                group=subscription.group,
+                commit="manual",
+                session_timeout=min(subscription.silence_s, SESSION_SECONDS),
+                start="end" if subscription.start == "end" else "beginning",
+                buffer_bytes=BUFFER_BYTES,
+            )
+        finally:
+            self._joining -= 1
         member = Member(subscription, consumer)
         member.heard_at = asyncio.get_running_loop().time()
         self._members[member.id] = member
@@ -139,7 +144,7 @@ class Members:
             member.in_hand = await member.consumer.poll(limit, timeout=min(left, POLL_SECONDS))
             if not left or (not member.in_hand and await is_gone()):
                 break
-        return member.in_hand
+        return member.in_hand[: min(limit, count_fitting(member.in_hand))]
 
     async def commit(self, member: Member, done: str) -> None:
         """Commit a `done` value. If some partitions have moved, commit the rest and raise CommitFenced."""

@@ -6,10 +6,11 @@ Callers ask for one piece after another, so the consumer of the last piece is ke
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from datetime import datetime
+from itertools import accumulate
 from typing import Final
 
 from millpond import Consumer, Record, TopicPartition
@@ -39,6 +40,19 @@ class Piece:
 
     records: list[AnyRecord]
     next_offset: int
+
+
+def count_fitting(records: Sequence[AnyRecord]) -> int:
+    """Return how many of the first records go into one answer."""
+    sizes = accumulate(map(_size_of, records), initial=0)
+    return min(len(records), sum(size < PIECE_BYTES_MAX for size in sizes))
+
+
+def _size_of(record: AnyRecord) -> int:
+    size = len(record.value or b"") + len(record.key or b"")
+    if headers := record.headers.multi_items():
+        size += sum(len(name) + len(value) for name, value in headers)
+    return size
 
 
 @dataclass
@@ -100,7 +114,7 @@ class Readers:
             left = min(max(until - loop.time(), 0.0), POLL_SECONDS)
             found = await reader.consumer.poll(limit - len(records), timeout=left)
             records += found
-            size += sum(len(record.value or b"") + len(record.key or b"") for record in found)
+            size += sum(map(_size_of, found))
             if len(records) >= limit or size >= PIECE_BYTES_MAX:
                 break
             if reader.position >= end:  # compaction may have removed whatever was there
@@ -112,6 +126,8 @@ class Readers:
                 break
             if not found and await is_gone():
                 break
+        if size >= PIECE_BYTES_MAX and (count := count_fitting(records)) < len(records):
+            return Piece(records=records[:count], next_offset=records[count].offset)
         return Piece(records=records, next_offset=reader.position)
 
     @contextmanager

@@ -10,7 +10,7 @@ import msgspec
 
 from millpond.errors import InvalidRequest
 from millpond_gateway.http.gateway import Gateway
-from millpond_gateway.http.members import SILENCE_SECONDS, Member
+from millpond_gateway.http.members import SILENCE_SECONDS, Member, done_token_of
 from millpond_gateway.http.operations import (
     Call,
     Count,
@@ -154,7 +154,7 @@ async def poll(gateway: Gateway, call: Call) -> Polled:
             wait=wanted.wait,
             is_gone=call.request.is_disconnected,
         )
-        return Polled(messages=[message_of(record) for record in records], done=member.done_token)
+        return Polled(messages=[message_of(record) for record in records], done=done_token_of(records))
 
 
 async def commit(gateway: Gateway, call: Call) -> Membership:

@@ -14,6 +14,7 @@ from millpond.receipts import Outcome, is_receipt
 from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, encode, error_object, status_of
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Call, Count, GroupName, Operation, Seconds, Wait
+from millpond_gateway.http.readers import count_fitting
 from millpond_gateway.http.sending import Result
 from millpond_gateway.http.values import Message, message_of
 
@@ -91,9 +92,10 @@ async def receive(gateway: Gateway, call: Call) -> Work:
             call.path.topic, wanted.group, wanted.max, wait=min(left, POLL_SECONDS), lease=wanted.lease
         )
         is_gone = await call.request.is_disconnected()
-        if found and is_gone:  # others get them at once, and not when the leases end
-            await receipts.settle(Outcome(each.receipt, "release") for each in found)
-            return Work(messages=[])
+        count = 0 if is_gone else count_fitting(found)
+        if count < len(found):  # others get the rest at once, and not when the leases end
+            await receipts.settle(Outcome(each.receipt, "release") for each in found[count:])
+            del found[count:]
         if found or not left or is_gone or gateway.cluster.stopping.is_set():
             break
     return Work(
