@@ -26,7 +26,7 @@ from millpond_gateway.http.operations import (
 from millpond_gateway.http.values import Message, message_of
 
 BUILT_IN_TOPICS: Final = frozenset(
-    "kafka.gateways kafka.refusals kafka.transactions millpond.replies millpond.traces"
+    "kafka.gateways kafka.groups kafka.refusals kafka.transactions millpond.replies millpond.traces"
     " mqtt.live mqtt.messages mqtt.queues mqtt.retained mqtt.sessions".split()
 )
 """The topics that gateways and the SDK create for themselves."""
