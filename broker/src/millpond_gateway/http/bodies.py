@@ -29,7 +29,7 @@ SHARE_BYTES_MAX: Final = 144 << 20
 """No request counts for more than this, so small requests go on beside the largest."""
 BYTES_PER_BYTE: Final = 6
 """A text takes up to four bytes for each character, and is encoded again."""
-BYTES_PER_ITEM: Final = 400
+BYTES_PER_ITEM: Final = 250
 GZIP_MEMBERS_MAX: Final = 10_000
 """How many gzip files may be joined in one body. Each takes time, even if it is empty."""
 GZIP_STEP_BYTES: Final = 4096

@@ -1,7 +1,7 @@
 """Limits on the depth of a JSON text and the number of its parts, which are checked before it is parsed.
 
 A parser makes an object of a hundred bytes or more from as few as two bytes of text, so a limit on bytes does
-not bound memory. The checks look only at the brackets and commas outside strings.
+not bound memory. The checks look only at the punctuation outside strings.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from millpond_gateway.http.errors import Refusal
 DEPTH_MAX: Final = 200
 """Parsers recurse, and Python's stack has 1,000 frames."""
 ITEMS_MAX: Final = 1_000_000
-"""The limit for all fields of objects and items of lists together. An empty object or list has one."""
+"""The limit for all names and values in objects and lists together. An empty object or list has one."""
 MESSAGES_MAX: Final = 100_000
 """The limit for the items of the outermost list."""
 
 _STEP_BYTES: Final = 1 << 16
 _BRACES_AS_BRACKETS: Final = bytes.maketrans(b"{}", b"[]")
-_OTHER_BYTES: Final = bytes(set(range(256)).difference(b'[]{},"'))
+_OTHER_BYTES: Final = bytes(set(range(256)).difference(b'[]{},:"'))
 _BRACKETS_AS_STEPS: Final = bytes.maketrans(b"[]", b"\x01\xff")
 """As signed bytes, these are 1 and -1."""
 
@@ -42,8 +42,8 @@ def count_items(text: bytes) -> int:
         return len(text) // 2
     punctuation = _punctuation_of(text)
     items = len(punctuation) - punctuation.count(b"]")
-    check_count(items, ITEMS_MAX, "fields and list items")
-    steps = punctuation.translate(_BRACKETS_AS_STEPS, b",")[: 2 * items]  # valid JSON has no more
+    check_count(items, ITEMS_MAX, "names and values of JSON")
+    steps = punctuation.translate(_BRACKETS_AS_STEPS, b",:")[: 2 * items]  # valid JSON has no more
     depths = list(accumulate(array("b", steps)))
     if max(depths, default=0) > DEPTH_MAX:
         raise InvalidRequest(reason=f"the body is nested more than {DEPTH_MAX} levels deep")
@@ -53,7 +53,7 @@ def count_items(text: bytes) -> int:
 
 
 def _punctuation_of(text: bytes) -> bytes:
-    """Return the commas and brackets outside strings, with braces as brackets."""
+    """Return the commas, colons and brackets outside strings, with braces as brackets."""
     if b"\\" in text:
         text = text.replace(b"\\\\", b"").replace(b'\\"', b"")
     marks = text.translate(_BRACES_AS_BRACKETS, _OTHER_BYTES).replace(b'""', b"")

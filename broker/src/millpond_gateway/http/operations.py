@@ -23,7 +23,7 @@ TIME_MS_MAX: Final = (1 << 47) - 1
 Time = (
     Annotated[int, msgspec.Meta(ge=0, le=TIME_MS_MAX, description="Milliseconds since 1970 UTC.")]
     | Annotated[
-        str, msgspec.Meta(description="ISO 8601, with a time zone.", examples=["2027-01-31T09:00:00Z"])
+        str, msgspec.Meta(description="ISO 8601, with a time zone.", examples=["2025-01-31T09:00:00Z"])
     ]
 )
 """`milliseconds_of` converts it."""
@@ -55,11 +55,11 @@ def datetime_of(time: int | str, name: str) -> datetime:
 
 
 def _parse_iso_time(text: str, name: str) -> int:
-    date_end = len("2027-01-31T")
+    date_end = len("2025-01-31T")
     try:  # in a query string, the + of a time zone arrives as a space
         found = datetime.fromisoformat(text[:date_end] + text[date_end:].replace(" ", "+").upper())
     except ValueError:
-        what = "must be milliseconds since 1970, or a time such as 2027-01-31T09:00:00Z"
+        what = "must be milliseconds since 1970, or a time such as 2025-01-31T09:00:00Z"
         raise InvalidRequest(reason=f"{name}: {what}") from None
     if found.tzinfo is None:
         raise InvalidRequest(reason=f"{name}: {text!r} has no time zone; add Z for UTC, or one like +01:00")

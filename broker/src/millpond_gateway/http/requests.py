@@ -105,12 +105,14 @@ async def parse_json(body: bytes, kind: Any, plain: Any = None) -> Any:
             if _surely_repeats_no_field(body, value):
                 return value
     value = decode_json(body, kind)
-    if not _surely_repeats_no_field(body, value):
-        if len(body) < LONG_BYTES:
-            _refuse_repeated_fields(body)
-        else:
-            await asyncio.to_thread(_refuse_repeated_fields, body)
-    return value
+    if _surely_repeats_no_field(body, value):
+        return value
+    if len(body) < LONG_BYTES:
+        _refuse_repeated_fields(body)
+        return value
+    del value  # parsing it again is cheaper than having it in memory twice
+    await asyncio.to_thread(_refuse_repeated_fields, body)
+    return decode_json(body, kind)
 
 
 def decode_json(body: bytes, kind: Any) -> Any:

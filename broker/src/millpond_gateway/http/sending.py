@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import time
 import uuid
 from collections.abc import Mapping, Sequence
@@ -70,8 +71,8 @@ class SendOptions(NamedTuple):
 
 
 class RequestSender:
-    """Sends the messages of one request. `results` has an entry for each message, and `errors` one for each
-    failure.
+    """Sends the messages of one request. `results` has an entry for each message, and `error` is the
+    first failure that is not retriable, or else the first of all.
     """
 
     def __init__(self, gateway: Gateway, topic: str, columns: Columns, key: str | None) -> None:
@@ -80,7 +81,7 @@ class RequestSender:
         self._columns = columns
         self._key = key
         self.results: list[Result] = [_PENDING] * len(columns.values)
-        self.errors: list[MillpondError] = []
+        self.error: MillpondError | None = None
 
     async def send_all(self, ways: dict[SendOptions, Sequence[int]], later: Mapping[int, Any]) -> None:
         """Send the messages with the indexes in `ways`, and schedule those in `later`. Messages for the same
@@ -214,7 +215,7 @@ class RequestSender:
             Result(topic=sent.topic, partition=where, offset=offset, timestamp=timestamp)
             for where, offset, timestamp in zip(sent.partitions, sent.offsets, times, strict=False)
         ]
-        if len(found) == len(self.results) and not self.errors:
+        if len(found) == len(self.results) and self.error is None:
             self.results = found
             return
         for index, result, offset in zip(indexes, found, sent.offsets, strict=True):
@@ -232,11 +233,12 @@ class RequestSender:
         return [index for index in indexes if size(index) > limit_bytes]
 
     def _record_errors(self, reasons: dict[int, MillpondError]) -> None:
-        self.errors += reasons.values()
         shared: dict[int, Result] = {}  # most often, one error concerns many messages
         for index, reason in reasons.items():
             if id(reason) not in shared:
                 shared[id(reason)] = Result(error=error_object(reason))
+                if self.error is None or (self.error.retriable and not reason.retriable):
+                    self.error = copy.copy(reason)  # its traceback would keep the whole request in memory
             self.results[index] = shared[id(reason)]
 
 

@@ -171,9 +171,8 @@ async def produce_many(gateway: Gateway, call: Call) -> Results | Response:
             sending = await _send_messages(
                 gateway, call, messages, [value_of(each.value) for each in messages]
             )
-    if not sending.errors:
+    if (error := sending.error) is None:
         return Results(results=sending.results)
-    error = next((each for each in sending.errors if not each.retriable), sending.errors[0])
     status = status_of(error)
     answer = encode({"error": error_object(error), "results": sending.results})
     retry = {"Retry-After": RETRY_AFTER_SECONDS} if status in (429, 503) else None
