@@ -146,6 +146,11 @@ def test_an_answer_ends_at_its_limit_and_the_next_has_the_rest(gateway: Gateway)
         while sum(polled) < 24:
             answer = gateway.ok("POST", poll, {"done": done, "limit": 10_000, "wait": 30})
             polled, done = [*polled, len(answer["messages"])], answer["done"]
+        gateway.ok("POST", f"/v1/queues?topic={topic}&group=g")
+        first = gateway.ok("GET", f"/v1/queues/{topic}/messages?limit=10000")
+        rest = gateway.ok("GET", f"/v1/queues/{topic}/messages?limit=10000&after={first['next']}")
+        assert (len(first["messages"]), len(rest["messages"])) == (16, 8)
+        assert len({each["id"] for each in first["messages"] + rest["messages"]}) == 24
         while sum(received) < 24:
             answer = gateway.ok("POST", f"/v1/queues/{topic}/receive?group=g&max=10000&wait=30")
             received.append(len(answer["messages"]))

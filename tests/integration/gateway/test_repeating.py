@@ -94,3 +94,13 @@ def test_every_list_has_pages(gateway: Gateway):
 def test_a_page_begins_only_where_another_ended(gateway: Gateway, after: str):
     answer = gateway.call("GET", f"/v1/queues?after={after}")
     assert (answer.status, "after" in answer.error["message"]) == (400, True)
+
+
+def test_a_long_page_of_a_queue_has_each_message_once(gateway: Gateway):
+    topic = gateway.topic(partitions=3)
+    gateway.ok("POST", "/v1/queues", {"topic": topic, "group": "g"})
+    gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"key": n, "value": n} for n in range(260)])
+    first = gateway.ok("GET", f"/v1/queues/{topic}/messages?limit=250")
+    rest = gateway.ok("GET", f"/v1/queues/{topic}/messages?after={first['next']}")["messages"]
+    assert len(rest) == 10
+    assert sorted(each["message"]["value"] for each in first["messages"] + rest) == list(range(260))

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
 from millpond.admin import Admin
-from millpond.admin.queue_contents import QueueDescription, QueueWorker
+from millpond.admin.queue_contents import QueueDescription, QueueMessage, QueueWorker
 from millpond.admin.queues import QueueListing
 from millpond.errors import InvalidRequest, UnknownGroup
 from millpond_gateway.http.gateway import Gateway
@@ -31,7 +31,11 @@ from millpond_gateway.http.pages import (
     flatten_offsets,
     page_of,
 )
+from millpond_gateway.http.readers import count_fitting
 from millpond_gateway.http.values import Message, message_of
+
+PEEK_STEP: Final = 100
+"""How many messages are read at a time, since their sizes are not known before."""
 
 
 class Settings(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -234,18 +238,27 @@ async def peek(gateway: Gateway, call: Call) -> QueuedMessages:
     admin, topic, group = await _resolve_queue(gateway, call)
     wanted: PageOfChosen = call.query
     before = {} if wanted.after is None else decode_cursor(wanted.after, Offsets)
-    found = await admin.peek(
-        topic,
-        group,
-        state=wanted.state or "ready",
-        since=milliseconds_of(wanted.since, "since"),
-        reason=wanted.reason,
-        limit=wanted.limit or 100,
-        after=flatten_offsets(before),
-    )
-    for each in found:
-        record, known = each.record, before.setdefault(each.record.topic, {})
-        known[record.partition] = max(known.get(record.partition, 0), record.offset + 1)
+    limit = wanted.limit or 100
+    found: list[QueueMessage] = []
+    while len(found) < limit:
+        asked = min(limit - len(found), PEEK_STEP)
+        step = await admin.peek(
+            topic,
+            group,
+            state=wanted.state or "ready",
+            since=milliseconds_of(wanted.since, "since"),
+            reason=wanted.reason,
+            limit=asked,
+            after=flatten_offsets(before),
+        )
+        step.sort(key=lambda each: each.record.offset)  # the cursor must not pass what does not fit
+        fitting = count_fitting([each.record for each in (*found, *step)]) - len(found)
+        for each in step[:fitting]:
+            found.append(each)
+            before.setdefault(each.record.topic, {})[each.record.partition] = each.record.offset + 1
+        if fitting < asked:
+            break
+    found.sort(key=lambda each: each.record.timestamp)
     return QueuedMessages(
         messages=[
             QueuedMessage(
