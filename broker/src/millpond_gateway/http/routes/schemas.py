@@ -287,7 +287,7 @@ class _RegistryRequest:
     async def _register_schema(self, subject: str) -> dict[str, Any]:
         numbers = {name: self._body.get(name) or 0 for name in ("id", "version")}
         for name, number in numbers.items():
-            if not (isinstance(number, int) and -1 <= number <= ID_MAX):
+            if not (type(number) is int and -1 <= number <= ID_MAX):
                 raise Refused(42201 if name == "id" else 42202, f"{number!r} is not a valid {name}")
         found = await self._admin.register_schema(
             subject,
