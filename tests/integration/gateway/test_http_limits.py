@@ -28,8 +28,9 @@ NESTED_ITEMS = 199
 
 
 @pytest.fixture(scope="module")
-def own_gateway(cluster: LocalCluster) -> Iterator[Gateway]:
-    with running(cluster.bootstrap, "--timeout", "60") as found:
+def own_gateway() -> Iterator[Gateway]:
+    """With its own broker, since a thousand groups would slow the lists of other tests."""
+    with LocalCluster() as cluster, running(cluster.bootstrap, "--timeout", "60") as found:
         yield found
 
 
