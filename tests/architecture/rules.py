@@ -224,6 +224,7 @@ _PROTOBUF_USERS: Final = (
     "millpond._transport",
     "millpond_broker.rpc",
     "millpond_broker.schemas.checker",  # users' own messages, not ours
+    "millpond.wire.protobuf",  # likewise
     "millpond_broker.metadata.command_codec",
     "millpond_broker.metadata.mapper",
     "millpond_broker.metadata.raft.codec",

@@ -23,6 +23,7 @@ from millpond.wire.avro.reading import Reader
 from millpond.wire.avro.schema import Type, document_of, parse
 from millpond.wire.companions import PRIORITIES, companion_id
 from millpond.wire.errors import InvalidRecord
+from millpond.wire.protobuf import position_of
 from millpond.wire.schemas import Framed, Kind, framed, position_in, reference_key, unframed
 
 if TYPE_CHECKING:
@@ -99,18 +100,7 @@ class _SchemaSerde(Generic[T]):
         return version
 
     def _subject_of(self, ctx: SerdeContext) -> str:
-        return self._subject or f"{self._owner_of(ctx.topic)}-{ctx.field}"
-
-    def _owner_of(self, topic: str) -> str:
-        """Return the topic whose subject applies: a priority topic such as `orders.high` uses `orders`."""
-        name, _, ending = topic.rpartition(".")
-        if ending == "normal" or ending not in PRIORITIES:
-            return topic
-        topics = self._connection.view.topics
-        own, owner = topics.get(topic), topics.get(name)
-        if owner is None or (own is not None and companion_id(own.topic_id, owner.topic_id) != own.topic_id):
-            return topic  # an ordinary topic that is only named like a priority topic
-        return name
+        return self._subject or f"{subject_owner(self._connection, ctx.topic)}-{ctx.field}"
 
     def _writer_schema(self, ctx: SerdeContext) -> SchemaVersion:
         subject = self._subject_of(ctx)
@@ -284,7 +274,7 @@ class Protobuf(_SchemaSerde[M]):
         register: bool = False,
     ) -> None:
         self._message = message
-        self._position = _position(message.DESCRIPTOR)
+        self._position = position_of(message.DESCRIPTOR)
         super().__init__(client, None, subject=subject, register=register)
 
     def encode(self, value: M, ctx: SerdeContext) -> bytes:
@@ -315,6 +305,18 @@ class Protobuf(_SchemaSerde[M]):
         return await admin.find_schema(subject, schema)
 
 
+def subject_owner(connection: Connection, topic: str) -> str:
+    """Return the topic whose subject applies: a priority topic such as `orders.high` uses `orders`."""
+    name, _, ending = topic.rpartition(".")
+    if ending == "normal" or ending not in PRIORITIES:
+        return topic
+    topics = connection.view.topics
+    own, owner = topics.get(topic), topics.get(name)
+    if owner is None or (own is not None and companion_id(own.topic_id, owner.topic_id) != own.topic_id):
+        return topic  # an ordinary topic that is only named like a priority topic
+    return name
+
+
 def _schema_of(schema: str | Mapping[str, Any] | None, kind: Kind) -> Schema | None:
     if schema is None:
         return None
@@ -326,14 +328,6 @@ def _parse_schema_prefix(data: bytes) -> Framed:
     if head is None:
         raise ValueError("the message does not name its schema")
     return head
-
-
-def _position(descriptor: Any) -> tuple[int, ...]:
-    """Return the index path of a message type in its file, outermost message first."""
-    around = descriptor.containing_type
-    siblings = descriptor.file.message_types_by_name.values() if around is None else around.nested_types
-    number = [each.full_name for each in siblings].index(descriptor.full_name)
-    return (number,) if around is None else (*_position(around), number)
 
 
 async def avro_type(schema: Schema, admin: SchemaAdmin) -> Type:

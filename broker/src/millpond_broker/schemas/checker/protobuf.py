@@ -9,28 +9,23 @@ import tempfile
 from base64 import b64decode, b64encode
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from importlib import import_module
 from importlib.resources import files as resources
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from google.protobuf import descriptor_pb2 as pb
-from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import DecodeError
-from google.protobuf.message_factory import GetMessageClass
 from grpc_tools import protoc
 
 from millpond.wire.errors import InvalidSchema
+from millpond.wire.protobuf import MessageClasses, own_file_name
 from millpond.wire.schemas import position_in
 from millpond_broker.schemas.checker.messages import ResolvedSchema, Stored
 from millpond_broker.schemas.checker.proto_changes import reasons
 from millpond_broker.schemas.checker.proto_text import format_proto_file
 from millpond_broker.schemas.checker.values import Checker
 
-OWN_NAME: Final = "schema.proto"
-"""The file name for a schema, unless it imports a file of that name."""
 _ENCODED: Final = re.compile(r"[A-Za-z0-9+/\s]+={0,2}")
-_BUILT_IN: Final = re.compile(r"google/protobuf/\w+\.proto")
 _NO_ERROR: Final = re.compile(r"warning:|^WARNING: All log messages|^[IW]\d{4} ")
 """Lines that are not errors, though protoc writes them to standard error too."""
 _PATH: Final = re.compile(r"(?!/)(?:(?!\.{1,2}/)[^/\\\x00]+/)*[^/\\\x00]+")
@@ -63,64 +58,18 @@ def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
 
 def checker(schema: ResolvedSchema) -> Checker:
     """Return a function that checks values against the schema. Raises InvalidSchema."""
-    pool = DescriptorPool()
-    files = [(name, _decode_descriptor(descriptor)) for name, _, descriptor in schema.used]
-    files.append((_own_file_name(schema), _decode_descriptor(schema.descriptor)))
-    _add_built_in(pool, [file for _, file in files], {name for name, _ in files})
-    try:
-        for name, file in files:
-            file.name = name
-            pool.Add(file)
-        top = list(pool.FindFileByName(files[-1][0]).message_types_by_name.values())
-    except (TypeError, KeyError) as error:
-        raise InvalidSchema(reason=f"its descriptor is wrong: {error}") from None
-    classes: dict[tuple[int, ...], Any] = {}
+    used = [(name, _decode_descriptor(descriptor)) for name, _, descriptor in schema.used]
+    classes = MessageClasses(_decode_descriptor(schema.descriptor), used)
 
     def check(value: bytes, start: int) -> str:
         try:
             position, start = position_in(value, start)
-            if (message := classes.get(position)) is None:
-                found = top[position[0]]
-                for number in position[1:]:
-                    found = found.nested_types[number]
-                message = classes[position] = GetMessageClass(found)
-            is_whole = message.FromString(value[start:]).IsInitialized()
-        except (DecodeError, ValueError, IndexError) as error:
+            is_whole = classes.at(position).FromString(value[start:]).IsInitialized()
+        except (DecodeError, ValueError) as error:
             return f"it does not match its schema: {error}"
         return "" if is_whole else "it lacks a required field"
 
     return check
-
-
-def _add_built_in(pool: DescriptorPool, files: list[pb.FileDescriptorProto], known: set[str]) -> None:
-    """Add the imported `google/protobuf/` files to the pool. Raises InvalidSchema for any other import that
-    is not `known`.
-    """
-    for file in files:
-        for name in file.dependency:
-            if name not in known:
-                known.add(name)
-                found = pb.FileDescriptorProto.FromString(_built_in_descriptor(name))
-                _add_built_in(pool, [found], known)
-                pool.Add(found)
-
-
-def _built_in_descriptor(name: str) -> bytes:
-    try:
-        if _BUILT_IN.fullmatch(name):
-            module: Any = import_module(name.removesuffix(".proto").replace("/", ".") + "_pb2")
-            descriptor: bytes = module.DESCRIPTOR.serialized_pb
-            return descriptor
-    except ImportError:
-        pass
-    raise InvalidSchema(reason=f"it imports {name!r}, which is not among its references")
-
-
-def _own_file_name(schema: ResolvedSchema) -> str:
-    own, names = OWN_NAME, {name for name, _, _ in schema.used}
-    while own in names:
-        own = f"_{own}"
-    return own
 
 
 def _descriptors_with_imports(schema: ResolvedSchema) -> list[pb.FileDescriptorProto]:
@@ -133,7 +82,7 @@ def _descriptors_with_imports(schema: ResolvedSchema) -> list[pb.FileDescriptorP
 def compile_proto(text: str, schema: ResolvedSchema) -> pb.FileDescriptorProto:
     """Compile a text with protoc. `schema` supplies its imports. Raises InvalidSchema."""
     names = [name for name, _, _ in schema.used]
-    own = _own_file_name(schema)
+    own = own_file_name(names)
     if wrong := [name for name in names if not _PATH.fullmatch(name)]:
         raise InvalidSchema(reason=f"{wrong[0]!r} cannot be imported")
     with tempfile.TemporaryDirectory(prefix="millpond-schema-") as directory:
