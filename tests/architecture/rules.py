@@ -87,6 +87,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond.table": _SDK,
         "millpond.schedules": _SDK,
         "millpond.serde": _SDK,
+        "millpond.converter": _SDK,
         "millpond.requests": _SDK,
         "millpond.admin": _SDK,
         **{name: _SDK for name in EARLIER_NAMES if not name.startswith("millpond.wire.")},
@@ -225,6 +226,7 @@ _PROTOBUF_USERS: Final = (
     "millpond_broker.rpc",
     "millpond_broker.schemas.checker",  # users' own messages, not ours
     "millpond.wire.protobuf",  # likewise
+    "millpond.wire.json_codecs",  # likewise
     "millpond_broker.metadata.command_codec",
     "millpond_broker.metadata.mapper",
     "millpond_broker.metadata.raft.codec",

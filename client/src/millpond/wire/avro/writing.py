@@ -24,9 +24,9 @@ _LOSSY: Final = {"double": 1, "float": 2}
 _CONTAINERS: Final = {"record": dict, "map": dict, "array": list}
 
 
-def encode(its: Type, value: Any, prepare: Prepare, steps_max: int = STEPS_MAX) -> bytes:
+def encode(its: Type, value: Any, prepare: Prepare) -> bytes:
     """Encode parsed JSON. A union takes the first branch that fits. Raises Mismatch."""
-    writer = _Writer(steps_max)
+    writer = _Writer()
     try:
         writer.write(its, value, prepare)
     except RecursionError:
@@ -50,13 +50,14 @@ def _unfit(its: Type, value: Any) -> Mismatch:
         shown = "an object" if isinstance(value, dict) else "a list"
     else:
         shown = str(value) if isinstance(value, Decimal) else json.dumps(value, ensure_ascii=False)
+        shown = shown[:41].encode(errors="backslashreplace").decode()
     return Mismatch(f"{shown[:40]}{'…' * (len(shown) > 40)} is not a valid {its}")
 
 
 class _Writer:
-    def __init__(self, steps_max: int) -> None:
+    def __init__(self) -> None:
         self.output = bytearray()
-        self._steps_left = steps_max
+        self._steps_left = STEPS_MAX
 
     def write(self, its: Type, value: Any, prepare: Prepare) -> None:
         self._steps_left -= 1

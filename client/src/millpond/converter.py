@@ -1,0 +1,182 @@
+"""Converts Avro and Protobuf values to JSON and back, with the schemas of the registry.
+
+The command line and the HTTP gateway use it, because their users have no serializers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from millpond.admin.schemas import Schema
+from millpond.client import Client
+from millpond.serde import avro_type, referenced_schemas, subject_owner
+from millpond.wire.errors import InvalidRecord, MillpondError, UnknownSchema, UnknownTopic
+from millpond.wire.json_codecs import AvroCodec, JsonCodec, JsonSchemaCodec, ProtobufCodec
+from millpond.wire.schemas import SCHEMAS_TOPIC, unframed
+
+VALUE_BYTES_MAX: Final = 4 << 20
+"""Larger values are not converted, since their objects would take too much memory."""
+ENCODED_BYTES_MAX: Final = 64 << 20
+"""The limit for all values of one call. Defaults can make them far larger than their JSON."""
+LOOKUP_SECONDS: Final = 5.0
+FRESH_SECONDS: Final = 5.0
+"""How long a subject's latest version, or the absence of an id, is remembered."""
+CACHE_SECONDS: Final = 300.0
+CACHED_MAX: Final = 200
+MISSES_MAX: Final = 3
+"""The failed lookups of one call: other binary values may begin like a schema's id by chance."""
+TURN_SECONDS: Final = 0.01
+"""How long values are converted before other tasks get their turn."""
+
+
+class _Cached(NamedTuple):
+    schema_id: int
+    codec: JsonCodec | None
+    expires_at: float
+
+
+class JsonConverter:
+    """Shows values that name their schema as JSON, and encodes JSON for topics that check their values."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._cache: dict[int | str, _Cached] = {}
+        """By schema id, and by subject for its latest version."""
+
+    async def to_json(self, values: Sequence[bytes | None]) -> list[bytes | None]:
+        """Return each value as a line of JSON, or None for one that names no schema, does not match it, or
+        whose schema cannot be fetched.
+        """
+        found: list[bytes | None] = [None] * len(values)
+        if SCHEMAS_TOPIC not in self._client.connection.view.topics:  # asking would create the registry
+            return found
+        misses = 0
+        named = [(at, value) for at, value in enumerate(values) if value and not value[0]]
+        async for index, value in _in_turns(named):
+            head = unframed(value)
+            if head is None or not head.schema_id or len(value) > VALUE_BYTES_MAX:
+                continue
+            known = self._cache.get(head.schema_id)
+            if (known is None or known.expires_at < time.monotonic()) and misses < MISSES_MAX:
+                known = await self._fetch_by_id(head.schema_id, known)
+                misses += known.codec is None
+            if known is not None and known.codec is not None:
+                with suppress(ValueError, RecursionError):
+                    found[index] = known.codec.to_json(value)
+        return found
+
+    async def from_json(self, topic: str, values: Sequence[bytes | None]) -> dict[int, bytes | InvalidRecord]:
+        """Encode JSON with the latest version of the topic's subject, if that is Avro or Protobuf and the
+        topic has the setting `schema`. Return, by index, the new value or why there is none. Tombstones and
+        values that name a schema are left out. Raises MillpondError if the registry does not answer.
+        """
+        connection = self._client.connection
+        try:
+            its = await connection.topic(topic, connection.deadline(None))
+        except UnknownTopic:  # sending creates it, or says so
+            return {}
+        if its.config.get("schema", "none") == "none":
+            return {}
+        texts = [(at, value) for at, value in enumerate(values) if value is not None and not unframed(value)]
+        if not texts:
+            return {}
+        subject = f"{subject_owner(connection, topic)}-value"
+        before = self._cache.get(subject)
+        latest = (
+            await self._latest(subject, before)
+            if before is None or before.expires_at < time.monotonic()
+            else before
+        )
+        found = await _encode(subject, latest.codec, texts)
+        is_refused = any(isinstance(each, InvalidRecord) for each in found.values())
+        if (
+            is_refused
+            and latest is before
+            and (newer := await self._latest(subject, before)).codec is not latest.codec
+        ):
+            return await _encode(subject, newer.codec, texts)
+        return found
+
+    async def _fetch_by_id(self, schema_id: int, before: _Cached | None) -> _Cached:
+        try:
+            async with asyncio.timeout(LOOKUP_SECONDS):
+                schema, _ = await self._client.admin.get_schema_by_id(schema_id)
+                return self._remember(
+                    schema_id, schema_id, await self._codec(schema_id, schema), CACHE_SECONDS
+                )
+        except (MillpondError, TimeoutError):
+            return self._remember(
+                schema_id, schema_id, None if before is None else before.codec, FRESH_SECONDS
+            )
+
+    async def _latest(self, subject: str, before: _Cached | None) -> _Cached:
+        if before is not None:  # other calls go on with it meanwhile
+            before = self._remember(subject, before.schema_id, before.codec, FRESH_SECONDS)
+        try:
+            version = await self._client.admin.get_schema(subject, timeout=LOOKUP_SECONDS)
+        except UnknownSchema:  # the broker says what is wrong with the values
+            self._cache.pop(subject, None)
+            return _Cached(0, None, 0)
+        except MillpondError:
+            if before is None:
+                raise
+            return before
+        if before is not None and before.schema_id == version.id:
+            return before
+        assert version.schema is not None, "this is not a list"
+        return self._remember(
+            subject, version.id, await self._codec(version.id, version.schema), FRESH_SECONDS
+        )
+
+    async def _codec(self, schema_id: int, schema: Schema) -> JsonCodec:
+        if schema.kind == "JSON":
+            return JsonSchemaCodec()
+        if schema.kind == "AVRO":
+            return AvroCodec(schema_id, await avro_type(schema, self._client.admin))
+        used = await referenced_schemas(schema, self._client.admin)
+        return ProtobufCodec(
+            schema_id, schema.descriptor, {name: each.descriptor for name, each in used.items()}
+        )
+
+    def _remember(self, key: int | str, schema_id: int, codec: JsonCodec | None, seconds: float) -> _Cached:
+        self._cache.pop(key, None)
+        if len(self._cache) >= CACHED_MAX:
+            del self._cache[next(iter(self._cache))]
+        self._cache[key] = _Cached(schema_id, codec, time.monotonic() + seconds)
+        return self._cache[key]
+
+
+async def _encode(
+    subject: str, codec: JsonCodec | None, texts: Sequence[tuple[int, bytes]]
+) -> dict[int, bytes | InvalidRecord]:
+    found: dict[int, bytes | InvalidRecord] = {}
+    if codec is None or isinstance(codec, JsonSchemaCodec):
+        return found
+    size_bytes = 0
+    async for index, text in _in_turns(texts):
+        try:
+            if len(text) > VALUE_BYTES_MAX:
+                raise ValueError(f"JSON of more than {VALUE_BYTES_MAX:,} bytes is not converted")
+            if size_bytes > ENCODED_BYTES_MAX:
+                raise ValueError(
+                    f"the values before it have more than {ENCODED_BYTES_MAX:,} bytes; send fewer"
+                )
+            found[index] = value = codec.from_json(text)
+            size_bytes += len(value)
+        except (ValueError, RecursionError) as error:
+            reason = "it is nested too deeply" if isinstance(error, RecursionError) else str(error)
+            found[index] = InvalidRecord(reason=f"the value does not match {subject}: {reason[-400:]}")
+    return found
+
+
+async def _in_turns(items: Sequence[tuple[int, bytes]]) -> AsyncIterator[tuple[int, bytes]]:
+    until = time.monotonic() + TURN_SECONDS
+    for item in items:
+        yield item
+        if time.monotonic() > until:
+            await asyncio.sleep(0)
+            until = time.monotonic() + TURN_SECONDS

@@ -1,0 +1,139 @@
+"""Converts the values of one registered schema to JSON, and back."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from decimal import Decimal
+from typing import Any, Final, NoReturn, Protocol
+
+from google.protobuf import json_format
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
+from google.protobuf.message import Error as ProtobufError
+
+from millpond.wire.avro import json_form, writing
+from millpond.wire.avro.reading import Reader
+from millpond.wire.avro.schema import Type
+from millpond.wire.protobuf import MessageClasses, position_of
+from millpond.wire.schemas import HEAD_BYTES, framed, position_in
+
+PARTS_MAX: Final = 250_000
+"""The fields and items of one Avro value. Each becomes an object in memory."""
+JSON_BYTES_MAX: Final = 16 << 20
+JSON_BYTES_FREE: Final = 4096
+JSON_BYTES_PER_BYTE: Final = 64
+"""With JSON_BYTES_FREE, limits the JSON of a value, which repeats the names that the binary form omits."""
+TYPE_KEY: Final = "@type"
+"""Names a Protobuf message other than the first of its schema."""
+
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False)
+
+
+class JsonCodec(Protocol):
+    """Converts values that begin with their schema's id. Raises ValueError and RecursionError."""
+
+    def to_json(self, value: bytes) -> bytes:
+        """Return a value as one line of JSON."""
+
+    def from_json(self, text: bytes) -> bytes:
+        """Return the value that JSON stands for."""
+
+
+class JsonSchemaCodec:
+    """Values of a JSON Schema are JSON already, with or without an id."""
+
+    def to_json(self, value: bytes) -> bytes:
+        _parse(value[HEAD_BYTES:], float)
+        return b" ".join(value[HEAD_BYTES:].splitlines())
+
+    def from_json(self, text: bytes) -> bytes:
+        return text
+
+
+class AvroCodec:
+    """Uses the plain JSON of `json_form`."""
+
+    def __init__(self, schema_id: int, its: Type) -> None:
+        self._id = schema_id
+        self._type = its
+        self._reader = Reader(its, its, json_form.to_json)
+        branches = its.members if its.kind == "union" else [its]
+        self._takes_text = any(each.kind in ("string", "enum") for each in branches)
+
+    def to_json(self, value: bytes) -> bytes:
+        return _format(self._reader.read(value, HEAD_BYTES, parts_max=PARTS_MAX), len(value))
+
+    def from_json(self, text: bytes) -> bytes:
+        try:
+            return self._encode(_parse(text, Decimal))
+        except ValueError:
+            if not self._takes_text or text.lstrip().startswith(b"{"):
+                raise
+        return self._encode(text.decode())  # texts arrive without their quotes
+
+    def _encode(self, value: Any) -> bytes:
+        return framed(self._id, writing.encode(self._type, value, json_form.from_json))
+
+
+class ProtobufCodec:
+    """Uses Protobuf's own JSON, with fields named as in the schema."""
+
+    def __init__(self, schema_id: int, descriptor: bytes, used: Mapping[str, bytes]) -> None:
+        self._id = schema_id
+        own = FileDescriptorProto.FromString(descriptor)
+        files = [(name, FileDescriptorProto.FromString(each)) for name, each in used.items()]
+        self._classes = MessageClasses(own, files)
+        self._file_name = own.name
+
+    def to_json(self, value: bytes) -> bytes:
+        position, start = position_in(value, HEAD_BYTES)
+        try:
+            message = self._classes.at(position).FromString(value[start:])
+            found = json_format.MessageToDict(
+                message, preserving_proto_field_name=True, descriptor_pool=self._classes.pool
+            )
+        except (ProtobufError, json_format.Error, TypeError) as error:  # TypeError: an unknown type in an Any
+            raise ValueError(str(error)) from None
+        return _format(
+            found if position == (0,) else {TYPE_KEY: message.DESCRIPTOR.full_name} | found, len(value)
+        )
+
+    def from_json(self, text: bytes) -> bytes:
+        if not isinstance(found := _parse(text, float), dict):
+            raise ValueError("it is not a JSON object")  # noqa: TRY004 - of the input
+        position = self._position_of(str(found.pop(TYPE_KEY))) if TYPE_KEY in found else (0,)
+        try:
+            message = json_format.ParseDict(
+                found, self._classes.at(position)(), descriptor_pool=self._classes.pool
+            )
+            return framed(self._id, message.SerializeToString(deterministic=True), position)
+        except (ProtobufError, json_format.Error, TypeError, OverflowError) as error:
+            raise ValueError(" ".join(str(error).split())[:400]) from None
+
+    def _position_of(self, name: str) -> tuple[int, ...]:
+        with suppress(KeyError):
+            if (found := self._classes.pool.FindMessageTypeByName(name)).file.name == self._file_name:
+                return position_of(found)
+        raise ValueError(f"the schema has no message {name[:100]!r}")
+
+
+def _refuse_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is not a number")
+
+
+def _parse(text: bytes, fraction: type) -> Any:
+    try:
+        return json.loads(text.decode(), parse_float=fraction, parse_constant=_refuse_constant)
+    except (ValueError, ArithmeticError) as error:
+        raise ValueError(f"it is not JSON: {error}") from None
+
+
+def _format(value: Any, size_bytes: int) -> bytes:
+    size_max = min(JSON_BYTES_MAX, JSON_BYTES_FREE + JSON_BYTES_PER_BYTE * size_bytes)
+    text = bytearray()
+    for piece in _ENCODER.iterencode(value):
+        text += piece.encode()
+        if len(text) > size_max:
+            raise ValueError(f"its JSON has more than {size_max:,} bytes")
+    return bytes(text)
