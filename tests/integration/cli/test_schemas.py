@@ -42,3 +42,17 @@ def test_files_as_windows_saves_them_are_read_and_a_mistyped_subject_is_pointed_
     assert json.loads(cli.text("schema", "show", subject)) == ORDER
     renamed = file.rename(tmp_path / "order.json")
     assert b"add --kind avro" in cli.run("schema", "check", subject, str(renamed), status=2).stderr
+
+
+def test_avro_is_produced_and_consumed_as_json(cli, tmp_path):
+    topic, copy, file = cli.topic(schema="required"), cli.topic(), tmp_path / "order.avsc"
+    file.write_text(json.dumps(ORDER))
+    cli.text("schema", "register", f"{topic}-value", str(file))
+    told = cli.refusal("produce", topic, stdin=b'{"id": 7}\n{"id": "eight"}\n{"id": 9}\n')
+    assert "line 2 was refused" in told
+    assert 'id: "eight" is not a valid long; 1 record acknowledged' in told
+    assert cli.text("consume", topic, "--print", "offset,value") == '0\t{"id":7}\n'
+    assert cli.json("consume", topic)[0]["decoded"] == {"id": 7}
+    cli.run("produce", copy, "--input", "json", stdin=cli.run("consume", topic, "-o", "json").stdout)
+    stored = cli.run("consume", copy, "--exact").stdout
+    assert (stored[:1], stored[5:]) == (b"\0", b"\x0e")

@@ -8,6 +8,7 @@ from typing import Final
 
 from starlette.requests import Request
 
+from millpond.converter import JsonConverter
 from millpond.errors import BrokerNotReady, Unauthenticated
 from millpond_gateway.http.callers import Callers
 from millpond_gateway.http.errors import Refusal
@@ -25,6 +26,13 @@ class Gateway:
         self.cluster: Final = cluster
         self.readers: Final = Readers(cluster)
         self.members: Final = Members(cluster)
+        self._converter: JsonConverter | None = None
+
+    async def converter(self) -> JsonConverter:
+        """Return the converter for values with schemas. Waits and raises as `Cluster.client` does."""
+        if self._converter is None:
+            self._converter = JsonConverter(await self.cluster.client())
+        return self._converter
 
     @property
     def is_busy(self) -> bool:

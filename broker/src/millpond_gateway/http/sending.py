@@ -25,6 +25,7 @@ from millpond.gateways import find_topic
 from millpond_gateway.http.errors import error_object
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Priority
+from millpond_gateway.http.values import CONTENT_TYPE
 
 CALLS_MAX: Final = 256
 """How many calls of the SDK one request makes at a time."""
@@ -88,6 +89,11 @@ class RequestSender:
         partition keep their order.
         """
         try:
+            if unfit := await self._encode_values():
+                self._record_errors(unfit)
+                fitting = {way: [at for at in indexes if at not in unfit] for way, indexes in ways.items()}
+                ways = {way: indexes for way, indexes in fitting.items() if indexes}
+                later = {at: message for at, message in later.items() if at not in unfit}
             for priority in dict.fromkeys(way.priority for way in ways):
                 if self._could_overtake(ways, priority):
                     await self._choose_partitions(ways, priority)
@@ -109,6 +115,19 @@ class RequestSender:
         async with asyncio.TaskGroup() as tasks:
             for _ in range(min(count, CALLS_MAX)):
                 tasks.create_task(make_calls())
+
+    async def _encode_values(self) -> dict[int, MillpondError]:
+        """Encode JSON for a topic of Avro or Protobuf. Return the errors of the values that do not fit."""
+        values, _, headers, _ = self._columns
+        unfit: dict[int, MillpondError] = {}
+        for index, value in (await (await self._gateway.converter()).from_json(self._topic, values)).items():
+            if isinstance(value, MillpondError):
+                unfit[index] = value
+                continue
+            values[index] = value
+            if headers is not None:
+                headers[index] = _without_content_type(headers[index])
+        return unfit
 
     def _could_overtake(self, ways: Mapping[SendOptions, Sequence[int]], priority: Priority | None) -> bool:
         """Whether messages that name no partition could reach one in different batches, out of order."""
@@ -242,6 +261,11 @@ class RequestSender:
             self.results[index] = shared[id(reason)]
 
 
+def _without_content_type(headers: Any) -> Any:
+    """Drop the header that described a value before it was encoded."""
+    return tuple(pair for pair in headers or () if pair[0] != CONTENT_TYPE) or None
+
+
 async def send_one(
     gateway: Gateway,
     topic: str,
@@ -254,6 +278,10 @@ async def send_one(
     idempotency_key: str | None,
 ) -> Ack:
     """Send one message, and return its acknowledgement. Raises MillpondError."""
+    for encoded in (await (await gateway.converter()).from_json(topic, [value])).values():
+        if isinstance(encoded, MillpondError):
+            raise encoded
+        value, headers = encoded, _without_content_type(headers)
     producer = await gateway.cluster.producer()
     if idempotency_key is None:
         try:

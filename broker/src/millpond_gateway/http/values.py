@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import base64
 import binascii
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Final
 
 import msgspec
 
 from millpond import Headers, Record
 from millpond.errors import InvalidRecord, InvalidRequest
+from millpond_gateway.http.gateway import Gateway
 
 CONTENT_TYPE: Final = "content-type"
 JSON: Final = b"application/json"
@@ -44,10 +45,21 @@ class Message(msgspec.Struct, kw_only=True):
     key: Text
     value: Annotated[Any, msgspec.Meta(description='JSON, text, or other bytes as {"base64": "…"}.')]
     headers: dict[str, Any] | list[tuple[str, Any]]
+    decoded: Annotated[
+        Any, msgspec.Meta(description="The value as JSON, if it names a registered schema, such as Avro.")
+    ] = msgspec.field(default_factory=lambda: msgspec.UNSET)
 
 
-def message_of(record: Record[bytes | None, bytes | None]) -> Message:
-    """Convert a record to its JSON form."""
+async def messages_of(
+    gateway: Gateway, records: Sequence[Record[bytes | None, bytes | None]]
+) -> list[Message]:
+    """Convert records to their JSON form."""
+    decoded = await (await gateway.converter()).to_json([record.value for record in records])
+    return [message_of(record, text) for record, text in zip(records, decoded, strict=True)]
+
+
+def message_of(record: Record[bytes | None, bytes | None], decoded: bytes | None = None) -> Message:
+    """Convert a record to its JSON form. `decoded` is the JSON of a value with a schema."""
     headers = record.headers
     value = record.value
     is_json = value is not None and len(headers) > 0 and headers.get(CONTENT_TYPE) == JSON
@@ -59,6 +71,7 @@ def message_of(record: Record[bytes | None, bytes | None]) -> Message:
         key=json_of(record.key),
         value=_json_or_text(value) if is_json and value is not None else json_of(value),
         headers=_headers_to_json(headers),
+        decoded=msgspec.UNSET if decoded is None else msgspec.Raw(decoded),
     )
 
 

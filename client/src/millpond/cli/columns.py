@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import NamedTuple
 
@@ -93,6 +93,17 @@ class Columns:
             None if self.timestamps is None else self.timestamps[:end],
             self.numbers[:end],
         )
+
+    def encoded(self, values: Mapping[int, bytes | Exception]) -> tuple[Columns, Refused | None]:
+        """Replace values by their index. Stops at the first that is an error, and returns the reason too."""
+        column = list(self.values)
+        for index, value in sorted(values.items()):
+            if isinstance(value, Exception):
+                return replace(self, values=column).until(index), Refused(
+                    self.numbers[index], f"was refused: {value}"
+                )
+            column[index] = value
+        return replace(self, values=column), None
 
     def first_over(self, limit_bytes: int) -> int | None:
         """Return the index of the first record whose value, key and headers exceed `limit_bytes`, or None."""

@@ -85,6 +85,8 @@ class Input:
         there."""
         self.notice: str | None = None
         """Something about the input that the user may not expect."""
+        self.is_exact: Final = form == "bytes"
+        """Whether records are sent as they are, even to a topic of Avro or Protobuf."""
         self._form = form
         self._is_chosen = is_chosen
         self._start: bytes | None = b""

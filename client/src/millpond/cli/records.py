@@ -1,7 +1,8 @@
 """Converts records to and from JSON lines, YAML documents and fields separated by tabs.
 
 `produce --input json` reads what `consume -o json` writes: key, value, headers and timestamp are preserved.
-Topic, partition and offset are printed but not read, because the producer chooses where a record goes.
+Topic, partition and offset are printed but not read, because the producer chooses where a record goes. Nor is
+`decoded`, the JSON of a value with a schema: `value` has its exact bytes.
 """
 
 from __future__ import annotations
@@ -22,12 +23,15 @@ if TYPE_CHECKING:
 
     Batch = RecordBatch[bytes | None, bytes | None]
 
+Decoded = Sequence[bytes | None]
+"""The JSON of each value of a batch that has a schema. May be empty if none has."""
+
 FIELDS: Final = ("topic", "partition", "offset", "timestamp", "key", "value", "headers")
 """The fields of a record, in the order of a JSON line."""
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _LINE_BREAK: Final = re.compile(rb"[\r\n]\s*")
 """A line break with its indentation. Valid JSON has none inside a string."""
-_FIELDS: Final = frozenset(FIELDS)
+_FIELDS: Final = frozenset((*FIELDS, "decoded"))
 
 _encode = json.JSONEncoder(check_circular=False).encode
 """In ASCII, because JSON allows U+2028 in text, and some readers take it for a line end."""
@@ -65,7 +69,9 @@ def json_of_headers(headers: Headers) -> dict[str, Any] | list[tuple[str, Any]]:
     return mapping if len(mapping) == len(pairs) else pairs
 
 
-def objects_of(batch: Batch, fields: Sequence[str] = FIELDS) -> Iterator[dict[str, Any]]:
+def objects_of(
+    batch: Batch, fields: Sequence[str] = FIELDS, decoded: Decoded = ()
+) -> Iterator[dict[str, Any]]:
     """Return each record of the batch as an object for JSON and YAML."""
     topic, partition = batch.topic, batch.partition
     rows = zip(batch.offsets, batch.timestamps, batch.keys, batch.values, batch.headers, strict=True)
@@ -81,31 +87,37 @@ def objects_of(batch: Batch, fields: Sequence[str] = FIELDS) -> Iterator[dict[st
         }
         for offset, timestamp, key, value, headers in rows
     )
-    if tuple(fields) == FIELDS:
+    if tuple(fields) != FIELDS:
+        objects = ({field: whole[field] for field in fields} for whole in objects)
+    if not any(decoded):
         return objects
-    return ({field: whole[field] for field in fields} for whole in objects)
+    pairs = zip(objects, decoded, strict=True)
+    return (one if text is None else one | {"decoded": json.loads(text)} for one, text in pairs)
 
 
-def json_lines(batch: Batch, fields: Sequence[str] = FIELDS) -> bytes:
+def json_lines(batch: Batch, fields: Sequence[str] = FIELDS, decoded: Decoded = ()) -> bytes:
     """Return a JSON line for each record of the batch."""
-    return "".join(f"{_encode(one)}\n" for one in objects_of(batch, fields)).encode("ascii")
+    return "".join(f"{_encode(one)}\n" for one in objects_of(batch, fields, decoded)).encode("ascii")
 
 
-def yaml_documents(batch: Batch, fields: Sequence[str] = FIELDS) -> bytes:
+def yaml_documents(batch: Batch, fields: Sequence[str] = FIELDS, decoded: Decoded = ()) -> bytes:
     """Return a YAML document for each record of the batch."""
-    return "".join(map(yaml_document, objects_of(batch, fields))).encode("ascii")
+    return "".join(map(yaml_document, objects_of(batch, fields, decoded))).encode("ascii")
 
 
-def plain_lines(batch: Batch, fields: Sequence[str] = ("value",)) -> bytes:
-    """Return the fields of each record, separated by tabs, with a newline. Bytes are unchanged, and null is
-    empty.
+def plain_lines(batch: Batch, fields: Sequence[str] = ("value",), decoded: Decoded = ()) -> bytes:
+    """Return the fields of each record, separated by tabs, with a newline. Bytes are unchanged unless they
+    are `decoded`, and null is empty.
     """
+    values = batch.values
+    if any(decoded):
+        values = [text or value for text, value in zip(decoded, values, strict=True)]
     if tuple(fields) == ("value",):
         try:
-            return b"\n".join(batch.values) + b"\n"  # type: ignore[arg-type]  # a null raises here
+            return b"\n".join(values) + b"\n"  # type: ignore[arg-type]  # a null raises here
         except TypeError:
             pass
-    columns = [_plain_column(batch, field) for field in fields]
+    columns = [_plain_column(batch, field, values) for field in fields]
     return b"".join(b"\t".join(row) + b"\n" for row in zip(*columns, strict=True))
 
 
@@ -114,10 +126,10 @@ def exact_bytes(batch: Batch, field: str = "value") -> bytes:
     return b"".join(filter(None, batch.keys if field == "key" else batch.values))
 
 
-def _plain_column(batch: Batch, field: str) -> Iterable[bytes]:
+def _plain_column(batch: Batch, field: str, values: Sequence[bytes | None]) -> Iterable[bytes]:
     match field:
         case "value":
-            return (value or b"" for value in batch.values)
+            return (value or b"" for value in values)
         case "key":
             return (key or b"" for key in batch.keys)
         case "headers":

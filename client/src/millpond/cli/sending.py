@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
@@ -28,6 +28,9 @@ if TYPE_CHECKING:
 
 SEND_RECORDS_MAX: Final = 50_000
 """The records handed to the producer at once, which matters for pieces of many empty lines."""
+
+Encode = Callable[[Sequence[bytes | None]], Awaitable[Mapping[int, bytes | InvalidRecord]]]
+"""`JsonConverter.from_json` for the topic."""
 
 
 class BadInput(click.ClickException):
@@ -70,7 +73,9 @@ class SendCounts:
         }
 
 
-async def stream(source: Source, records: Input, form: Format, sender: Sender, progress: Progress) -> None:
+async def stream(
+    source: Source, records: Input, form: Format, sender: Sender, progress: Progress, *, encode: Encode
+) -> None:
     """Send every record. Raises BadInput for an invalid one, after those before it are acknowledged."""
     tally = sender.tally
     refused: Refused | None = None
@@ -81,6 +86,9 @@ async def stream(source: Source, records: Input, form: Format, sender: Sender, p
         for start in range(0, len(texts), SEND_RECORDS_MAX):
             part = texts[start : start + SEND_RECORDS_MAX]
             columns, refused = columns_of(part, form, tally.read + 1)
+            if not records.is_exact and (encoded := await encode(columns.values)):
+                columns, unfit = columns.encoded(encoded)
+                refused = unfit or refused
             await sender.send(columns)
             tally.read += len(part)
             if refused is not None:

@@ -23,7 +23,7 @@ from millpond_gateway.http.operations import (
     Wait,
     datetime_of,
 )
-from millpond_gateway.http.values import Message, message_of
+from millpond_gateway.http.values import Message, messages_of
 
 BUILT_IN_TOPICS: Final = frozenset(
     "kafka.gateways kafka.groups kafka.refusals kafka.transactions millpond.replies millpond.traces"
@@ -119,7 +119,7 @@ async def _read_messages(
 ) -> Messages:
     is_gone = call.request.is_disconnected
     piece = await gateway.readers.read(key, start, limit=limit, wait=wait, is_gone=is_gone)
-    return Messages(messages=[message_of(record) for record in piece.records], next_offset=piece.next_offset)
+    return Messages(messages=await messages_of(gateway, piece.records), next_offset=piece.next_offset)
 
 
 OPERATIONS = (

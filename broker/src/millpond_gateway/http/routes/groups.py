@@ -22,7 +22,7 @@ from millpond_gateway.http.operations import (
     datetime_of,
 )
 from millpond_gateway.http.pages import Next, Page, page_of
-from millpond_gateway.http.values import Message, message_of
+from millpond_gateway.http.values import Message, messages_of
 
 GroupName = Annotated[str, msgspec.Meta(max_length=32_767, examples=["billing"])]
 Silence = Annotated[
@@ -154,7 +154,7 @@ async def poll(gateway: Gateway, call: Call) -> Polled:
             wait=wanted.wait,
             is_gone=call.request.is_disconnected,
         )
-        return Polled(messages=[message_of(record) for record in records], done=done_token_of(records))
+        return Polled(messages=await messages_of(gateway, records), done=done_token_of(records))
 
 
 async def commit(gateway: Gateway, call: Call) -> Membership:

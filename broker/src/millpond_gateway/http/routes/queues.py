@@ -32,7 +32,7 @@ from millpond_gateway.http.pages import (
     page_of,
 )
 from millpond_gateway.http.readers import count_fitting
-from millpond_gateway.http.values import Message, message_of
+from millpond_gateway.http.values import Message, messages_of
 
 PEEK_STEP: Final = 100
 """How many messages are read at a time, since their sizes are not known before."""
@@ -259,6 +259,7 @@ async def peek(gateway: Gateway, call: Call) -> QueuedMessages:
         if fitting < asked:
             break
     found.sort(key=lambda each: each.record.timestamp)
+    messages = await messages_of(gateway, [each.record for each in found])
     return QueuedMessages(
         messages=[
             QueuedMessage(
@@ -268,9 +269,9 @@ async def peek(gateway: Gateway, call: Call) -> QueuedMessages:
                 reason=each.reason,
                 due=each.due,
                 worker=each.worker,
-                message=message_of(each.record),
+                message=message,
             )
-            for each in found
+            for each, message in zip(found, messages, strict=True)
         ],
         next=encode_opaque(before) if found else None,
     )

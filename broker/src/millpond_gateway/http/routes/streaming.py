@@ -21,7 +21,7 @@ from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.headers import header_of
 from millpond_gateway.http.operations import Call, Operation, Partition
 from millpond_gateway.http.readers import BUFFER_BYTES
-from millpond_gateway.http.values import message_of
+from millpond_gateway.http.values import messages_of
 
 POLL_SECONDS: Final = 0.5
 """How often an idle stream checks whether the gateway is stopping."""
@@ -93,10 +93,10 @@ async def _generate_events(
                 looks = 0
                 yield b": nothing new\n\n"
             events = []
-            for record in records:
+            for record, message in zip(records, await messages_of(gateway, records), strict=True):
                 positions[record.partition] = record.offset + 1
                 # JSON may have been written over several lines, of which each needs its own field.
-                data = b"\ndata: ".join(encode(message_of(record)).splitlines())
+                data = b"\ndata: ".join(encode(message).splitlines())
                 events.append(b"id: %s\ndata: %s\n\n" % (_encode_event_id(positions), data))
             if events:
                 yield b"".join(events)

@@ -22,7 +22,7 @@ from millpond_gateway.http.operations import (
     TopicName,
     milliseconds_of,
 )
-from millpond_gateway.http.values import Message, message_of
+from millpond_gateway.http.values import Message, messages_of
 
 
 class Which(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -87,7 +87,7 @@ async def trace(gateway: Gateway, call: Call) -> Traced:
         acknowledged_ms=found.acknowledged_ms,
         groups=list(found.groups),
         queues=list(found.queues),
-        message=None if found.record is None else message_of(found.record),
+        message=None if found.record is None else (await messages_of(gateway, [found.record]))[0],
     )
 
 

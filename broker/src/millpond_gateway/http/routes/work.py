@@ -16,7 +16,7 @@ from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Call, Count, GroupName, Operation, Seconds, Wait
 from millpond_gateway.http.readers import count_fitting
 from millpond_gateway.http.sending import Result
-from millpond_gateway.http.values import Message, message_of
+from millpond_gateway.http.values import Message, messages_of
 
 POLL_SECONDS: Final = 1.0
 """How often a waiting request checks whether the gateway is stopping, or its caller has gone."""
@@ -101,12 +101,12 @@ async def receive(gateway: Gateway, call: Call) -> Work:
     return Work(
         messages=[
             Received(
-                **msgspec.structs.asdict(message_of(each)),
+                **msgspec.structs.asdict(message),
                 id=each.id,
                 attempt=each.attempt,
                 receipt=each.receipt,
             )
-            for each in found
+            for each, message in zip(found, await messages_of(gateway, found), strict=True)
         ]
     )
 

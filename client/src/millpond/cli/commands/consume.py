@@ -6,7 +6,7 @@ import asyncio
 import math
 import sys
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -14,7 +14,7 @@ import click
 
 from millpond.cli.app import Command
 from millpond.cli.output import say
-from millpond.cli.records import FIELDS, exact_bytes, json_lines, plain_lines, yaml_documents
+from millpond.cli.records import FIELDS, Decoded, exact_bytes, json_lines, plain_lines, yaml_documents
 from millpond.cli.session import TIMEOUT_SECONDS, CommonOptions, common_with, with_client
 from millpond.cli.streams import Sink
 from millpond.cli.values import TIMES, as_time, position
@@ -26,6 +26,7 @@ BUFFER_BYTES: Final = 8 << 20
 """The limit for records that are read ahead: enough for a fast reader, and little for a slow one."""
 
 Start = int | datetime | Literal["beginning", "end"]
+Formatter = Callable[[Any, Decoded], bytes]
 Until = int | datetime | Literal["end"]
 
 
@@ -83,7 +84,7 @@ def _parse_fields(
     metavar="FIELD,…",
     help=f"Fields to print, separated by tabs: {', '.join(FIELDS)}.  [default: value]",
 )
-@click.option("--exact", is_flag=True, help="Print values without adding newlines.")
+@click.option("--exact", is_flag=True, help="Print values as they are stored, without adding newlines.")
 @click.option(
     "--isolation",
     type=click.Choice(["committed", "uncommitted"]),
@@ -114,6 +115,8 @@ def command(
     partition, offset, timestamp, key, value and headers, which `millpond produce --input json` can read.
     Bytes that are not UTF-8 are written as {"base64": "…"}. Records of one partition are printed in order.
 
+    Avro and Protobuf values are printed as JSON. With -o json that is "decoded", beside the bytes in "value".
+
     With --group, --from only counts where the group has not read anything yet. What was printed is committed
     every second and at the end.
 
@@ -130,29 +133,25 @@ def command(
       millpond consume orders -o json | millpond produce copy --input json
       millpond consume orders --group billing --follow
     """
-    if group is not None and (partitions or until is not None):
-        raise click.UsageError("--group excludes --partition and --until: the group decides who reads what")
+    _check_exclusions(group, partitions, until, follow=follow)
     sink = Sink()
-    if follow and until is not None:
-        raise click.UsageError("--until and --follow exclude each other")
     if follow is None:
         follow = sink.interactive and until is None
         if start == "end" and not follow and until is None and group is None:
             say("millpond: nothing comes after the end; into a pipe or a file, only --follow waits for more")
-    lines = _exact_formatter(common, fields) if exact else _formatter(common, fields)
+    formatter = _exact_formatter(common, fields) if exact else _formatter(common, fields)
     options: dict[str, Any] = {
         "start": start,
         "buffer_bytes": BUFFER_BYTES,
         "trouble_timeout": patience_s(common, follow=follow),
         "isolation": isolation,
         "stop": None if follow else "end",
+        "partitions": partitions or None,
+        "group": group,
     }
-    if partitions:
-        options["partitions"] = partitions
-    if group is not None:
-        options["group"] = group
 
     async def work(client: Client) -> None:
+        lines = _with_decoding(client, formatter, decodes=not exact and "value" in (fields or FIELDS))
         ends: dict[int, int] | None = None
         if until is not None:
             ends = await _stop_offsets(client, topic, start, until, partitions, isolation=isolation)
@@ -166,6 +165,15 @@ def command(
             watching.cancel()
 
     with_client(common, work)
+
+
+def _check_exclusions(
+    group: str | None, partitions: tuple[int, ...], until: Until | None, *, follow: bool | None
+) -> None:
+    if group is not None and (partitions or until is not None):
+        raise click.UsageError("--group excludes --partition and --until: the group decides who reads what")
+    if follow and until is not None:
+        raise click.UsageError("--until and --follow exclude each other")
 
 
 def patience_s(common: CommonOptions, *, follow: bool) -> float:
@@ -211,7 +219,7 @@ async def _stop_offsets(
     }
 
 
-def _exact_formatter(common: CommonOptions, fields: Sequence[str] | None) -> Callable[[Any], bytes]:
+def _exact_formatter(common: CommonOptions, fields: Sequence[str] | None) -> Formatter:
     if common.as_objects:
         raise click.UsageError(
             "--exact prints bytes, and -o json and -o yaml print objects: give one of them"
@@ -219,21 +227,34 @@ def _exact_formatter(common: CommonOptions, fields: Sequence[str] | None) -> Cal
     field = "value" if fields is None else ",".join(fields)
     if field not in ("value", "key"):
         raise click.UsageError("--exact prints only values, or only keys with --print key")
-    return lambda batch: exact_bytes(batch, field)
+    return lambda batch, _: exact_bytes(batch, field)
 
 
-def _formatter(common: CommonOptions, fields: Sequence[str] | None) -> Callable[[Any], bytes]:
+def _formatter(common: CommonOptions, fields: Sequence[str] | None) -> Formatter:
     if common.as_objects:
         objects = json_lines if common.output == "json" else yaml_documents
-        return lambda batch: objects(batch, fields or FIELDS)
-    return lambda batch: plain_lines(batch, fields or ("value",))
+        return lambda batch, decoded: objects(batch, fields or FIELDS, decoded)
+    return lambda batch, decoded: plain_lines(batch, fields or ("value",), decoded)
+
+
+def _with_decoding(
+    client: Client, formatter: Formatter, *, decodes: bool
+) -> Callable[[Any], Awaitable[bytes]]:
+    from millpond.converter import JsonConverter  # noqa: PLC0415 - the help needs no SDK
+
+    converter = JsonConverter(client)
+
+    async def lines(batch: Any) -> bytes:
+        return formatter(batch, await converter.to_json(batch.values) if decodes else ())
+
+    return lines
 
 
 async def _print_records(
     consumer: Consumer[bytes | None, bytes | None],
     records_max: int | None,
     ends: dict[int, int] | None,
-    lines: Callable[[Any], bytes],
+    lines: Callable[[Any], Awaitable[bytes]],
     sink: Sink,
     *,
     commits: bool,
@@ -250,7 +271,7 @@ async def _print_records(
             if batch.next_offset >= end:
                 ends.pop(batch.partition, None)
         if count:
-            await sink.write(lines(batch if count == len(batch) else batch.slice(0, count)))
+            await sink.write(await lines(batch if count == len(batch) else batch.slice(0, count)))
             left -= count
             if commits and count < len(batch):
                 # The group continues after the printed records, not after the batch.

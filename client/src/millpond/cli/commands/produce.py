@@ -121,7 +121,9 @@ def command(
 
     With json, an object has "value" and optionally "key", "headers" and "timestamp", as `consume -o json`
     prints them. Key and value are text, {"base64": "…"} for other bytes, or null. Headers are an object or
-    [name, value] pairs. "topic", "partition" and "offset" are ignored.
+    [name, value] pairs. "topic", "partition", "offset" and "decoded" are ignored.
+
+    If the topic checks its values against an Avro or Protobuf schema, values in JSON are encoded with it.
 
     --delay, --at and --cron schedule the records. Their ids are printed, and `millpond scheduled` lists and
     cancels them.
@@ -170,14 +172,17 @@ def _produce(
     with _open_input(file) as fd:
 
         async def work(client: Client) -> None:
+            from millpond.converter import JsonConverter  # noqa: PLC0415 - the help needs no SDK
+
             await _check_topic(client, topic, where["partition"])
+            encode = partial(JsonConverter(client).from_json, topic)
             progress = progress_of(fd, sys.stderr)
             making = client.producer(**options, delivery_timeout=timeout)
             async with making as producer, asyncio.TaskGroup() as tasks:
                 with progress:
                     sender = make(producer, topic, tasks, tally, **where, place=records.place)
                     try:
-                        await stream(Source(fd), records, lines, sender, progress)
+                        await stream(Source(fd), records, lines, sender, progress, encode=encode)
                     except asyncio.CancelledError:
                         await sender.settle(SETTLE_SECONDS)
                         raise

@@ -1,0 +1,91 @@
+"""Callers over HTTP write and read Avro and Protobuf as JSON, beside clients with serializers."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode
+from decimal import Decimal
+
+import pytest
+
+pytest.importorskip("fastavro", reason="the extra `schemas` is not installed")
+
+import millpond.sync
+from millpond.admin.schemas import Schema
+from millpond.serde import Avro
+from millpond.wire.schemas import framed
+from tests.support.avro import record
+
+ORDER = record(
+    "Order", id="long", price={"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 2}
+)
+SHOP = """syntax = "proto3"; package shop; import "google/protobuf/timestamp.proto";
+message Order { int32 order_id = 1; google.protobuf.Timestamp at = 2; } message Refund { string why = 1; }"""
+
+
+@pytest.fixture
+def client(cluster):
+    with millpond.sync.connect(cluster.bootstrap) as found:
+        yield found
+
+
+@pytest.fixture
+def topic_with(gateway, client, request):
+    def make(kind, text, schema="required"):
+        name = request.node.name[:60].removeprefix("test_")
+        client.admin.register_schema(f"{name}-value", Schema(text=text, kind=kind))
+        gateway.ok("POST", "/v1/topics", {"name": name, "partitions": 1, "config": {"schema": schema}})
+        return name
+
+    return make
+
+
+def read(gateway, topic):
+    return gateway.ok("GET", f"/consume?topic={topic}&partition=0&offset=0")["messages"]
+
+
+def test_avro_is_taken_and_shown_as_json(gateway, client, topic_with):
+    topic = topic_with("AVRO", json.dumps(ORDER))
+    gateway.ok("POST", "/produce", {"topic": topic, "value": {"id": 1, "price": 19.99}})
+    values = [{"id": 2, "price": "0.50"}, {"id": "three", "price": 1}, None]
+    answer = gateway.call("POST", f"/v1/topics/{topic}/messages", [{"value": each} for each in values])
+    assert (answer.status, [each.get("offset") for each in answer.json["results"]]) == (400, [1, None, 2])
+    assert 'id: "three" is not a valid long' in answer.error["message"]
+
+    orders = [{"id": 1, "price": "19.99"}, {"id": 2, "price": "0.50"}]
+    first, second, tombstone = read(gateway, topic)
+    assert [first["decoded"], second["decoded"]] == orders
+    assert (first["headers"], second["headers"], "decoded" in tombstone) == ({}, {}, False)
+    stored = Avro(client).decode(b64decode(first["value"]["base64"]), millpond.SerdeContext(topic, "value"))
+    assert stored == {"id": 1, "price": Decimal("19.99")}
+    jobs = gateway.ok("POST", f"/v1/queues/{topic}/receive", {"group": "g", "max": 2, "wait": 10})["messages"]
+    assert jobs[0]["decoded"] == orders[0]
+
+
+def test_a_new_version_counts_before_a_value_is_refused(gateway, client, topic_with):
+    topic = topic_with("AVRO", json.dumps(record(a="int")))
+    gateway.ok("POST", "/produce", {"topic": topic, "value": {"a": 1}})
+    client.admin.register_schema(f"{topic}-value", Schema(text=json.dumps(record(a="long")), kind="AVRO"))
+    gateway.ok("POST", "/produce", {"topic": topic, "value": {"a": 2**40}})
+    assert [each["decoded"] for each in read(gateway, topic)] == [{"a": 1}, {"a": 2**40}]
+
+
+def test_protobuf_is_taken_and_shown_as_json(gateway, topic_with):
+    topic = topic_with("PROTOBUF", SHOP)
+    values = [{"order_id": 7, "at": "2026-12-27T09:00:00Z"}, {"@type": "shop.Refund", "why": "late"}]
+    gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": each} for each in values])
+    assert [each["decoded"] for each in read(gateway, topic)] == values
+    for value, words in (({"order": 7}, '"order"'), ({"@type": "shop.None"}, "no message"), ([7], "object")):
+        answer = gateway.call("POST", "/produce", {"topic": topic, "value": value})
+        assert (answer.status, words in answer.error["message"]) == (400, True)
+
+
+def test_other_values_stay_as_they_are(gateway, client, topic_with):
+    topic = topic_with("AVRO", json.dumps({"type": "array", "items": "null"}), schema="none")
+    known = client.admin.get_schema(f"{topic}-value").id
+    gateway.ok("POST", "/produce", {"topic": topic, "value": [None]})
+    with client.producer() as producer:
+        producer.send_many(topic, [framed(999_999, b"\0"), framed(known, b"\x80" * 5 + b"\x40\0"), bytes(8)])
+    found = read(gateway, topic)
+    assert found[0]["value"] == [None]
+    assert ["decoded" in each for each in found] == [False] * 4
