@@ -20,6 +20,8 @@ from millpond._transport.gateways.consumer import committed_offsets as _committe
 from millpond._transport.gateways.consumer import set_offsets as _set_offsets
 from millpond._transport.gateways.epochs import EpochQuestion
 from millpond._transport.gateways.epochs import epoch_ends as _epoch_ends
+from millpond._transport.gateways.logins import TICKETS_MAX, CheckedLogins, Login
+from millpond._transport.gateways.logins import check_logins as _check_logins
 from millpond._transport.gateways.producer import TransactionDelegate, TransactionName
 from millpond._transport.gateways.reading import BatchReader, Read
 from millpond._transport.gateways.transactions import (
@@ -48,9 +50,11 @@ from millpond.wire.compression import Codec
 from millpond.wire.credentials import without_secrets
 from millpond.wire.errors import MillpondError, NotLeader
 from millpond.wire.header import Attributes
+from millpond.wire.mqtt_rights import covers, is_ordinary
 from millpond.wire.record import Headers, TopicPartition
 
 __all__ = [
+    "TICKETS_MAX",
     "Acks",
     "ActiveProducer",
     "Attributes",
@@ -58,6 +62,7 @@ __all__ = [
     "BatchProducer",
     "BatchReader",
     "BatchWriter",
+    "CheckedLogins",
     "ClusterView",
     "Codec",
     "DecodedBatch",
@@ -67,6 +72,7 @@ __all__ = [
     "GroupDelegate",
     "GroupOffset",
     "Headers",
+    "Login",
     "OffsetAnswer",
     "PartitionView",
     "Question",
@@ -80,7 +86,9 @@ __all__ = [
     "ask_offsets",
     "batch_reader",
     "batch_writer",
+    "check_logins",
     "committed_offsets",
+    "covers",
     "declared_body_bytes",
     "decode_batch",
     "decode_batch_parts",
@@ -92,6 +100,7 @@ __all__ = [
     "find_topic",
     "group_delegate",
     "is_hole",
+    "is_ordinary",
     "read_to_end",
     "scram",
     "set_offsets",
@@ -252,6 +261,22 @@ def transaction_delegate(
     before: the first name given to an earlier delegate of the same producer, which this one replaces.
     """
     return TransactionDelegate(client.connection, transactional_id, timeout_ms, before)
+
+
+async def check_logins(
+    client: Client,
+    *,
+    token: str | None = None,
+    user: tuple[str, str] | None = None,
+    tickets: Sequence[str] = (),
+) -> CheckedLogins:
+    """Return who this client is, who has a token or a name and password, and who has each of up to
+    TICKETS_MAX tickets, all with their rights for MQTT.
+
+    Raises InvalidConfig for a malformed credential, Forbidden if this client asks about others and may not
+    write to `mqtt.sessions`, and UnsupportedFormat until all brokers have been upgraded.
+    """
+    return await _check_logins(client.connection, token, user, tickets)
 
 
 def scram(bootstrap: str | None = None) -> ScramExchange:

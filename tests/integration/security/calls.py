@@ -153,6 +153,7 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     "AccessService/SetUser": lambda _: access_pb2.SetUserRequest(name="x"),
     "AccessService/ListUsers": lambda _: access_pb2.ListUsersRequest(),
     "AccessService/DeleteUser": lambda _: access_pb2.DeleteUserRequest(name="none"),
+    "AccessService/CheckLogins": lambda _: access_pb2.CheckLoginsRequest(),
     "GroupService/Join": lambda _: groups_pb2.MemberRequest(
         request_id=1, join=groups_pb2.JoinGroup(group="acme.readers", member_id="m", topics=[TOPIC])
     ),

@@ -155,6 +155,10 @@ class Caller:
             self._decisions[key] = found
         return found
 
+    def mqtt_filters(self, operation: Operation) -> list[str]:
+        """Return the MQTT topic filters for which rules give the principal an operation."""
+        return [] if self._permissions is None else list(self._permissions.mqtt_filters(operation))
+
     def check(self, operation: Operation, resource: Resource, method: str = "") -> None:
         """Raise Forbidden unless the principal may perform the operation on the resource."""
         decision = self.decide(operation, resource)

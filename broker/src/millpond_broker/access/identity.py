@@ -328,6 +328,22 @@ class Identity:
             self._pending_checks.subtract(key for key, _ in its)
             self._pending_checks = +self._pending_checks  # drops the counts that are 0
 
+    # --- logins that gateways hold --------------------------------------------------------------------
+
+    def caller_of_ticket(self, ticket: str) -> Caller | None:
+        """Return the caller for whom `ticket_of` gave this ticket, or None if its credential is no longer
+        valid. A ticket proves nothing: only trusted gateways may ask.
+        """
+        kind, _, rest = ticket.partition(" ")
+        key, access = rest.partition(" ")[0], self._broker.metadata().access
+        if kind == "token" and (token := access.tokens.get(key)) and not self._has_expired(token):
+            found = Principal(token.name, "token"), Credential(key, token)
+        elif kind == "password" and (user := access.users.get(key)):
+            found = Principal(key, "password"), Credential(key, user)
+        else:
+            return None
+        return Caller(*found) if ticket_of(found[1]) == ticket else None
+
     # --- open calls -----------------------------------------------------------------------------------
 
     @contextmanager
@@ -374,6 +390,14 @@ class Identity:
     def gauges(self) -> Iterator[Gauge]:
         """Yield the number of refused calls."""
         yield "callers_refused_total", {}, self.refused
+
+
+def ticket_of(credential: Credential) -> str:
+    """Return a text that names this version of a credential, for a gateway that has seen its secret."""
+    key, value = credential
+    if isinstance(value, Token):
+        return f"token {key} {hashlib.sha256(value.token_hash).hexdigest()[:16]}"
+    return f"password {key} {hashlib.sha256(value.verifier.server_key).hexdigest()[:16]}"
 
 
 def invalid_credential_error(credential: Credential) -> Unauthenticated:

@@ -11,6 +11,7 @@ from millpond.wire.credentials import ScramKeys, Verifier
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
 from millpond_broker.rpc.calls import unary
+from millpond_broker.rpc.logins import LoginChecker
 
 
 class AccessService:
@@ -29,6 +30,7 @@ class AccessService:
             "SetUser": unary(pb.SetUserRequest, self._set_user),
             "ListUsers": unary(pb.ListUsersRequest, self._list_users),
             "DeleteUser": unary(pb.DeleteUserRequest, self._delete_user),
+            "CheckLogins": unary(pb.CheckLoginsRequest, LoginChecker(self._broker).check),
         }
 
     async def _identify(self, _request: pb.IdentifyRequest) -> pb.IdentifyResponse:

@@ -105,6 +105,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "AccessService/SetUser": _ADMINISTRATOR,
         "AccessService/ListUsers": _ADMINISTRATOR,
         "AccessService/DeleteUser": _ADMINISTRATOR,
+        "AccessService/CheckLogins": MethodRights(note="about others: write to the topic `mqtt.sessions`"),
         "GroupService/Join": MethodRights((_group(_READ, "join.group"), _topic(_READ, "join.topics"))),
         "GroupService/CommitInTransaction": MethodRights((_group(_READ),)),
         "GroupService/CommitUnsubscribed": MethodRights((_group(_READ), _topic(_READ, "offsets.topic_id"))),

@@ -16,6 +16,7 @@ from millpond_broker.core.access.principal import Principal
 from millpond_broker.core.access.rules import TENANT, Kind, Operation, Resource, Rule
 from millpond_broker.core.metadata.commands import (
     ACCESS_LEVEL,
+    DEVICES_LEVEL,
     ChangeMembers,
     ChangeQuota,
     ChangeRules,
@@ -45,6 +46,9 @@ class RightsService:
         }
 
     async def _change_rules(self, request: pb.ChangeRulesRequest) -> pb.RightsChanged:
+        is_for_mqtt = any(rule.kind == Kind.MQTT for rule in request.added)
+        if is_for_mqtt and self._broker.metadata().feature_level < DEVICES_LEVEL:
+            raise BrokerNotReady(reason="rules for MQTT are available once all brokers have been upgraded")
         return await self._propose_change(
             ChangeRules(_rule_texts(request.added), _rule_texts(request.removed))
         )

@@ -21,6 +21,7 @@ class AccessRule(AsDict):
 
     The subject is the name of a principal, `role:NAME`, `tenant:NAME`, or `*` for everybody. The resource is
     `topic:NAME`, `group:NAME` or `cluster`; a name that ends in `*` matches all names with that prefix.
+    `mqtt:FILTER` is an MQTT topic filter, in which `{name}` stands for the principal's name.
     """
 
     subject: str
@@ -196,8 +197,8 @@ def _checked_limit(name: str, value: object) -> int:
 
 def _parse_rule(subject: str, operation: str, resource: str) -> calls.Rule:
     kind, _, name = resource.partition(":")  # brokers check the name
-    if kind not in ("topic", "group", "cluster"):
-        raise InvalidRequest(reason=f"{resource!r} is not topic:NAME, group:NAME or cluster")
+    if kind not in ("topic", "group", "mqtt", "cluster"):
+        raise InvalidRequest(reason=f"{resource!r} is not topic:NAME, group:NAME, mqtt:FILTER or cluster")
     if subject.partition(":")[0].lower() == "user":
         raise InvalidRequest(reason=f"{subject!r}: the name of a principal takes no prefix")
     return calls.Rule(subject, operation, kind, name)

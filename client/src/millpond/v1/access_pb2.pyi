@@ -119,3 +119,45 @@ class DeleteUserRequest(_message.Message):
     NAME_FIELD_NUMBER: _ClassVar[int]
     name: str
     def __init__(self, name: _Optional[str] = ...) -> None: ...
+
+class CheckLoginsRequest(_message.Message):
+    __slots__ = ("authorization", "tickets")
+    AUTHORIZATION_FIELD_NUMBER: _ClassVar[int]
+    TICKETS_FIELD_NUMBER: _ClassVar[int]
+    authorization: str
+    tickets: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, authorization: _Optional[str] = ..., tickets: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class CheckLoginsResponse(_message.Message):
+    __slots__ = ("own", "logins", "version", "changed_version")
+    OWN_FIELD_NUMBER: _ClassVar[int]
+    LOGINS_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    CHANGED_VERSION_FIELD_NUMBER: _ClassVar[int]
+    own: Login
+    logins: _containers.RepeatedCompositeFieldContainer[Login]
+    version: int
+    changed_version: int
+    def __init__(self, own: _Optional[_Union[Login, _Mapping]] = ..., logins: _Optional[_Iterable[_Union[Login, _Mapping]]] = ..., version: _Optional[int] = ..., changed_version: _Optional[int] = ...) -> None: ...
+
+class Login(_message.Message):
+    __slots__ = ("refusal", "principal", "ticket", "expires_ms", "is_unrestricted", "is_foreign", "publishes", "subscribes", "allowed")
+    REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    PRINCIPAL_FIELD_NUMBER: _ClassVar[int]
+    TICKET_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_MS_FIELD_NUMBER: _ClassVar[int]
+    IS_UNRESTRICTED_FIELD_NUMBER: _ClassVar[int]
+    IS_FOREIGN_FIELD_NUMBER: _ClassVar[int]
+    PUBLISHES_FIELD_NUMBER: _ClassVar[int]
+    SUBSCRIBES_FIELD_NUMBER: _ClassVar[int]
+    ALLOWED_FIELD_NUMBER: _ClassVar[int]
+    refusal: str
+    principal: str
+    ticket: str
+    expires_ms: int
+    is_unrestricted: bool
+    is_foreign: bool
+    publishes: _containers.RepeatedScalarFieldContainer[str]
+    subscribes: _containers.RepeatedScalarFieldContainer[str]
+    allowed: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, refusal: _Optional[str] = ..., principal: _Optional[str] = ..., ticket: _Optional[str] = ..., expires_ms: _Optional[int] = ..., is_unrestricted: bool = ..., is_foreign: bool = ..., publishes: _Optional[_Iterable[str]] = ..., subscribes: _Optional[_Iterable[str]] = ..., allowed: _Optional[_Iterable[str]] = ...) -> None: ...

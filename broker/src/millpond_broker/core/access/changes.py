@@ -13,6 +13,7 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from millpond.wire.errors import InvalidConfig, InvalidRequest
+from millpond.wire.mqtt_rights import why_invalid_filter
 from millpond.wire.names import CONSUMER_GROUP_BYTES_MAX
 from millpond_broker.core.access.limits import why_invalid_limit
 from millpond_broker.core.access.rules import (
@@ -159,6 +160,9 @@ def check_rule(rule: Rule, *, any_group_name: bool = True) -> None:
     if kind is Kind.CLUSTER:
         if name or rule.operation is Operation.WRITE:
             raise InvalidRequest(reason="the cluster has no name, and can be read and administered")
+    elif kind is Kind.MQTT:
+        if reason := why_invalid_filter(name):
+            raise InvalidRequest(reason=reason)
     elif kind is Kind.GROUP and any_group_name:
         if not 0 < len(name.encode()) <= CONSUMER_GROUP_BYTES_MAX:
             raise InvalidRequest(reason=f"the name of a group has 1 to {CONSUMER_GROUP_BYTES_MAX} bytes")
@@ -170,7 +174,7 @@ def _check_within_tenant(rights: Rights, rule: Rule) -> None:
     """Refuse a rule for a tenant, or for one of its principals, about names outside that tenant."""
     subject, _, kind, name = rule
     tenant = subject.removeprefix(TENANT) if subject.startswith(TENANT) else tenant_of(rights, subject)
-    if tenant and not _matches_prefix(rule, prefix := prefix_of(tenant)):
+    if tenant and kind is not Kind.MQTT and not _matches_prefix(rule, prefix := prefix_of(tenant)):
         raise InvalidRequest(
             reason=f"{subject} is in tenant {tenant}, which reaches only names like {kind}:{prefix}{name}"
         )
@@ -178,6 +182,8 @@ def _check_within_tenant(rights: Rights, rule: Rule) -> None:
 
 def _matches_prefix(rule: Rule, prefix: str) -> bool:
     """Whether the rule applies to any topic or group whose name begins with `prefix`."""
+    if rule.kind is Kind.MQTT:
+        return False
     return rule.kind is Kind.CLUSTER or rule.name.startswith(prefix) or rule.matches_name(prefix)
 
 

@@ -6,15 +6,21 @@ allows everything. A companion topic follows the topic that it belongs to.
 
 A tenant owns the names that begin with the tenant's name and a dot, except for the companions of a topic that
 is named like the tenant. Its principals reach nothing else, whatever the rules say.
+
+Rules for MQTT topics are applied by gateways, within the principal's tenant.
 """
 
 from __future__ import annotations
 
 import enum
+from bisect import bisect_left, bisect_right
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from operator import attrgetter
 from types import MappingProxyType
 from typing import Final, NamedTuple
+
+from millpond.wire import mqtt_rights
 
 EVERYBODY: Final = "*"
 """As a rule's subject, all principals. At the end of a rule's name, a wildcard for any text."""
@@ -43,6 +49,7 @@ class Kind(enum.StrEnum):
     TOPIC = "topic"
     GROUP = "group"
     CLUSTER = "cluster"
+    MQTT = "mqtt"
 
 
 class Resource(NamedTuple):
@@ -126,12 +133,23 @@ class Rights:
 NO_RIGHTS: Final = Rights()
 
 
+def _is_member(name: str, members: tuple[str, ...]) -> bool:
+    """Search sorted members. A role may have thousands of devices, each of which is looked up."""
+    at = bisect_left(members, name)
+    return at < len(members) and members[at] == name
+
+
+def _rules_of(rights: Rights, subject: str) -> tuple[Rule, ...]:
+    rules, key = rights.rules, attrgetter("subject")
+    return rules[bisect_left(rules, subject, key=key) : bisect_right(rules, subject, key=key)]
+
+
 def roles_of(rights: Rights, name: str) -> tuple[str, ...]:
     """Return the roles of a principal, without `role:`."""
     return tuple(
         role.removeprefix(ROLE)
         for role, members in rights.members.items()
-        if role.startswith(ROLE) and name in members
+        if role.startswith(ROLE) and _is_member(name, members)
     )
 
 
@@ -141,7 +159,7 @@ def tenant_of(rights: Rights, name: str) -> str:
         (
             tenant.removeprefix(TENANT)
             for tenant, members in rights.members.items()
-            if tenant.startswith(TENANT) and name in members
+            if tenant.startswith(TENANT) and _is_member(name, members)
         ),
         "",
     )
@@ -169,12 +187,14 @@ class Permissions:
             subjects.add(TENANT + self.tenant)
         if is_principal_subject(name):
             subjects.add(name)
-        self._rules = tuple(rule for rule in rights.rules if rule.subject in subjects)
+        self._rules = tuple(rule for subject in sorted(subjects) for rule in _rules_of(rights, subject))
         self.rules: Final = frozenset(self._rules)
         """The rules that apply to the principal."""
 
     def decide(self, operation: Operation, resource: Resource) -> Decision:
         """Decide whether the principal may perform the operation, and by which rule."""
+        if resource.kind is Kind.MQTT:
+            return self._decide_for_mqtt(operation, resource)
         if self.tenant:
             if resource.kind is Kind.CLUSTER:
                 return Decision(allowed=False, reason=f"tenant {self.tenant} has no rights on the cluster")
@@ -184,6 +204,28 @@ class Permissions:
         for rule in self._rules:
             if rule.covers(operation, resource):
                 return Decision(allowed=True, rule=rule)
+        return Decision(allowed=False, reason=f"no rule allows {self._name} to {operation} {resource}")
+
+    def mqtt_filters(self, operation: Operation) -> dict[str, Rule]:
+        """Return the MQTT topic filters for which the principal has an operation, each with its rule."""
+        return {
+            topic_filter: rule
+            for rule in self._rules
+            if rule.kind is Kind.MQTT
+            and (operation in (rule.operation, Operation.DESCRIBE) or rule.operation is Operation.ADMINISTER)
+            and (topic_filter := mqtt_rights.filter_for(rule.name, self._name))
+        }
+
+    def _decide_for_mqtt(self, operation: Operation, resource: Resource) -> Decision:
+        for topic_filter, rule in self.mqtt_filters(operation).items():
+            if mqtt_rights.covers(topic_filter, resource.name):
+                return Decision(allowed=True, rule=rule)
+        if mqtt_rights.is_ordinary(resource.name):
+            found = self.decide(
+                operation, Resource(Kind.TOPIC, prefix_of(self.tenant) + mqtt_rights.MESSAGES)
+            )
+            if found.allowed:
+                return found
         return Decision(allowed=False, reason=f"no rule allows {self._name} to {operation} {resource}")
 
 

@@ -32,6 +32,7 @@ next one. What each level adds:
 - 9: topics choose the hash of their keys, and have notes;
   notes beside offsets have up to 4,096 characters; any text can name a consumer group.
   Passwords have keys for SCRAM-SHA-512, and for clients that do not normalise them;
+  rules can name MQTT topics, and there can be 20,000 tokens and users;
   coordinators know the open transactions of gateways.
 """
 FEATURE_LEVEL_FIRST: Final = 1
@@ -107,6 +108,10 @@ KEY_HASH_LEVEL: Final = 9
 GROUP_NAMES_LEVEL: Final = 9
 """The feature level from which any text can name a consumer group, in rules too: older brokers would refuse
 its members.
+"""
+DEVICES_LEVEL: Final = 9
+"""The feature level from which rules can name MQTT topics, gateways can check logins, and there is room for
+a credential for each of 10,000 devices.
 """
 OTHER_KEYS_LEVEL: Final = 9
 """The feature level from which `SetUser` may have `other_keys`."""

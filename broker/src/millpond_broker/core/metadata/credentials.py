@@ -19,6 +19,7 @@ from millpond.wire.errors import InvalidRequest
 from millpond_broker.core.access.changes import sorted_read_only
 from millpond_broker.core.access.credentials import Token, User
 from millpond_broker.core.metadata.commands import (
+    DEVICES_LEVEL,
     WITHDRAWALS_LEVEL,
     DeleteUser,
     RevokeToken,
@@ -28,8 +29,10 @@ from millpond_broker.core.metadata.commands import (
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.metadata.results import Applied
 
-TOKENS_MAX: Final = 10_000
+TOKENS_MAX: Final = 20_000
 """The maximum number of tokens, and also of users. Every image holds all of them."""
+OLDER_TOKENS_MAX: Final = 10_000
+"""That maximum below DEVICES_LEVEL."""
 OTHER_KEYS_MAX: Final = 3
 """A password has two forms and two hash functions, and its verifier has the first pair of keys."""
 FORGOTTEN_MS: Final = 30 * 24 * 3_600_000
@@ -48,9 +51,10 @@ def set_token(image: MetadataImage, _index: int, command: SetToken) -> tuple[Met
     }
     tokens[command.token_id] = Token(command.name, command.token_hash, command.created_ms, command.expires_ms)
     ended = [(its.expires_ms, key) for key, its in tokens.items() if _is_expired_at(its, command.created_ms)]
-    for _, key in sorted(ended)[: max(0, len(tokens) - TOKENS_MAX)]:
+    most = _credentials_max(image)
+    for _, key in sorted(ended)[: max(0, len(tokens) - most)]:
         del tokens[key]  # no room to keep this expired token
-    _require(len(tokens) <= TOKENS_MAX, f"the cluster has {TOKENS_MAX} tokens, the most allowed")
+    _require(len(tokens) <= most, f"the cluster has {most} tokens, the most allowed")
     return _with_access(image, tokens=tokens), Applied()
 
 
@@ -78,7 +82,8 @@ def set_user(image: MetadataImage, _index: int, command: SetUser) -> tuple[Metad
         f"a password has up to {OTHER_KEYS_MAX} other pairs of keys, of SHA-256 or SHA-512",
     )
     users = {**image.access.users, command.name: User(verifier, command.other_keys)}
-    _require(len(users) <= TOKENS_MAX, f"the cluster has {TOKENS_MAX} users, the most allowed")
+    most = _credentials_max(image)
+    _require(len(users) <= most, f"the cluster has {most} users, the most allowed")
     return _with_access(image, users=users), Applied()
 
 
@@ -94,6 +99,10 @@ def with_withdrawal_recorded(image: MetadataImage) -> MetadataImage:
     if image.feature_level < WITHDRAWALS_LEVEL or image.access.has_withdrawals:
         return image
     return replace(image, access=replace(image.access, has_withdrawals=True))
+
+
+def _credentials_max(image: MetadataImage) -> int:
+    return TOKENS_MAX if image.feature_level >= DEVICES_LEVEL else min(TOKENS_MAX, OLDER_TOKENS_MAX)
 
 
 def _is_expired_at(token: Token, time_ms: int) -> bool:

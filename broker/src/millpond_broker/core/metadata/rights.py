@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
+from millpond.wire.errors import InvalidRequest
 from millpond_broker.core.access import changes
-from millpond_broker.core.access.rules import TENANT, Rights, Rule
+from millpond_broker.core.access.rules import TENANT, Kind, Rights, Rule
 from millpond_broker.core.metadata.commands import (
+    DEVICES_LEVEL,
     GROUP_NAMES_LEVEL,
     OWN_RIGHTS_LEVEL,
     ChangeMembers,
@@ -22,6 +24,10 @@ from millpond_broker.core.metadata.results import Applied
 
 def change_rules(image: MetadataImage, _index: int, command: ChangeRules) -> tuple[MetadataImage, Applied]:
     """Add and remove rules, all or none."""
+    if image.feature_level < DEVICES_LEVEL and any(
+        kind == Kind.MQTT for _, _, kind, _ in (*command.added, *command.removed)
+    ):
+        raise InvalidRequest(reason="there are no rules for a 'mqtt'")  # exactly as older brokers refuse it
     rights = changes.with_rules(
         image.access.rights,
         _parse_rules(command.added),

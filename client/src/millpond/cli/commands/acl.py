@@ -30,9 +30,11 @@ def command() -> None:
 
     SUBJECT is the name of a principal, role:NAME, tenant:NAME, or * for everybody. RESOURCE is topic:NAME,
     group:NAME or cluster; a name that ends in * stands for all that begin like it. `administer` includes the
-    rest. Rules count in clusters that require security.
+    rest. Rules count in clusters that require security. RESOURCE can also be mqtt:FILTER, an MQTT topic
+    filter in which {name} stands for the principal's name.
 
     Examples:
+      millpond acl add role:sensors write 'mqtt:sensors/{name}/#'
       millpond acl add alice write topic:orders
       millpond acl add role:billing read 'topic:orders*'
       millpond acl add-member role:billing bob carol

@@ -1,0 +1,94 @@
+"""The gRPC handler of AccessService.CheckLogins: tells MQTT gateways who their clients are, and what they may
+do. A gateway then serves all of them on its own connection.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import product
+from typing import Final
+
+from millpond.v1 import access_pb2 as pb
+from millpond.wire.errors import InvalidRequest, Unauthenticated, UnsupportedFormat
+from millpond.wire.mqtt_rights import MESSAGES, SESSIONS, TOPICS
+from millpond_broker.access.context import current
+from millpond_broker.access.identity import Caller, PresentedCredentials, ticket_of
+from millpond_broker.broker import Broker
+from millpond_broker.core.access.credentials import Token
+from millpond_broker.core.access.rules import GRANTED, Kind, Operation, Resource
+from millpond_broker.core.metadata.commands import DEVICES_LEVEL
+from millpond_broker.rpc.gate import gate
+
+TICKETS_MAX: Final = 500
+"""The most tickets of one request, which blocks the event loop for some tens of milliseconds."""
+_TESTED_FOR_CALLER: Final = tuple(product(GRANTED, TOPICS))
+_TESTED_FOR_OTHERS: Final = (
+    (Operation.READ, MESSAGES),
+    (Operation.WRITE, MESSAGES),
+    (Operation.ADMINISTER, SESSIONS),
+)
+
+
+class LoginChecker:
+    """Answers CheckLogins."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._access: object = None
+        self._changed_version = 0
+        """The metadata version in which `_access` was first seen here. It may have changed earlier."""
+
+    async def check(self, request: pb.CheckLoginsRequest) -> pb.CheckLoginsResponse:
+        """Describe the caller, and the logins that it asks about."""
+        if request.authorization or request.tickets:
+            self._check_request(request)
+        # Taken first: a credential that is revoked while its password is checked counts as changed later.
+        image, logins = self._broker.metadata(), list[pb.Login]()
+        if image.access is not self._access:
+            self._access, self._changed_version = image.access, image.version
+        changed_version, identity = self._changed_version, self._broker.identity
+        if request.authorization:
+            try:
+                shown = PresentedCredentials(request.authorization, address=current().address)
+                logins.append(self._describe(await identity.caller(shown), _TESTED_FOR_OTHERS))
+            except Unauthenticated as error:
+                logins.append(pb.Login(refusal=error.reason))
+        for found in map(identity.caller_of_ticket, request.tickets):
+            if found is None:
+                logins.append(pb.Login(refusal="the credential was revoked or changed, or has expired"))
+            else:
+                logins.append(self._describe(found, _TESTED_FOR_OTHERS))
+        own = self._describe(Caller(current().principal), _TESTED_FOR_CALLER)
+        return pb.CheckLoginsResponse(
+            own=own, logins=logins, version=image.version, changed_version=changed_version
+        )
+
+    def _check_request(self, request: pb.CheckLoginsRequest) -> None:
+        if (its := gate()) is not None:
+            its.caller.check(Operation.WRITE, Resource(Kind.TOPIC, its.prefix + SESSIONS), current().method)
+        if self._broker.metadata().feature_level < DEVICES_LEVEL:
+            raise UnsupportedFormat(what="logins can be checked once all brokers have been upgraded")
+        if len(request.tickets) > TICKETS_MAX:
+            raise InvalidRequest(reason=f"up to {TICKETS_MAX} tickets can be checked at once")
+
+    def _describe(self, found: Caller, tested: Iterable[tuple[Operation, str]]) -> pb.Login:
+        login, its = pb.Login(principal=found.principal.name), gate()
+        if (credential := found.credential) is not None:
+            login.ticket = ticket_of(credential)
+            if isinstance(credential.value, Token) and credential.value.expires_ms is not None:
+                login.expires_ms = credential.value.expires_ms
+        if its is None:
+            login.is_unrestricted = True
+            return login
+        caller = self._broker.access.caller(found.principal, self._broker.metadata().access.rights)
+        if caller.tenant != its.caller.tenant:
+            login.is_foreign = True
+            return login
+        login.publishes.extend(caller.mqtt_filters(Operation.WRITE))
+        login.subscribes.extend(caller.mqtt_filters(Operation.READ))
+        login.allowed.extend(
+            f"{operation} {topic}"
+            for operation, topic in tested
+            if caller.decide(operation, Resource(Kind.TOPIC, caller.prefix + topic)).allowed
+        )
+        return login
