@@ -58,6 +58,7 @@ class Mqtt:
     keep_alive_s_max: int = 60
     refused_filters: Collection[str] = ()
     creates_queues: bool = True
+    allows_anonymous: bool = True
     is_on_demand: bool = False
 
 
@@ -136,11 +137,14 @@ async def _open_mqtt_service(
     from millpond_gateway.mqtt.app import MqttGateway  # noqa: PLC0415 - needs an extra of its own
 
     listener = _listen(mqtt.address, "--mqtt")
-    _is_local(listener)
+    if mqtt.allows_anonymous:
+        _is_local(listener)
     options = Options(
         keep_alive_s_max=mqtt.keep_alive_s_max,
         refused_filters=mqtt.refused_filters,
         creates_queues=mqtt.creates_queues,
+        allows_anonymous=mqtt.allows_anonymous,
+        has_own_credential=_has_own_credential(),
         is_on_demand=mqtt.is_on_demand,
     )
     gateway = MqttGateway(

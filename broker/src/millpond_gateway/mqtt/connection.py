@@ -16,7 +16,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from millpond import Ack
-from millpond.errors import MillpondError, Unauthenticated
+from millpond.errors import Forbidden, MillpondError, Unauthenticated
+from millpond.gateways import Login
 from millpond_gateway.mqtt.errors import answer_for_error, is_permanent_refusal
 from millpond_gateway.mqtt.messages import Message
 from millpond_gateway.mqtt.packets import (
@@ -44,6 +45,7 @@ from millpond_gateway.mqtt.packets import (
 from millpond_gateway.mqtt.packets.codec import Reader, UnsupportedVersion, encode
 from millpond_gateway.mqtt.packets.fields import Malformed
 from millpond_gateway.mqtt.queue_port import Answer, Delivery, Gone, TooLarge, Unavailable
+from millpond_gateway.mqtt.rights import UNRESTRICTED, may_connect, may_publish, may_subscribe
 from millpond_gateway.mqtt.routing.order import Path, PublisherOrder, path_of
 from millpond_gateway.mqtt.routing.routes import Route
 from millpond_gateway.mqtt.sessions.incoming import RECEIVE_MAX, TOPIC_ALIAS_MAX, check_connect
@@ -98,6 +100,8 @@ class Connection:
         self._reader = Reader(hubs.options.packet_bytes_max)
         self._hub: Hub | None = None
         self._connect: Connect | None = None
+        self.login = UNRESTRICTED
+        """The client's rights, if its hub has more than it may use."""
         self.will: Message | None = None
         self.heard_at = self._loop.time()
         self._has_begun = False
@@ -153,7 +157,7 @@ class Connection:
 
     @property
     def cluster(self) -> Cluster:
-        """The connection to the cluster, with this client's rights."""
+        """The connection to the cluster of this client's hub."""
         return self.hub.cluster
 
     @property
@@ -431,11 +435,15 @@ class Connection:
         client_id = connect.client_id or f"mqtt-{secrets.token_hex(10)}"  # [MQTT-3.1.3-6]
         will = connect.will
         try:
-            async with asyncio.timeout(CONNECT_SECONDS), self._hubs.use_hub(connect) as hub:
+            async with asyncio.timeout(CONNECT_SECONDS), self._hubs.admit(connect) as (hub, login):
+                self.login = login
                 self.will = None if will is None else Message.of(will, client_id, now_ms())
-                is_present = await hub.sessions.open(self, client_id, connect)
+                is_present = await hub.open_session(self, client_id, connect)
         except Unauthenticated as error:
             self.end(Answer(ReasonCode.BAD_USER_NAME_OR_PASSWORD, error.reason))
+            return
+        except Forbidden as error:
+            self.end(answer_for_error(error))
             return
         except (TimeoutError, MillpondError) as error:
             self.end(Answer(ReasonCode.SERVER_UNAVAILABLE, str(error) or "the cluster does not answer"))
@@ -449,6 +457,20 @@ class Connection:
         for data in self.session.pubrels_to_resend():
             self._write(data)
         hub.on_client_joined(self)
+
+    def change_login(self, login: Login) -> None:
+        """Apply the client's current rights. The connection ends if it relies on one that it has lost."""
+        if login.refusal:  # its will stays: others have to learn that it is gone
+            self.end(Answer(ReasonCode.NOT_AUTHORIZED, login.refusal))
+            return
+        self.login = login
+        is_allowed = may_connect(login) and all(
+            may_subscribe(login, each) for each in self.session.subscriptions
+        )
+        if self.will is not None and not may_publish(login, self.will.topic):
+            self.will, is_allowed = None, False
+        if not is_allowed:
+            self.end(Answer(ReasonCode.NOT_AUTHORIZED, "the rights of this client have changed"))
 
     def _connack_properties(self, connect: Connect, client_id: str) -> Properties:
         """Return the CONNACK's properties: this server's limits, and an assigned client id."""

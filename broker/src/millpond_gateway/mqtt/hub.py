@@ -1,8 +1,11 @@
-"""All clients of one credential at this gateway, and what they share: topics, tables and readers.
+"""The clients that use one connection to the cluster, and what they share: topics, tables and readers.
 
 Hubs know each other only through the cluster, so it makes no difference whether they are in one process.
 Messages with QoS 1 and 2 are records of one topic, which each hub reads once for all its clients. Those with
 QoS 0 go to the clients of the same hub at once, and to other hubs if there are any.
+
+The hub with the gateway's own credential serves any number of devices, and applies their rights. Other hubs
+serve one credential each, and do without the topics that it may not use.
 """
 
 from __future__ import annotations
@@ -11,15 +14,20 @@ import asyncio
 import logging
 import secrets
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from typing import Any, Final
 
+import millpond
 from millpond import Ack
-from millpond.errors import BrokerNotReady, MillpondError, PartialDelivery, RecordTooLarge
+from millpond.errors import BrokerNotReady, Forbidden, MillpondError, PartialDelivery, RecordTooLarge
 from millpond_gateway.mqtt.connection import Connection
+from millpond_gateway.mqtt.errors import answer_for_error
+from millpond_gateway.mqtt.logins import Logins
 from millpond_gateway.mqtt.messages import Mark, Message, check_fits_any_record, headers_of
+from millpond_gateway.mqtt.own_tables import MemoryTable, WriteOnlyTable
 from millpond_gateway.mqtt.packets import (
     NO_PROPERTIES,
+    Connect,
     Properties,
     Publish,
     ReasonCode,
@@ -29,6 +37,7 @@ from millpond_gateway.mqtt.packets import (
 from millpond_gateway.mqtt.packets.fields import Malformed
 from millpond_gateway.mqtt.peers import BEAT_SECONDS, BEATS_MAX, Peers, encode_heartbeat
 from millpond_gateway.mqtt.queue_port import Answer, Delivery, Gone, Queues, Unavailable
+from millpond_gateway.mqtt.rights import UNRESTRICTED, may, may_publish, may_subscribe
 from millpond_gateway.mqtt.routing.catching_up import CatchingUp
 from millpond_gateway.mqtt.routing.filters import SHARE, is_filter, parse_shared_filter
 from millpond_gateway.mqtt.routing.live import LIVE, LiveForwarder
@@ -61,11 +70,21 @@ _log: Final = logging.getLogger("millpond")
 
 
 class Hub:
-    """Serves the MQTT clients of one credential: routes their messages, and keeps their subscriptions."""
+    """Serves MQTT clients with one credential: routes their messages, and keeps their subscriptions."""
 
     def __init__(
-        self, cluster: Cluster, queues: Queues, background: Background, refused: Collection[str] = ()
+        self,
+        cluster: Cluster,
+        queues: Queues,
+        background: Background,
+        refused: Collection[str] = (),
+        unannounced: set[Hub] | None = None,
     ) -> None:
+        """`unannounced`: the hubs of this gateway that read `mqtt.live`, but may not send heartbeats."""
+        self._unannounced = set() if unannounced is None else unannounced
+        self._login = UNRESTRICTED
+        self.has_all_rights = True
+        """Whether the hub's credential may read and write all of the gateway's topics."""
         self.cluster: Final = cluster
         self.queues: Final = queues
         self._background = background
@@ -90,8 +109,7 @@ class Hub:
         group, if the cluster fails or refuses a call.
         """
         client = await self.cluster.client()
-        for name, (partitions, config) in TOPICS.items():
-            await client.admin.create_topic(name, partitions=partitions, config=config, exist_ok=True)
+        await self._learn_rights(client)
         self._messages = (await self.cluster.producer()).topic(MESSAGES)
         self._log = Log(client, self._dispatch_batch)
         self._live = LiveForwarder(client, self._own, self._dispatch_live)
@@ -99,11 +117,8 @@ class Hub:
         self._shares = Shares(
             client, self._background, self._is_share_used_elsewhere, self._send_heartbeat_soon
         )
-        table: Any = client.table(SESSIONS, on_change=self._on_session_changed)
-        retained: Any = client.table(RETAINED, on_change=self._retained.on_table_changed)
-        try:
-            await table
-            await retained
+        async with AsyncExitStack() as stack:
+            table, retained = await self._open_tables(client, stack)
             await self._retained.load(retained)
             self.sessions = Sessions(table, self._peers, self._log, self.publish_will, self._background)
             self._keeper = SessionKeeper(self.sessions, self._peers)
@@ -112,17 +127,49 @@ class Hub:
                     self._peers.record_existing(key.removeprefix(HUB).decode(), value)
             self._is_open = True
             await self._keeper.load()
-            await self._log.open()
-            await self._live.open()
+            await (self._log.open() if self._may("read", MESSAGES) else self._log.open_for_writing())
+            if self._may("read", MESSAGES, LIVE):
+                await self._live.open()
+                if isinstance(table, MemoryTable):
+                    self._unannounced.add(self)
+                    stack.callback(self._unannounced.discard, self)
             await self._send_heartbeat()
             try:
                 await self._serve(opened)
             finally:
                 await self._shut_down()
-        finally:
-            for each in (table, retained):
-                with suppress(MillpondError):  # the hub is ending anyway
-                    await each.close(CLOSE_SECONDS)
+
+    async def _learn_rights(self, client: millpond.Client) -> None:
+        """Ask what the hub may do, and create the topics that it may. Raises Forbidden if that is nothing."""
+        self.logins = Logins(client)
+        await self.logins.open()
+        self._login = self.logins.own
+        if not (self._may("read", MESSAGES) or self._may("write", MESSAGES)):
+            resource = (
+                f"topic:{MESSAGES} (rules for MQTT topics need a gateway with a token for topic:mqtt.*)"
+            )
+            raise Forbidden(principal=self._login.principal, operation="use", resource=resource)
+        self.has_all_rights = self._may("read", *TOPICS) and self._may("write", *TOPICS)
+        for name, (partitions, config) in TOPICS.items():
+            if self._may("administer", name):
+                await client.admin.create_topic(name, partitions=partitions, config=config, exist_ok=True)
+
+    def _may(self, operation: str, *topics: str) -> bool:
+        return all(may(self._login, operation, topic) for topic in topics)
+
+    async def _open_tables(self, client: millpond.Client, stack: AsyncExitStack) -> tuple[Any, Any]:
+        """Return the tables of sessions and of retained messages, as far as the hub's rights go."""
+        sessions: Any = MemoryTable(self._on_session_changed)
+        retained: Any = WriteOnlyTable(await self.cluster.producer(), RETAINED)
+        if self._may("read", MESSAGES, SESSIONS) and self._may("write", MESSAGES, SESSIONS):
+            sessions = client.table(SESSIONS, on_change=self._on_session_changed)
+            stack.push_async_callback(_close_table, sessions)
+            await sessions
+        if self._may("read", RETAINED):
+            retained = client.table(RETAINED, on_change=self._retained.on_table_changed)
+            stack.push_async_callback(_close_table, retained)
+            await retained
+        return sessions, retained
 
     async def _serve(self, opened: Callable[[], None]) -> None:
         async with asyncio.TaskGroup() as tasks:
@@ -135,6 +182,7 @@ class Hub:
                     ("keeper", self._keeper.run()),
                     ("beats", self._heartbeat_loop()),
                     ("silent", self._enforce_client_timeouts()),
+                    ("logins", self.logins.follow(self.sessions.connected.values)),
                 )
             ]
             opened()
@@ -226,7 +274,7 @@ class Hub:
             self._has_others = any(self._peers.live_hubs())
             try:
                 await self._send_heartbeat()
-                if self._peers.rank(self._loop.time()) == 0:
+                if self._peers.rank(self._loop.time()) == 0 and self._may("write", RETAINED):
                     await self._retained.remove_expired(now_ms())
             except* MillpondError as errors:
                 _log.warning("MQTT sessions cannot be stored for now: %s", errors.exceptions[0])
@@ -323,7 +371,7 @@ class Hub:
             for share in self._shares.matching(message.topic)
             if self._give_to_share(share, message)
         ]
-        return self._live.send(message, served) if self._has_others else None
+        return self._live.send(message, served) if self._has_others or self._unannounced else None
 
     async def _store_copies(self, client: Connection, publish: Publish, retained: Message | None) -> None:
         """Retain a message, and store it in the queues that bind its topic. Neither step waits for the other,
@@ -339,6 +387,8 @@ class Hub:
         """Store a message, or forward one with QoS 0. Returns what to await before acknowledging it, if
         anything. Pass the result to `answer_of`.
         """
+        if not may_publish(client.login, publish.topic):
+            return self._refuse(_forbidden(client.login.principal, "write", publish.topic))
         queues = self.queues
         if queues.owns(publish.topic):
             return self._start_storing(queues.publish(client, publish))
@@ -348,9 +398,9 @@ class Hub:
             except RecordTooLarge as error:
                 return self._refuse(error)
         is_bound = queues.is_binding
-        if not publish.qos:
+        if not publish.qos and self.has_all_rights:  # otherwise the log takes it, or refuses it
             message = Message.of(publish, client.id, now_ms())
-            if self._has_others:
+            if self._has_others or self._unannounced:
                 message.after = client.order.mark_for_live()
             if (mark := self._publish_live(message)) is not None:
                 client.order.record_forwarded(mark, message.at_ms)
@@ -458,7 +508,7 @@ class Hub:
         except Unavailable as error:
             raise BrokerNotReady(reason=str(error)) from error
         will.at_ms = now_ms()
-        if not will.qos:
+        if not will.qos and self.has_all_rights:
             self._publish_live(will)
             if will.retain:
                 await self._retained.put(will)
@@ -474,19 +524,34 @@ class Hub:
 
     # --- subscriptions ------------------------------------------------------------------------------------
 
+    async def open_session(self, client: Connection, client_id: str, connect: Connect) -> bool:
+        """Give a client its session, and return whether it had one. Raises MillpondError: Forbidden if it may
+        not publish its will, or the session is another principal's.
+        """
+        login = self._login if client.login is UNRESTRICTED else client.login
+        if (will := connect.will) is not None:
+            is_for_cluster_to_check = client.login is UNRESTRICTED and self.queues.owns(will.topic)
+            if not (is_for_cluster_to_check or may_publish(login, will.topic)):
+                raise _forbidden(login.principal, "write", will.topic)
+        owner = "" if login.is_unrestricted else login.principal
+        return await self.sessions.open(client, client_id, connect, owner)
+
     def on_client_joined(self, client: Connection) -> None:
         """Restore the subscriptions and unsent retained messages of a client that has just got its
         CONNACK.
         """
         session = client.session
-        for held in session.subscriptions.values():
-            if self._is_ordinary_filter(held.subscription.filter):
+        for topic_filter, held in list(session.subscriptions.items()):
+            if not may_subscribe(client.login, topic_filter):
+                _log.warning("MQTT client %r has lost its right to %r", client.id, topic_filter)
+                session.remove_subscription(topic_filter)
+            elif self._is_ordinary_filter(topic_filter):
                 self._routes.add(client, held)
             else:
                 client.start_task(self._restore_subscription(client, held), "mqtt-subscribe")
         for sent in session.retained_again:
             message = self._retained.message_of(sent.topic)
-            if message is not None:
+            if message is not None and may_subscribe(client.login, sent.topic):
                 due = OutgoingMessage(message, sent.qos, retain=True, packet_id=sent.packet_id)
                 due.is_duplicate = sent.packet_id > 0
                 session.outgoing.add(due)
@@ -538,7 +603,7 @@ class Hub:
         too.
         """
         topic_filter, session = held.subscription.filter, client.session
-        answer = self._refusal_for_filter(held.subscription)
+        answer = self._refusal_for_filter(held.subscription) or self._refusal_by_rights(client, topic_filter)
         if answer is not None:
             return answer
         before = session.subscriptions.get(topic_filter)
@@ -562,6 +627,14 @@ class Hub:
                 else:
                     session.add_subscription(before)
         return answer
+
+    def _refusal_by_rights(self, client: Connection, topic_filter: str) -> Answer | None:
+        """Return the refusal for a filter that the client, or this hub, may not read, or None."""
+        if not may_subscribe(client.login, topic_filter):
+            return answer_for_error(_forbidden(client.login.principal, "read", topic_filter))
+        if not (self._may("read", MESSAGES) or self.queues.owns(topic_filter)):
+            return answer_for_error(_forbidden(self._login.principal, "read", topic_filter))
+        return None
 
     def _refusal_for_filter(self, subscription: Subscription) -> Answer | None:
         """Return the refusal for an invalid or forbidden filter, or None."""
@@ -631,6 +704,15 @@ class Hub:
     async def _close_session(self, client: Connection) -> None:
         if not self._is_ending:
             await self.sessions.close(client)
+
+
+def _forbidden(principal: str, operation: str, topic: str) -> Forbidden:
+    return Forbidden(principal=principal, operation=operation, resource=f"mqtt:{topic[:200]}")
+
+
+async def _close_table(table: millpond.Table[bytes, bytes]) -> None:
+    with suppress(MillpondError):  # the hub is ending anyway
+        await table.close(CLOSE_SECONDS)
 
 
 class OfflineClient:

@@ -1,4 +1,4 @@
-"""Runs one hub for each credential that MQTT clients present, and restarts hubs that fail."""
+"""Chooses the hub for each MQTT client, runs those hubs, and restarts the ones that fail."""
 
 from __future__ import annotations
 
@@ -10,11 +10,14 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from dataclasses import dataclass
 from typing import Final
 
-from millpond.errors import BrokerNotReady, ClientClosed, MillpondError, Unauthenticated
+from millpond.errors import BrokerNotReady, ClientClosed, Forbidden, MillpondError, Unauthenticated
+from millpond.gateways import Login
 from millpond_gateway.mqtt.errors import is_transient
 from millpond_gateway.mqtt.hub import Hub
 from millpond_gateway.mqtt.packets import Connect
 from millpond_gateway.mqtt.queue_port import Queues
+from millpond_gateway.mqtt.rights import UNRESTRICTED, may, may_connect
+from millpond_gateway.mqtt.sessions.table import SESSIONS
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.credential import ANONYMOUS, Credential, credential_of
 from millpond_gateway.shared.pool import Admit, Pool
@@ -41,6 +44,10 @@ class Options:
     """Filters that nobody may subscribe to."""
     creates_queues: bool = True
     """Whether `$queue/…` creates a queue when it is first used."""
+    allows_anonymous: bool = True
+    """Whether clients without a credential get in, with the gateway's own rights."""
+    has_own_credential: bool = False
+    """Whether the gateway has a credential, which the cluster may accept after it has refused it."""
     is_on_demand: bool = False
     """Whether the gateway creates nothing in the cluster before its first client connects."""
 
@@ -116,7 +123,9 @@ class HubRunner:
             async with cluster.running(admit):
                 await cluster.client()
                 async with hubs.queues(cluster) as queues:
-                    self._hub = Hub(cluster, queues, hubs.background, hubs.options.refused_filters)
+                    self._hub = Hub(
+                        cluster, queues, hubs.background, hubs.options.refused_filters, hubs.unannounced
+                    )
                     await self._hub.run(self._on_hub_opened)
         finally:
             self._hub = None
@@ -128,7 +137,7 @@ class HubRunner:
 
 
 class Hubs(Pool[HubRunner]):
-    """The pool of an MQTT port: one running hub for each credential."""
+    """The pool of an MQTT port: the gateway's own hub, and one for each credential that it cannot serve."""
 
     def __init__(
         self,
@@ -141,6 +150,7 @@ class Hubs(Pool[HubRunner]):
         self.connect: Final = connect
         self.queues: Final = queues
         self.options: Final = options
+        self.unannounced: Final[set[Hub]] = set()
 
     async def warm_up(self) -> None:
         """Open the anonymous hub before the first client needs it. Gives up quietly on an error or
@@ -149,6 +159,43 @@ class Hubs(Pool[HubRunner]):
         with suppress(MillpondError, TimeoutError), self.use(ANONYMOUS) as runner:
             async with asyncio.timeout(WARM_UP_SECONDS):
                 await runner.wait_for_hub()
+
+    @asynccontextmanager
+    async def admit(self, connect: Connect) -> AsyncIterator[tuple[Hub, Login]]:
+        """Yield a client's hub, which stays open during the block, and the rights that it has to apply to the
+        client. Raises MillpondError if the client is refused, or the cluster is unreachable.
+        """
+        credential = _credential_of_connect(connect)
+        if credential == ANONYMOUS:
+            if not self.options.allows_anonymous:
+                raise Unauthenticated(reason="this gateway requires a token or a password")
+        elif (found := await self._admit_to_own_hub(credential)) is not None:
+            yield found
+            return
+        async with self.use_hub(connect) as hub:
+            yield hub, UNRESTRICTED
+
+    async def _admit_to_own_hub(self, credential: Credential) -> tuple[Hub, Login] | None:
+        """Return the gateway's own hub, which is never evicted, with a client's login. Returns None if the
+        client needs a hub with its credential.
+        """
+        if self.refuses_anonymous and not self.options.has_own_credential:
+            return None
+        try:
+            with self.use(ANONYMOUS) as runner:
+                hub = await runner.wait_for_hub()
+        except (Unauthenticated, Forbidden):
+            return None
+        login = await hub.logins.check(credential) if hub.has_all_rights else None
+        if login is None or login.is_foreign:
+            return None
+        if not login.is_unrestricted and may(login, "administer", SESSIONS):
+            return None  # it is no device: the brokers apply its rules for queues, and its quotas
+        if not may_connect(login):
+            raise Forbidden(principal=login.principal, operation="use", resource="any MQTT topic")
+        if await runner.wait_for_hub() is not hub:
+            raise BrokerNotReady(reason="the gateway has just reconnected to the cluster")
+        return hub, login
 
     @asynccontextmanager
     async def use_hub(self, connect: Connect) -> AsyncIterator[Hub]:

@@ -44,12 +44,14 @@ class LiveForwarder:
         self._passed: dict[str, int] = {}
         """For each hub, the number of its last message that was dispatched here."""
         self._advanced = asyncio.Event()
+        self._is_read = False
         self.lost = 0
         """How many messages could not be sent."""
 
     async def open(self) -> None:
         """Start reading at the end of the topic."""
         self._consumer = await self._client.consumer(LIVE, start="end", trouble_timeout=math.inf)
+        self._is_read = True
         producer: Any = await self._client.producer(acks="none", buffer_bytes=8 << 20, delivery_timeout=5.0)
         self._topic = producer.topic(LIVE)
         partitions = len((await find_topic(self._client, LIVE)).partitions)
@@ -57,6 +59,8 @@ class LiveForwarder:
 
     async def follow(self) -> None:
         """Dispatch each new batch, until the consumer is closed."""
+        if not self._is_read:
+            return
         async for batch in self._consumer.batches():
             await self._dispatch(batch)
             if len(batch) and (mark := Mark.from_bytes(batch.headers[len(batch) - 1].get(MARK) or b"")):
@@ -69,7 +73,9 @@ class LiveForwarder:
         self._advanced.set()
 
     def has_passed(self, mark: Mark) -> bool:
-        """Whether this hub's clients have been offered a forwarded message."""
+        """Whether this hub's clients have been offered a forwarded message, or never will be."""
+        if not self._is_read:
+            return True
         return mark.place == self._sent.place or self._passed.get(mark.place, 0) >= mark.number
 
     async def wait_until_passed(self, marks: list[Mark]) -> None:

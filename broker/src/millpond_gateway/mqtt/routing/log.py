@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 import millpond
+from millpond.gateways import find_topic
 from millpond_gateway.mqtt.messages import Message, message_of
 from millpond_gateway.mqtt.routing.filters import BYTES_MAX, is_topic
 
@@ -44,6 +45,7 @@ class Log:
         """Partition and size of each recent batch, the oldest first."""
         self._recent_bytes = 0
         self._advanced = asyncio.Event()
+        self._is_read = True
 
     async def open(self) -> None:
         """Start reading at the end of the log."""
@@ -52,8 +54,15 @@ class Log:
             self._ensure_partition(partition)
             self.ends[partition] = self.stored[partition] = self._consumer.position(topic, partition)
 
+    async def open_for_writing(self) -> None:
+        """Only learn the number of partitions, for a hub that may not read."""
+        self._is_read = False
+        self._ensure_partition(len((await find_topic(self._client, MESSAGES)).partitions) - 1)
+
     async def follow(self) -> None:
         """Dispatch each new batch, until the consumer is closed."""
+        if not self._is_read:
+            return
         async for whole in self._consumer.batches():
             self._ensure_partition(whole.partition)
             for batch in _split_batch(whole):
@@ -116,7 +125,7 @@ class Log:
 
     def has_dispatched(self, partition: int, offset: int) -> bool:
         """Whether a partition has been dispatched up to this offset, or is not read at all."""
-        return partition >= len(self.ends) or self.ends[partition] >= offset
+        return not self._is_read or partition >= len(self.ends) or self.ends[partition] >= offset
 
     async def wait_until_dispatched(self, partition: int, offset: int) -> None:
         """Wait briefly until a partition has been dispatched up to an offset that the cluster is known to

@@ -63,6 +63,7 @@ class Session:
         self.writer: Final = Writer(connect)
         self.expiry_s = expiry_of(connect)
         self.epoch = 0
+        self.owner = ""
         self._is_old_bridge = connect.is_bridge and not self.is_v5
         self.keep_alive_s = connect.keep_alive_s
         self.outgoing: Final = Outgoing()
@@ -330,6 +331,7 @@ class Session:
         waiting = [_to_sent_entry(due) for due in self.outgoing.waiting if due.qos and due.message.offset < 0]
         return StoredSession(
             hub=hub,
+            owner=self.owner,
             epoch=self.epoch,
             expiry_s=self.expiry_s,
             subscriptions=self.subscriptions if self.is_persistent else {},

@@ -46,6 +46,8 @@ class StoredSession:
 
     hub: str = ""
     """The id of the hub that has the connection; empty if the client is offline."""
+    owner: str = ""
+    """The principal that has opened the session; empty if the cluster does not require security."""
     epoch: int = 0
     """Counts the connections of this client. A later one has taken over from all earlier ones."""
     expiry_s: int = 0
@@ -82,6 +84,7 @@ class StoredSession:
         held = [_subscription_to_json(each) for each in self.subscriptions.values()]
         found: dict[str, Any] = {
             "hub": self.hub,
+            "owner": self.owner,
             "epoch": self.epoch,
             "expiry": self.expiry_s,
             "away": self.away_since_ms,
@@ -106,6 +109,7 @@ class StoredSession:
         held = [_subscription_from_json(each) for each in found.get("subscriptions", ())]
         return cls(
             hub=found.get("hub", ""),
+            owner=found.get("owner", ""),
             epoch=found.get("epoch", 0),
             expiry_s=found.get("expiry", 0),
             away_since_ms=found.get("away", 0),

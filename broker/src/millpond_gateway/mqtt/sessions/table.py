@@ -16,7 +16,8 @@ from itertools import zip_longest
 from typing import Any, Final, Protocol
 
 import millpond
-from millpond.errors import MillpondError
+from millpond.errors import Forbidden, MillpondError
+from millpond.gateways import Login
 from millpond_gateway.mqtt.errors import answer_for_error, is_transient
 from millpond_gateway.mqtt.messages import Message
 from millpond_gateway.mqtt.packets import Connect
@@ -55,6 +56,7 @@ class ClientConnection(Protocol):
     """A client's connection, as `Sessions` uses it."""
 
     session: Session
+    login: Login
     will: Message | None
     """The message to publish if the connection ends without a DISCONNECT."""
 
@@ -170,23 +172,26 @@ class Sessions:
 
     # --- connections --------------------------------------------------------------------------------------
 
-    async def open(self, holder: ClientConnection, client_id: str, connect: Connect) -> bool:
-        """Give the connection its session. Returns whether the client had one. Raises MillpondError.
+    async def open(self, holder: ClientConnection, client_id: str, connect: Connect, owner: str) -> bool:
+        """Give the connection its session. Returns whether the client had one. `owner`: its principal.
+        Raises MillpondError.
 
         [MQTT-3.1.2-4] to -6, [MQTT-3.1.4-3] and -4.
         """
         while True:
             if (old := self.connected.get(client_id)) is not None:
+                _check_owner(holder.login, client_id, old.session.owner)
                 old.end_as_taken_over()
                 await asyncio.shield(self._background.start(self.close(old), "mqtt-close"))
             async with self._named_lock(f"client/{client_id}"):
                 if client_id not in self.connected:
-                    return await self._open(holder, client_id, connect)
+                    return await self._open(holder, client_id, connect, owner)
 
-    async def _open(self, holder: ClientConnection, client_id: str, connect: Connect) -> bool:
+    async def _open(self, holder: ClientConnection, client_id: str, connect: Connect, owner: str) -> bool:
         if not connect.clean_start:
             await self._sync_table()
         before, goes_on = self.stored_session(client_id), False
+        _check_owner(holder.login, client_id, "" if before is None else before.owner)
         if before is not None and before.hub:
             before = await self._take_over_session(client_id, before)
         at_ms = now_ms()
@@ -196,6 +201,7 @@ class Sessions:
             if before.will is not None and not goes_on:
                 await self._publish_will(before.will)  # [MQTT-3.1.2-8]: its session has ended
         session = Session(client_id, connect, before if goes_on else None)
+        session.owner = owner
         session.epoch = max(at_ms, 0 if before is None else before.epoch + 1)
         if before is not None and goes_on:
             await self._set_replay_offsets(session, before.at)
@@ -368,3 +374,9 @@ class Sessions:
         if holder is not None and hub is not None and hub != self._peers.own.encode():
             holder.end_as_taken_over()
             self._background.start(self.close(holder), "mqtt-hand-over")
+
+
+def _check_owner(login: Login, client_id: str, owner: str) -> None:
+    """Raise Forbidden if a device asks for the session of another principal, which it could end or read."""
+    if not login.is_unrestricted and owner not in ("", login.principal):
+        raise Forbidden(principal=login.principal, operation="use", resource=f"client id {client_id!r}")

@@ -91,6 +91,12 @@ DELIVERY_SECONDS: Final = 5.0
     help="Whether a work queue is made when it is first used, as $queue/NAME.  [default: yes]",
 )
 @click.option(
+    "--mqtt-anonymous/--no-mqtt-anonymous",
+    "mqtt_allows_anonymous",
+    default=True,
+    help="Whether MQTT clients without a credential get in, with the gateway's own rights.  [default: yes]",
+)
+@click.option(
     "--mqtt-on-demand",
     "mqtt_is_on_demand",
     is_flag=True,

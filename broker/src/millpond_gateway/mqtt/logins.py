@@ -1,0 +1,97 @@
+"""Checks with the brokers who the clients of a hub are, and keeps their rights and its own up to date."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+from typing import Final
+
+import millpond
+from millpond.errors import BrokerNotReady, InvalidConfig, MillpondError, Unauthenticated, UnsupportedFormat
+from millpond.gateways import TICKETS_MAX, Login, check_logins, view_of
+from millpond_gateway.mqtt.connection import Connection
+from millpond_gateway.mqtt.errors import is_transient
+from millpond_gateway.mqtt.rights import UNRESTRICTED
+from millpond_gateway.mqtt.sessions.table import now_ms
+from millpond_gateway.shared.credential import Credential
+
+CHECKS_MAX: Final = 48
+"""How many credentials are checked at once. A broker takes 64 from one address."""
+POLL_SECONDS: Final = 0.5
+"""How often logins are compared with the version of the metadata, which costs no call."""
+ASK_SECONDS: Final = 5.0
+"""How often brokers are asked even without new metadata, since the hub's own token may have expired."""
+
+_log: Final = logging.getLogger("millpond")
+
+
+class Logins:
+    """The logins of one hub. `own` is that of its connection to the cluster."""
+
+    def __init__(self, client: millpond.Client) -> None:
+        self._client = client
+        self._checking = asyncio.Semaphore(CHECKS_MAX)
+        self.own = UNRESTRICTED
+        self._changed_version = 0
+
+    async def open(self) -> None:
+        """Ask for the hub's own rights. Older brokers do not tell, and refuse later what is not allowed."""
+        try:
+            self.own = (await check_logins(self._client)).own
+        except UnsupportedFormat:
+            self.own = UNRESTRICTED
+
+    async def check(self, credential: Credential) -> Login | None:
+        """Return a client's login, or None if the brokers are too old to tell. Raises Unauthenticated."""
+        try:
+            async with self._checking:
+                found = await check_logins(self._client, token=credential.token, user=credential.user)
+        except InvalidConfig as error:
+            raise Unauthenticated(reason=error.reason) from None
+        except UnsupportedFormat:
+            return None
+        (login,) = found.logins
+        if login.refusal:
+            raise Unauthenticated(reason=login.refusal)
+        return login
+
+    async def follow(self, clients: Callable[[], Iterable[Connection]]) -> None:
+        """Apply changed credentials and rules to clients, until cancelled. While no broker answers, they keep
+        their rights. Raises MillpondError if the hub's own rights change, so that it starts anew.
+        """
+        loop = asyncio.get_running_loop()
+        version, asked_at = -1, 0.0
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            own, seen = self.own, view_of(self._client).version
+            try:
+                if seen > version or loop.time() > asked_at + ASK_SECONDS:
+                    own, _, self._changed_version = await check_logins(self._client)
+                    version, asked_at = seen, loop.time()
+                await self._check_again(clients())
+            except UnsupportedFormat:
+                version, asked_at = seen, loop.time()
+            except MillpondError as error:
+                if not is_transient(error):
+                    raise
+                _log.debug("the rights of MQTT clients cannot be checked for now: %s", error)
+            if self.own is not UNRESTRICTED and _rights_of(own) != _rights_of(self.own):
+                raise BrokerNotReady(reason="the rights of the connection to the cluster have changed")
+
+    async def _check_again(self, clients: Iterable[Connection]) -> None:
+        at_ms = now_ms()
+        outdated = [each for each in clients if each.login.ticket and self._is_outdated(each.login, at_ms)]
+        for at in range(0, len(outdated), TICKETS_MAX):
+            some = outdated[at : at + TICKETS_MAX]
+            found = await check_logins(self._client, tickets=[each.login.ticket for each in some])
+            for client, login in zip(some, found.logins, strict=True):
+                client.change_login(login)
+
+    def _is_outdated(self, login: Login, at_ms: int) -> bool:
+        has_expired = login.expires_ms is not None and login.expires_ms <= at_ms
+        return has_expired or login.version < self._changed_version
+
+
+def _rights_of(login: Login) -> tuple[bool, tuple[str, ...]]:
+    return login.is_unrestricted, login.allowed

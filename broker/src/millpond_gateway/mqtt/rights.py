@@ -1,0 +1,44 @@
+"""What a login allows over MQTT. It does no I/O."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from millpond.gateways import Login, covers, is_ordinary
+from millpond_gateway.mqtt.routing.filters import SHARE
+from millpond_gateway.mqtt.routing.log import MESSAGES
+
+UNRESTRICTED: Final = Login(is_unrestricted=True)
+"""Stands for a login that this gateway does not check: the cluster refuses what it does not allow."""
+_SETTLING: Final = ("/$ack", "/$nack", "/$reject")
+
+
+def may(login: Login, operation: str, topic: str) -> bool:
+    """Whether a login allows an operation on one of the cluster's topics that hold MQTT's data."""
+    return login.is_unrestricted or f"{operation} {topic}" in login.allowed
+
+
+def may_connect(login: Login) -> bool:
+    """Whether a login allows anything."""
+    has_rules = bool(login.publishes or login.subscribes)
+    return has_rules or may(login, "read", MESSAGES) or may(login, "write", MESSAGES)
+
+
+def may_publish(login: Login, topic: str) -> bool:
+    """Whether a login allows publishing to a topic. Whoever may take jobs may also settle them."""
+    if login.is_unrestricted:
+        return True
+    if topic.startswith("$queue/") and topic.endswith(_SETTLING):
+        return may_subscribe(login, topic.rpartition("/")[0])
+    if is_ordinary(topic) and may(login, "write", MESSAGES):
+        return True
+    return any(covers(allowed, topic) for allowed in login.publishes)
+
+
+def may_subscribe(login: Login, topic_filter: str) -> bool:
+    """Whether a login allows reading all that a filter matches, shared or not."""
+    if topic_filter.startswith(SHARE):
+        topic_filter = topic_filter.split("/", 2)[-1]
+    if login.is_unrestricted or (is_ordinary(topic_filter) and may(login, "read", MESSAGES)):
+        return True
+    return any(covers(allowed, topic_filter) for allowed in login.subscribes)
