@@ -48,3 +48,8 @@ def test_the_filters_of_a_tenant_have_no_prefix():
     rights = with_members(NO_RIGHTS, "tenant:acme", ["d7"], [])
     rights = with_rules(rights, [parse_rule("tenant:acme", "administer", "mqtt", "a")], [])
     assert decide_access(rights, "d7", Operation.WRITE, Resource(Kind.MQTT, "a")).allowed
+
+
+def test_below_their_feature_level_such_rules_are_refused_in_the_words_of_older_brokers():
+    with pytest.raises(InvalidRequest, match="there are no rules for a 'mqtt'"):
+        parse_rule("*", "read", "mqtt", "a", knows_mqtt=False)

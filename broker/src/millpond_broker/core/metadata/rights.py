@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from millpond.wire.errors import InvalidRequest
 from millpond_broker.core.access import changes
-from millpond_broker.core.access.rules import TENANT, Kind, Rights, Rule
+from millpond_broker.core.access.rules import TENANT, Rights, Rule
 from millpond_broker.core.metadata.commands import (
     DEVICES_LEVEL,
     GROUP_NAMES_LEVEL,
@@ -24,14 +23,11 @@ from millpond_broker.core.metadata.results import Applied
 
 def change_rules(image: MetadataImage, _index: int, command: ChangeRules) -> tuple[MetadataImage, Applied]:
     """Add and remove rules, all or none."""
-    if image.feature_level < DEVICES_LEVEL and any(
-        kind == Kind.MQTT for _, _, kind, _ in (*command.added, *command.removed)
-    ):
-        raise InvalidRequest(reason="there are no rules for a 'mqtt'")  # exactly as older brokers refuse it
+    knows_mqtt = image.feature_level >= DEVICES_LEVEL
     rights = changes.with_rules(
         image.access.rights,
-        _parse_rules(command.added),
-        _parse_rules(command.removed),
+        _parse_rules(command.added, knows_mqtt=knows_mqtt),
+        _parse_rules(command.removed, knows_mqtt=knows_mqtt),
         any_group_name=image.feature_level >= GROUP_NAMES_LEVEL,
     )
     return _with_rights(image, rights, removes=bool(command.removed)), Applied()
@@ -60,8 +56,8 @@ def change_quota(image: MetadataImage, _index: int, command: ChangeQuota) -> tup
     return _with_rights(image, rights), Applied()
 
 
-def _parse_rules(rules: Iterable[RuleTexts]) -> list[Rule]:
-    return [changes.parse_rule(*texts) for texts in rules]
+def _parse_rules(rules: Iterable[RuleTexts], *, knows_mqtt: bool) -> list[Rule]:
+    return [changes.parse_rule(*texts, knows_mqtt=knows_mqtt) for texts in rules]
 
 
 def _with_rights(image: MetadataImage, rights: Rights, *, removes: bool = False) -> MetadataImage:
