@@ -114,6 +114,8 @@ def test_records_that_multiply_without_taking_bytes_are_refused():
         (with_default(array("int"), [1, "2"]), 'fit: 1: "2" is not a valid int'),
         (with_default(record("Line", sku="string"), {}), "sku: the field is missing"),
         (with_default(["null", array("int")], 7), "7 is not a valid array"),
+        (STATE | {"symbols": "AB"}, '"symbols" is not a list'),
+        (PAIR | {"size": 2**31}, '"size" is not a number of bytes'),
         (record(**{"first-name": "string"}), "'first-name' is not a name"),
     ],
 )

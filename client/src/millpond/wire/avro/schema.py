@@ -88,6 +88,9 @@ class Type:
         return found | {(each.kind, each.name): each for each in reversed(self.members)}
 
 
+_PLAIN: Final = {kind: Type(kind) for kind in PRIMITIVES}
+
+
 class Parsed(NamedTuple):
     """A schema, with the named types that it defines itself."""
 
@@ -147,7 +150,8 @@ class _Parser:
         if not isinstance(document, dict) or not isinstance(kind := document.get("type"), str):
             _refuse(place, f'{brief(document)} is not a name, a list, or an object with a name as "type"')
         if kind in PRIMITIVES:
-            return Type(kind, logical=_logical(document, kind, 0))
+            logical = _logical(document, kind, 0)
+            return _PLAIN[kind] if logical is None else Type(kind, logical=logical)
         if kind in NAMED:
             return self._named(document, namespace, place)
         if key := MEMBER_KEYS.get(kind):
@@ -184,9 +188,9 @@ class _Parser:
             self._add_symbols(found, document)
         else:
             size = document.get("size")
-            if not isinstance(size, int) or not 0 <= size < 1 << 31:
+            if not isinstance(size, int) or size < 0:
                 _refuse(name, f'"size" is {brief(size)}, not a number of bytes')
-            if isinstance(size, bool):
+            if isinstance(size, bool) or size >= 1 << 31:
                 self.faults.append(f'{name}: "size" is not a number of bytes')
             found.size, found.logical = size, _logical(document, kind, size)
         return found
@@ -212,10 +216,13 @@ class _Parser:
 
     def _add_symbols(self, enum: Type, document: dict[str, Any]) -> None:
         symbols, default = document.get("symbols"), document.get("default")
-        if not _is_list_of_texts(symbols):
+        if isinstance(symbols, str | dict):
+            self.faults.append(f'{enum.name}: "symbols" is not a list')
+            symbols = list(symbols)
+        if not isinstance(symbols, list) or not _is_list_of_texts(symbols):
             _refuse(enum.name, 'the enum has no list of "symbols"')
-        enum.symbols = {symbol: index for index, symbol in enumerate(document["symbols"])}
-        if len(enum.symbols) < len(document["symbols"]):
+        enum.symbols = {symbol: index for index, symbol in enumerate(symbols)}
+        if len(enum.symbols) < len(symbols):
             _refuse(enum.name, "the enum has a symbol twice")
         self._check_names(enum.symbols, enum.name)
         if isinstance(default, str) and default in enum.symbols:
@@ -246,7 +253,7 @@ def _logical(document: dict[str, Any], kind: str, size: int) -> Logical | None:
         precision, scale = document.get("precision"), document.get("scale", 0)
         if type(precision) is not int or type(scale) is not int:
             return None
-        digits_max = (8 * size - 1) * math.log10(2) if kind == "fixed" else (1 << 31) - 1
+        digits_max = (8 * min(size, 1 << 31) - 1) * math.log10(2) if kind == "fixed" else (1 << 31) - 1
         return (
             Logical(name, precision, scale)
             if 0 <= scale <= precision and 0 < precision <= digits_max
