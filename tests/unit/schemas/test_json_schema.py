@@ -96,6 +96,22 @@ def test_a_reference_of_a_referenced_schema_is_found(root, line, key):
     assert found == 'line/price: "high" is not of type "number"'
 
 
+@pytest.mark.parametrize(
+    ("new", "words"),
+    [
+        (closed(), "# (no longer allowed: a)"),
+        (closed(a=TEXT), '#/properties/a (type is "string" for the reader, and "number" for the writer)'),
+        (
+            closed(a=NUMBER | {"minimum": 1}),
+            "#/properties/a (minimum is 1 for the reader, and not set for the writer)",
+        ),
+    ],
+)
+def test_an_incompatibility_says_what_differs(new, words):
+    (found,) = json_schema.compare(schema(new), schema(closed(a=NUMBER)))
+    assert found.startswith(words)
+
+
 def test_reasons_name_the_place_and_the_alternative_that_was_meant():
     optional = closed(line={"anyOf": [closed(price=NUMBER), {"type": "null"}]})
     assert reason({"line": {"price": "high"}}, optional) == 'line/price: "high" is not of type "number"'

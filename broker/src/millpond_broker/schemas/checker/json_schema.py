@@ -19,6 +19,11 @@ from millpond_broker.schemas.checker.values import Checker
 REASONS_MAX: Final = 5
 COMPARISONS_MAX: Final = 200
 """How many parts of a schema are compared in order to name the incompatible ones."""
+RESTRICTIONS: Final = (
+    "type enum const format pattern minimum maximum exclusiveMinimum exclusiveMaximum multipleOf minLength"
+    " maxLength minItems maxItems uniqueItems prefixItems additionalProperties".split()
+)
+"""The keywords whose changes a reason quotes."""
 
 
 class _Side(NamedTuple):
@@ -165,8 +170,25 @@ def _narrowed_parts(
                 looks,
             )
     if not is_below:
-        required = sorted(set(new.get("required", ())) - set(old.get("required", ())))
-        yield f"{path} (now required: {', '.join(map(str, required))})" if required else path
+        yield f"{path} ({changes})" if (changes := "; ".join(_changes(new, old))) else path
+
+
+def _changes(new: dict[str, Any], old: dict[str, Any]) -> Iterator[str]:
+    """Yield the differences between two subschemas themselves that may explain why one is narrower."""
+    if required := sorted(set(new.get("required", ())) - set(old.get("required", ()))):
+        yield f"now required: {', '.join(required[:REASONS_MAX])}"
+    removed = sorted(old.get("properties", {}).keys() - new.get("properties", {}).keys())
+    if removed and new.get("additionalProperties") is False:
+        yield f"no longer allowed: {', '.join(removed[:REASONS_MAX])}"
+    for keyword in RESTRICTIONS:
+        if keyword in new and new[keyword] != old.get(keyword):
+            before = _brief(old[keyword]) if keyword in old else "not set"
+            yield f"{keyword} is {_brief(new[keyword])} for the reader, and {before} for the writer"
+
+
+def _brief(value: Any) -> str:
+    text = json.dumps(value, ensure_ascii=False)
+    return text if len(text) <= 60 else f"{text[:60]}…"
 
 
 def _common_subschemas(new: dict[str, Any], old: dict[str, Any]) -> Iterator[tuple[str, Any, Any]]:
