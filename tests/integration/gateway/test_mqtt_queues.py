@@ -383,3 +383,18 @@ async def test_what_makes_no_sense_is_refused_with_a_reason(queues, case):
     topic, payload, properties, reason, text = case
     answer = await Device(queues, "c").send(topic, payload, **properties)
     assert (answer.reason.name, text in answer.text) == (reason, True), answer
+
+
+async def test_one_message_settles_several_jobs_and_names_those_that_it_does_not(queues, queue, connection):
+    worker = Device(queues, "mailer-1")
+    for _ in range(3):
+        await worker.ok(f"$queue/{queue}", b"job")
+    await worker.subscribe(f"$queue/{queue}")
+    ids = [told(await worker.next())["message-id"] for _ in range(3)]
+    properties = Properties(user_properties=tuple(("message-id", each) for each in (*ids, "other")))
+    answer = await queues.publish(worker, Publish(f"$queue/{queue}/$ack", b"", qos=1, properties=properties))
+    assert answer.reason.is_failure
+    assert answer.text.startswith("other is no longer held")
+    await worker.leave()
+    described = await (await connection.client()).admin.describe_queue(queue.replace("/", "--"), "mailer")
+    assert (described.ready, described.leased, described.waiting) == (0, 0, 0)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
-from millpond.errors import MillpondError, UnknownTopic
+from millpond.errors import LeaseLost, MillpondError, UnknownTopic
 from millpond_gateway.mqtt.packets import Properties, ReasonCode, Subscription
 from millpond_gateway.mqtt.queue_port import Answer, Client, Unavailable
 from millpond_gateway.mqtt.queues.answers import answer_of
@@ -157,8 +158,9 @@ class Subscribers:
                 and subscriber.source.place.is_dead == address.is_dead
                 and group in (None, subscriber.terms.group)
             )
-            if is_meant and await subscriber.settle_by_id(message_id, address.verb, delay, reason):
-                return True
+            with suppress(LeaseLost):
+                if is_meant and await subscriber.settle_by_id(message_id, address.verb, delay, reason):
+                    return True
         return False
 
     async def enforce_time_limits(self) -> None:

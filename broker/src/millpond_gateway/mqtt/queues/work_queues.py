@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Coroutine
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self
 
-from millpond.errors import LeaseLost, MillpondError, UnknownTopic
+from millpond.errors import MillpondError, UnknownTopic
 from millpond_gateway.mqtt.packets import Properties, Publish, ReasonCode, Subscription
 from millpond_gateway.mqtt.queue_port import Answer, Client, Unavailable
 from millpond_gateway.mqtt.queues.answers import answer_for_unstored_job, answer_of, invalid_request_answer
@@ -25,7 +26,7 @@ from millpond_gateway.mqtt.queues.names import (
 )
 from millpond_gateway.mqtt.queues.settings import parse_changes
 from millpond_gateway.mqtt.queues.storing import QueueWriter
-from millpond_gateway.mqtt.queues.subscribers import Subscribers
+from millpond_gateway.mqtt.queues.subscribers import CREDIT_MAX, Subscribers
 from millpond_gateway.shared.cluster import Cluster
 
 SETTLE_SECONDS: Final = 30.0
@@ -136,31 +137,34 @@ class WorkQueues:
         return Answer()
 
     async def _handle_settlement(self, client: Client, address: Address, publish: Publish) -> Answer:
-        message_id = publish.properties.user_property(MESSAGE_ID)
-        if message_id is None:
+        properties = publish.properties
+        ids = list(dict.fromkeys(value for name, value in properties.user_properties if name == MESSAGE_ID))
+        if not ids:
             return invalid_request_answer(
                 f"the user property {MESSAGE_ID} is missing; copy it from the delivery"
             )
-        delay = publish.properties.user_property(DELAY)
-        reason = publish.properties.user_property("reason") or ""
+        if len(ids) > CREDIT_MAX:
+            return invalid_request_answer(f"one message settles up to {CREDIT_MAX} jobs")
+        delay = properties.user_property(DELAY)
+        settle = partial(
+            self._subscribers.settle,
+            client,
+            address,
+            group=properties.user_property(GROUP_ID),
+            delay=None if delay is None else parse_seconds(DELAY, delay),
+            reason=properties.user_property("reason") or "",
+        )
         try:
             async with asyncio.timeout(SETTLE_SECONDS):
-                is_done = await self._subscribers.settle(
-                    client,
-                    address,
-                    message_id,
-                    group=publish.properties.user_property(GROUP_ID),
-                    delay=None if delay is None else parse_seconds(DELAY, delay),
-                    reason=reason,
-                )
-        except LeaseLost:
-            is_done = False
+                done = [await settle(ids[0])] if len(ids) == 1 else await asyncio.gather(*map(settle, ids))
         except TimeoutError:
             raise Unavailable("the outcome is not durable yet") from None
-        if is_done:
+        lost = [message_id for message_id, is_done in zip(ids, done, strict=True) if not is_done]
+        if not lost:
             return Answer()
+        more = f" ({len(lost)} of the {len(ids)} jobs; the others are settled)" if len(ids) > 1 else ""
         return invalid_request_answer(
-            f"{message_id} is no longer held by this client: it was settled or given to another"
+            f"{', '.join(lost)[:1000]} is no longer held by this client: it was settled or given to another{more}"
         )
 
     async def _handle_admin_request(self, address: Address, publish: Publish) -> Answer:
