@@ -398,3 +398,32 @@ async def test_one_message_settles_several_jobs_and_names_those_that_it_does_not
     await worker.leave()
     described = await (await connection.client()).admin.describe_queue(queue.replace("/", "--"), "mailer")
     assert (described.ready, described.leased, described.waiting) == (0, 0, 0)
+
+
+async def test_a_name_is_checked_and_may_begin_as_its_address(queues, queue, connection):
+    admin = Device(queues, "admin")
+    for name in ("", "a/#", "$other/a", "dlq/a", "$queue/a/$ack"):
+        answer = await admin.send("$admin/queue/create", json.dumps({"name": name}))
+        assert answer.reason is ReasonCode.TOPIC_NAME_INVALID
+    await admin.ok("$admin/queue/create", json.dumps({"name": f"$queue/{queue}", "partitions": 1}))
+    await admin.ok(f"$admin/queue/$queue/{queue}/config", json.dumps({"partitions": 2}))
+    found = await (await connection.client()).admin.describe_topic(queue.replace("/", "--"))
+    assert len(found.partitions) == 2
+
+
+async def test_strict_is_one_order_for_the_whole_queue(queues, queue):
+    worker = Device(queues, "ledger-1")
+    wanted = {"name": queue, "order": "strict"}
+    assert (
+        "1 partition"
+        in (await worker.send("$admin/queue/create", json.dumps(wanted | {"partitions": 2}))).text
+    )
+    await worker.ok("$admin/queue/create", json.dumps(wanted))
+    for number in range(10):
+        await worker.ok(f"$queue/{queue}", str(number), partition_key=number)
+    await worker.subscribe(f"$queue/{queue}")
+    first = await worker.next()
+    assert await worker.is_quiet()
+    await worker.ok(f"$queue/{queue}/$ack", message_id=told(first)["message-id"])
+    assert [first.publish.payload, *await worker.jobs(9)] == [b"%d" % number for number in range(10)]
+    await worker.leave()

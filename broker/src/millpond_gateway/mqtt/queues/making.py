@@ -10,7 +10,7 @@ import msgspec
 
 from millpond.errors import Forbidden, UnknownTopic
 from millpond_gateway.mqtt.queues.catalog import Catalog
-from millpond_gateway.mqtt.queues.names import topic_of
+from millpond_gateway.mqtt.queues.names import parse_queue_name, topic_of
 from millpond_gateway.mqtt.queues.settings import DEFAULTS, SET_BY, Settings, parse_changes, with_changes
 from millpond_gateway.shared.cluster import Cluster
 
@@ -78,8 +78,9 @@ class QueueAdmin:
         queue = changes.pop("name", None)
         if not isinstance(queue, str):
             raise ValueError("name: the name of the queue is missing")  # noqa: TRY004 - the sender's mistake
-        topic = topic_of(queue)
-        settings = with_changes(DEFAULTS, changes)
+        topic = topic_of(parse_queue_name(queue))
+        first = {"partitions": 1} if changes.get("order") == "strict" else {}
+        settings = with_changes(DEFAULTS, first | changes)
         making = self._making.setdefault(topic, _Creation())
         async with making.lock:
             try:

@@ -98,7 +98,7 @@ def parse_address(topic: str) -> Address:
     queue, _, verb = rest.rpartition("/")
     if rest == topic or verb not in (Verb.CONFIG, Verb.STATS):
         raise BadName(f"{topic!r} is not one of {ADMIN}create, {ADMIN}NAME/config and {ADMIN}NAME/stats")
-    return Address(Verb(verb), _check_queue_name(queue))
+    return Address(Verb(verb), parse_queue_name(queue))
 
 
 def _parse_queue_address(rest: str) -> Address:
@@ -108,6 +108,13 @@ def _parse_queue_address(rest: str) -> Address:
         queue = rest
     is_dead = queue.startswith(DEAD)
     return Address(verb, _check_queue_name(queue.removeprefix(DEAD)), is_dead=is_dead)
+
+
+def parse_queue_name(text: str) -> str:
+    """Return the name of a queue that is given as `NAME` or as `$queue/NAME`. Raises BadName."""
+    if "\0" in text:
+        raise BadName("queue names may not have the character U+0000")
+    return _check_queue_name(text.removeprefix(QUEUE))
 
 
 def _check_queue_name(queue: str) -> str:

@@ -96,6 +96,11 @@ def with_changes(settings: Settings, changes: Mapping[str, Any]) -> Settings:
     setting.
     """
     made = msgspec.convert({**msgspec.structs.asdict(settings), **changes}, Settings)
+    is_new = (made.order, made.partitions) != (settings.order, settings.partitions)
+    if is_new and made.order == "strict" and made.partitions > 1:
+        raise ValueError(
+            f"order: strict is one order, and needs a queue with 1 partition, not {made.partitions}"
+        )
     for bound in made.binds:
         if not is_filter(bound) or is_queue_address(bound) or bound.startswith("$"):
             raise ValueError(f"binds: {bound!r} is not a filter of ordinary topics")
