@@ -17,6 +17,7 @@ from millpond_gateway.mqtt.queue_port import Answer, Delivery, Gone, Unavailable
 from millpond_gateway.mqtt.queues import WorkQueues, reports, subscribers
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.credential import ANONYMOUS
+from tests.support.waiting import until
 
 WAIT_SECONDS = 30.0
 QUIET_SECONDS = 0.3
@@ -427,3 +428,39 @@ async def test_strict_is_one_order_for_the_whole_queue(queues, queue):
     await worker.ok(f"$queue/{queue}/$ack", message_id=told(first)["message-id"])
     assert [first.publish.payload, *await worker.jobs(9)] == [b"%d" % number for number in range(10)]
     await worker.leave()
+
+
+async def test_workers_with_made_up_ids_share_a_group_unless_theirs_exists(queues, queue, connection):
+    await Device(queues, "sender").ok(f"$queue/{queue}", b"job")
+    admin, topic = (await connection.client()).admin, queue.replace("/", "--")
+    await admin.alter_queue(topic, "mqttjs_00000001", lease=30)
+    workers = [Device(queues, f"mqttjs_0000000{number}") for number in range(1, 4)]
+    for worker in workers:
+        await worker.subscribe(f"$queue/{queue}")
+    assert sorted(each.group for each in await admin.list_queues(topic)) == ["mqtt", "mqttjs_00000001"]
+    for worker in workers:
+        await worker.leave()
+
+
+async def test_an_abandoned_unnamed_group_does_not_fill_the_queue(queues, queue, connection):
+    admin, topic = (await connection.client()).admin, queue.replace("/", "--")
+
+    async def depths():
+        return {each.group: each.settings.depth for each in await admin.list_queues(topic)}
+
+    async def are(wanted):
+        return await depths() == wanted
+
+    worker, visitor = Device(queues, "mailer-1"), Device(queues, "mosq-visitor")
+    await worker.ok("$admin/queue/create", json.dumps({"name": queue, "partitions": 1, "depth": 5}))
+    await admin.alter_queue(topic, "mqttjs_00000001", depth=5)
+    await worker.subscribe(f"$queue/{queue}")
+    await visitor.subscribe(f"$queue/{queue}")
+    await visitor.leave()
+    await until(lambda: are({"mailer": 5, "mqtt": None, "mqttjs_00000001": None}))
+    for _ in range(10):
+        await worker.ok(f"$queue/{queue}", b"job")
+        await worker.jobs(1)
+    await worker.leave()
+    await Device(queues, "").subscribe(f"$queue/{queue}")
+    assert (await depths())["mqtt"] == 5

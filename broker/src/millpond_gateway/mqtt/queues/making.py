@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Any, Final, Literal
 from weakref import WeakValueDictionary
 
@@ -10,7 +11,7 @@ import msgspec
 
 from millpond.errors import Forbidden, UnknownTopic
 from millpond_gateway.mqtt.queues.catalog import Catalog
-from millpond_gateway.mqtt.queues.names import parse_queue_name, topic_of
+from millpond_gateway.mqtt.queues.names import DEFAULT_GROUP, is_unnamed, parse_queue_name, topic_of
 from millpond_gateway.mqtt.queues.settings import DEFAULTS, SET_BY, Settings, parse_changes, with_changes
 from millpond_gateway.shared.cluster import Cluster
 
@@ -56,10 +57,13 @@ class QueueAdmin:
     async def ensure_group(self, topic: str, group: str) -> Order:
         """Create a group of workers if it is missing, and return its ordering mode. Raises UnknownTopic."""
         admin = (await self._cluster.client()).admin
+        settings = await self._catalog.settings_of(topic)
         for found in await admin.list_queues(topic):
             if found.group == group:
+                if is_unnamed(group) and found.settings.depth is None and settings and settings.depth:
+                    with suppress(Forbidden):  # it had been abandoned
+                        await admin.alter_queue(topic, group, depth=settings.depth)
                 return found.settings.order
-        settings = await self._catalog.settings_of(topic)
         try:
             made = await admin.alter_queue(
                 topic, group, **({} if settings is None else settings.group_settings())
@@ -67,6 +71,34 @@ class QueueAdmin:
         except Forbidden:  # the cluster makes the group for its first worker, with its own settings
             return "none"
         return made.settings.order
+
+    async def group_for_unnamed(self, topic: str, group: str, *, is_dead: bool) -> str:
+        """Return the group of a worker whose id a library made up: the one that this id names if an earlier
+        version has created it, or else the default group.
+        """
+        with suppress(UnknownTopic, Forbidden):
+            ending = ".dlq" if is_dead else ""
+            found = await (await self._cluster.client()).admin.list_queues(topic + ending)
+            if any(each.group == group + ending for each in found):
+                return group
+        return DEFAULT_GROUP
+
+    async def disregard_abandoned_groups(self, topic: str) -> None:
+        """Take the depth from unnamed groups without workers, if the queue has a group that somebody means.
+        They keep their state, and no longer fill the queue.
+        """
+        admin = (await self._cluster.client()).admin
+        with suppress(Forbidden, UnknownTopic):
+            groups = await admin.list_queues(topic)
+            limited = [each.group for each in groups if each.settings.depth is not None]
+            if len(groups) == 1 or await self._catalog.settings_of(topic) is None:
+                return
+            unnamed = [group for group in limited if is_unnamed(group)]
+            idle = [group for group in unnamed if not (await admin.describe_queue(topic, group)).workers]
+            if idle == limited and DEFAULT_GROUP in idle:  # no other group would hold senders back
+                idle.remove(DEFAULT_GROUP)
+            for group in idle:
+                await admin.alter_queue(topic, group, depth=None)
 
     # --- administration -------------------------------------------------------------------------------
 

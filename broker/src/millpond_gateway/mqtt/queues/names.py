@@ -41,6 +41,21 @@ _SPECIAL: Final = re.compile(
 )
 
 
+DEFAULT_GROUP: Final = "mqtt"
+_MADE_UP: Final = re.compile(
+    r"""
+      mqtt[jx]?s?_[0-9a-f]{4,16} (\.[0-9a-f]+)?   # MQTT.js, MQTTX, and Node-RED before 1.3
+    | nodered_?[0-9a-f]{12,}
+    | paho\d{6,}                                  # Paho for Java
+    | mosq (sub[|/_]\d+)? | mosq[/_]\w{18} | auto # mosquitto's clients and library
+    | (a|hb)mqtt[/_]\w{8,} | ruby[0-9a-z]{16}
+    | (?=.*\d)[0-9a-fA-F]{8} | [0-9a-fA-F]{20,}   # UUIDs with and without dashes, and digests
+    """,
+    re.VERBOSE,
+)
+"""The part before the first dash of the client ids that libraries make up, anew at each start."""
+
+
 class BadName(ValueError):
     """A topic or filter is not a valid address of a queue. The message says why."""
 
@@ -146,6 +161,15 @@ def _escape_match(found: re.Match[str]) -> str:
 
 
 def default_group_of(client_id: str) -> str:
-    """Return a client's default group: its id up to the first dash, with _ for each invalid character."""
+    """Return the group that a client's id names: the part before its first dash, with _ for each invalid
+    character.
+    """
     name = re.sub(r"[^a-zA-Z0-9._]", "_", client_id.partition("-")[0])[:GROUP_CHARACTERS_MAX]
-    return "mqtt" if name in ("", ".", "..") else name
+    return DEFAULT_GROUP if name in ("", ".", "..") else name
+
+
+def is_unnamed(group: str) -> bool:
+    """Whether nobody has chosen this group's name: it is the default, or comes from an id that a library made
+    up.
+    """
+    return group == DEFAULT_GROUP or _MADE_UP.fullmatch(group) is not None

@@ -17,11 +17,13 @@ from millpond_gateway.mqtt.queues.making import Order, QueueAdmin
 from millpond_gateway.mqtt.queues.messages import BadProperty, parse_seconds
 from millpond_gateway.mqtt.queues.names import (
     DEAD,
+    DEFAULT_GROUP,
     QUEUE,
     Address,
     BadName,
     Verb,
     default_group_of,
+    is_unnamed,
     parse_address,
     topic_of,
 )
@@ -53,6 +55,7 @@ class Subscribers:
         self._maker = maker
         self._start = start
         self._creates = creates
+        self._is_closing = False
         self._sources: dict[SourceKey, Source] = {}
         self._found: dict[str, dict[Subscriber, None]] = {}
         """The subscriptions by client id, which stays the same when a client reconnects."""
@@ -69,9 +72,12 @@ class Subscribers:
         if address.verb is not Verb.MESSAGES:
             raise BadName(f"{subscription.filter} is for publishing")
         terms = _subscription_options_of(client, subscription, address, properties)
+        topic = topic_of(address.queue)
+        if not terms.group:
+            terms = terms._replace(group=await self._default_group(client, topic, is_dead=address.is_dead))
         # A group that works on a queue gets no dead letters of it but those that are to be tried again.
         group = f"{terms.group}.dlq" if address.is_dead else terms.group
-        place = SourceKey(topic_of(address.queue), group, address.is_dead)
+        place = SourceKey(topic, group, address.is_dead)
         granted = Answer(ReasonCode(terms.qos))
         before = self._find_active_subscriber(client, subscription.filter)
         if before is not None and before.source.place == place:
@@ -90,9 +96,22 @@ class Subscribers:
         except BaseException:  # of any kind, also a cancellation; re-raised
             subscriber.stop()
             raise
+        if source.users == 1:
+            self._start(self._maker.disregard_abandoned_groups(topic), "mqtt-abandoned")
         if not subscriber.is_paused:  # the client is still there
             subscriber.task = self._start(self._run_subscriber(subscriber), "mqtt-deliver")
         return granted
+
+    async def _default_group(self, client: Client, topic: str, *, is_dead: bool) -> str:
+        group = default_group_of(client.id)
+        if group == DEFAULT_GROUP or not is_unnamed(group):
+            return group
+        return await self._maker.group_for_unnamed(topic, group, is_dead=is_dead)
+
+    async def _close_source(self, source: Source) -> None:
+        await source.close()
+        if is_unnamed(source.place.group) and not self._is_closing:
+            await self._maker.disregard_abandoned_groups(source.place.topic)
 
     async def _run_subscriber(self, subscriber: Subscriber) -> None:
         try:
@@ -201,6 +220,7 @@ class Subscribers:
 
     async def close(self) -> None:
         """End all subscriptions, and release their messages."""
+        self._is_closing = True
         for tasks in self._listening.values():
             for task in tasks.values():
                 task.cancel()
@@ -221,7 +241,7 @@ class Subscribers:
         source.users -= 1
         if not source.users:
             del self._sources[source.place]
-            self._start(source.close(), "mqtt-source-close")
+            self._start(self._close_source(source), "mqtt-source-close")
 
     def _all_subscribers(self) -> list[Subscriber]:
         return [subscriber for found in self._found.values() for subscriber in found]
@@ -256,7 +276,7 @@ def _subscription_options_of(
     return SubscriptionOptions(
         filter=subscription.filter,
         queue=address.queue,
-        group=address.group or properties.user_property("consumer-group") or default_group_of(client.id),
+        group=address.group or properties.user_property("consumer-group") or "",
         topic=f"{QUEUE}{DEAD if address.is_dead else ''}{address.queue}",
         qos=subscription.qos,
         settles_by_puback=by_puback,

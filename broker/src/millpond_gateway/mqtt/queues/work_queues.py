@@ -9,7 +9,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self
 
-from millpond.errors import MillpondError, UnknownTopic
+from millpond.errors import MillpondError, QueueFull, UnknownTopic
 from millpond_gateway.mqtt.packets import Properties, Publish, ReasonCode, Subscription
 from millpond_gateway.mqtt.queue_port import Answer, Client, Unavailable
 from millpond_gateway.mqtt.queues.answers import answer_for_unstored_job, answer_of, invalid_request_answer
@@ -31,6 +31,8 @@ from millpond_gateway.shared.cluster import Cluster
 
 SETTLE_SECONDS: Final = 30.0
 """How long an outcome may take to become durable, before the client has to send it again."""
+LOOK_SECONDS: Final = 5.0
+"""How often a full queue is checked for abandoned groups."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -49,6 +51,7 @@ class WorkQueues:
             cluster, self._catalog, self._maker, self._start_task, creates=creates
         )
         self._storing = QueueWriter(cluster, self._catalog, self._maker, self._start_task, creates=creates)
+        self._looked_at: dict[str, float] = {}
         self._running: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Self:
@@ -133,8 +136,18 @@ class WorkQueues:
                 try:
                     await self._storing.store(topic_of(address.queue), publish)
                 except MillpondError as error:
+                    if isinstance(error, QueueFull):
+                        self._look_for_abandoned_groups(topic_of(address.queue))
                     return answer_for_unstored_job(error, is_v5=client.is_v5)
         return Answer()
+
+    def _look_for_abandoned_groups(self, topic: str) -> None:
+        """Check whether a queue is full only for a group whose gateway was killed. The rate is limited."""
+        now = asyncio.get_running_loop().time()
+        self._looked_at = {name: at for name, at in self._looked_at.items() if now - at < LOOK_SECONDS}
+        if topic not in self._looked_at:
+            self._looked_at[topic] = now
+            self._start_task(self._maker.disregard_abandoned_groups(topic), "mqtt-abandoned")
 
     async def _handle_settlement(self, client: Client, address: Address, publish: Publish) -> Answer:
         properties = publish.properties
