@@ -464,3 +464,17 @@ async def test_an_abandoned_unnamed_group_does_not_fill_the_queue(queues, queue,
     await worker.leave()
     await Device(queues, "").subscribe(f"$queue/{queue}")
     assert (await depths())["mqtt"] == 5
+
+
+async def test_the_lease_takes_a_job_from_a_silent_worker_that_has_no_time_limit(queues, queue):
+    silent, slow = Device(queues, "silent-1"), Device(queues, "slow-1")
+    await silent.ok("$admin/queue/create", json.dumps({"name": queue, "partitions": 1, "lease": 1}))
+    await silent.ok(f"$queue/{queue}", b"job")
+    await slow.subscribe(f"$queue/{queue}", time_limit=600)
+    held = await slow.next()
+    await silent.subscribe(f"$queue/{queue}")
+    assert [told(await silent.next())["attempt"] for _ in range(2)] == ["1", "2"]
+    await slow.ok(f"$queue/{queue}/$ack", message_id=told(held)["message-id"])
+    assert slow.inbox.empty()
+    await silent.leave()
+    await slow.leave()

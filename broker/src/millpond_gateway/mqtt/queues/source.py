@@ -8,10 +8,13 @@ its clients gets the next message that may begin.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 import millpond
+from millpond.errors import MillpondError
 from millpond.worker import Message
 from millpond_gateway.mqtt.queues.making import Order
 from millpond_gateway.shared.cluster import Cluster
@@ -19,6 +22,8 @@ from millpond_gateway.shared.cluster import Cluster
 WAIT_SECONDS: Final = 3600.0
 """How long one poll for messages waits."""
 CLOSE_SECONDS: Final = 10.0
+ASK_SECONDS: Final = 1.0
+LEASE_KNOWN_SECONDS: Final = 5.0
 
 
 class SourceKey(NamedTuple):
@@ -44,6 +49,9 @@ class Source:
         self._opening = asyncio.Lock()
         self.users = 0
         """The number of subscriptions. The worker closes when the last one ends."""
+        self.lease_s = math.inf
+        """The queue's lease, as `read_lease` has last found it."""
+        self._lease_read_at = -math.inf
 
     async def open(self) -> None:
         """Start the worker, unless it has started already. Raises MillpondError."""
@@ -58,6 +66,17 @@ class Source:
                     keyless_order=False,
                     dead_letters=self.place.is_dead,
                 )
+
+    async def read_lease(self, now: float) -> None:
+        """Look up the queue's lease, unless that was done a moment ago. Any tool may have changed it."""
+        if now < self._lease_read_at + LEASE_KNOWN_SECONDS or self.place.is_dead:
+            return
+        self._lease_read_at = now
+        with suppress(MillpondError):  # the last one stays
+            admin = (await self._cluster.client()).admin
+            for found in await admin.list_queues(self.place.topic, timeout=ASK_SECONDS):
+                if found.group == self.place.group:
+                    self.lease_s = found.settings.lease
 
     async def take(self, messages_max: int) -> list[Message[Any, Any]]:
         """Wait for messages, and take up to this many. Only what clients ask for is leased."""

@@ -20,7 +20,8 @@ TAKE_MESSAGES_MAX: Final = 16
 """How many messages a queue's only subscriber takes at once. Several subscribers take one each in turn."""
 SETTLED_IDS_MAX: Final = 1000
 """How many settled messages are remembered, for a client that missed the answer and settles one again."""
-
+LIMIT_SECONDS: Final = 3600.0
+"""The default time limit for one message, as for all other workers."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -41,8 +42,8 @@ class SubscriptionOptions(NamedTuple):
     """Whether acknowledging the MQTT packet also acks the queue's message."""
     credit: int
     """How many unsettled messages the client may hold."""
-    limit_s: float
-    """How long the client may hold a message before it is nacked."""
+    limit_s: float | None
+    """How long the client may hold a message before it is nacked. None: the queue's lease applies."""
     subscription_ids: tuple[int, ...] = ()
 
 
@@ -90,6 +91,7 @@ class Subscriber:
         """The latest messages that the client has settled by id."""
         self._has_room = asyncio.Event()
         self._loop = asyncio.get_running_loop()
+        self._settled_at = self._loop.time()
 
     # --- deliveries -----------------------------------------------------------------------------------
 
@@ -177,15 +179,24 @@ class Subscriber:
         held = self._held.get(message.id)
         if held is not None and held[0] is message:
             del self._held[message.id]
+            self._settled_at = self._loop.time()
             self._has_room.set()
             self._report_if_idle()
         return settlement
 
+    def silent_seconds(self, now: float) -> float:
+        """Return for how long the client has held messages under the lease, and has settled none."""
+        if self.terms.limit_s is not None or not self._held:
+            return 0.0
+        return now - max(self._settled_at, next(iter(self._held.values()))[1])
+
     def nack_overdue(self, now: float) -> None:
-        """Nack the messages that the client has held beyond its time limit."""
-        latest = now - self.terms.limit_s
-        for message, _ in list(takewhile(lambda held: held[1] <= latest, self._held.values())):
-            reason = f"client {self.client.id} has not settled it for {self.terms.limit_s:g} s"
+        """Take back messages that the client has held beyond its time limit, or in silence for the lease."""
+        if self.silent_seconds(now) >= (lease_s := self.source.lease_s):
+            self.release_held(f"client {self.client.id} has settled nothing for the lease of {lease_s:g} s")
+        limit_s = self.terms.limit_s or max(LIMIT_SECONDS, lease_s)
+        for message, _ in list(takewhile(lambda held: held[1] <= now - limit_s, self._held.values())):
+            reason = f"client {self.client.id} has not settled it for {limit_s:g} s"
             self.settle(message, Verb.NACK, reason=reason)
 
     # --- the end --------------------------------------------------------------------------------------
@@ -202,17 +213,18 @@ class Subscriber:
         self.is_over = True
         self._report_if_idle()
 
-    def release_held(self, *, has_failed: bool) -> None:
-        """Release the client's messages to other workers. If its connection was lost, the first message may
-        be the cause, and counts an attempt: a message that crashes its clients has to end as a dead letter.
+    def release_held(self, failure: str | None) -> None:
+        """Release the client's messages to other workers. With a failure, the first message may be the cause,
+        and counts an attempt: a message that crashes or blocks its clients has to end as a dead letter.
         """
         held, self._held = self._held, {}
         for message, _ in held.values():
-            if has_failed:
-                message.nack(0.0, f"client {self.client.id} was lost")
-                has_failed = False
-            else:
+            if failure is None:
                 message.release()
+            else:
+                message.nack(0.0, failure)
+                failure = None
+        self._has_room.set()
         self._report_if_idle()
 
     def _report_if_idle(self) -> None:

@@ -37,11 +37,9 @@ Start = Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]]
 CREDIT: Final = 20
 """How many unsettled messages a client without a Receive Maximum may hold. Most libraries take as many."""
 CREDIT_MAX: Final = 10_000
-LIMIT_SECONDS: Final = 3600.0
-"""The default time limit for one message, as for all other workers."""
 RETURN_SECONDS: Final = 5.0
 """How long a disconnected client has to return and settle, before its messages are redelivered."""
-POLL_SECONDS: Final = 5.0
+POLL_SECONDS: Final = 1.0
 
 
 class Subscribers:
@@ -183,10 +181,12 @@ class Subscribers:
         return False
 
     async def enforce_time_limits(self) -> None:
-        """Nack the messages that clients do not settle within their time limit, until cancelled."""
+        """Take back the messages that clients do not settle in time, until cancelled."""
         while True:
             await asyncio.sleep(POLL_SECONDS)
             now = asyncio.get_running_loop().time()
+            waiting = {each.source for each in self._all_subscribers() if each.silent_seconds(now) >= 1}
+            await asyncio.gather(*(source.read_lease(now) for source in waiting))
             for subscriber in self._all_subscribers():
                 subscriber.nack_overdue(now)
 
@@ -255,7 +255,7 @@ class Subscribers:
 
 
 def _release_and_stop(subscriber: Subscriber, *, has_failed: bool = True) -> None:
-    subscriber.release_held(has_failed=has_failed)
+    subscriber.release_held(f"client {subscriber.client.id} was lost" if has_failed else None)
     subscriber.stop()
 
 
@@ -270,8 +270,8 @@ def _subscription_options_of(
     if by_puback and subscription.qos == 0:
         raise BadProperty("packets with QoS 0 are not acknowledged, so they would never be settled")
     limit = properties.user_property("time-limit")
-    limit_s = LIMIT_SECONDS if limit is None else parse_seconds("time-limit", limit)
-    if not limit_s:
+    limit_s = None if limit is None else parse_seconds("time-limit", limit)
+    if limit_s == 0:
         raise BadProperty("time-limit is 0")
     return SubscriptionOptions(
         filter=subscription.filter,
