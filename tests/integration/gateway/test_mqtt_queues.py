@@ -478,3 +478,68 @@ async def test_the_lease_takes_a_job_from_a_silent_worker_that_has_no_time_limit
     assert slow.inbox.empty()
     await silent.leave()
     await slow.leave()
+
+
+def nested_settings(queue):
+    return {
+        "name": f"$queue/{queue}",
+        "partitions": 2,
+        "ordering": "none",
+        "retry_policy": {
+            "max_retries": 4,
+            "initial_backoff": "500ms",
+            "max_backoff": "3s",
+            "total_timeout": "1h30m",
+        },
+        "dlq_config": {
+            "enabled": True,
+            "topic": f"$queue/failed/{queue}",
+            "alert_webhook": "http://127.0.0.1:1/x",
+        },
+        "limits": {"max_message_size": 1000, "max_queue_depth": 0, "message_ttl": "168h"},
+        "performance": {"delivery_timeout": "1m", "batch_size": 1},
+        "cluster": {"consumer_routing_mode": "proxy", "partition_strategy": "hash"},
+    }
+
+
+async def test_settings_are_taken_as_one_nested_document(queues, queue, connection):
+    worker, clerk = Device(queues, "mailer-1"), Device(queues, "clerk-1")
+    for _ in range(2):
+        await worker.ok("$admin/queue/create", json.dumps(nested_settings(queue)))
+        await worker.ok(f"$queue/{queue}", b"job")
+    await worker.subscribe(f"$queue/{queue}")
+    delivery = await worker.next()
+    assert await worker.is_quiet()
+    await worker.ok(f"$queue/{queue}/$reject", message_id=told(delivery)["message-id"])
+    await clerk.subscribe(f"$queue/failed/{queue}")
+    assert await clerk.jobs(1) == [b"job"]
+    assert (await clerk.send(f"$queue/failed/{queue}", b"job")).reason.is_failure
+
+    admin, topic = (await connection.client()).admin, queue.replace("/", "--")
+    found = (await admin.list_queues(topic))[0].settings
+    assert (found.retries, found.order, found.lease) == ((0.5, 1, 2, 3), "none", 60)
+    assert (found.depth, found.ttl, found.webhook) == (None, 168 * 3600, "http://127.0.0.1:1/x")
+    change = {"retry_policy": {"backoff_multiplier": 3}, "dlq_config": {"alert_webhook": ""}}
+    await worker.ok(f"$admin/queue/{queue}/config", json.dumps(change))
+    found = (await admin.list_queues(topic))[0].settings
+    assert (found.retries, found.webhook) == ((0.5, 1.5, 3, 3), None)
+    other = nested_settings(queue) | {"name": f"{queue}-2"}
+    assert "belongs to the queue" in (await worker.send("$admin/queue/create", json.dumps(other))).text
+    await worker.leave()
+    await clerk.leave()
+
+
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        ({"limits": {"message_ttl": 5}}, "is not a duration"),
+        ({"limits": {"depth": 5}}, "unknown field `depth`"),
+        ({"cluster": {"consumer_routing_mode": "direct"}}, "any gateway serves any worker"),
+        ({"dlq_config": {"topic": "alerts/dead"}}, "has to be $queue/NAME"),
+        ({"dlq_config": {"alert_webhook": "mail me"}}, "webhook"),
+        ({"ordering": "none", "order": "key"}, "both of its names"),
+    ],
+)
+async def test_nested_settings_that_cannot_be_followed_are_refused(queues, queue, settings, reason):
+    answer = await Device(queues, "admin").send("$admin/queue/create", json.dumps({"name": queue} | settings))
+    assert reason in answer.text

@@ -45,6 +45,8 @@ class Catalog:
         """The bindings, as pairs of an MQTT topic filter and the topic of the queue that binds it."""
         self._known: dict[str, tuple[str, ...]] = {}
         """A cache from MQTT topics to the topics of the queues that bind them."""
+        self._dead_letters: dict[str, str] = {}
+        """The topics of queues, by the MQTT topics that they have chosen for their dead letters."""
 
     async def run(self) -> None:
         """Open the table, and retry until the cluster answers."""
@@ -93,6 +95,11 @@ class Catalog:
                 (each, topic) for topic, settings in sorted(self._table.items()) for each in settings.binds
             )
             self._known.clear()
+            self._dead_letters = {
+                settings.dead_letter_topic: topic
+                for topic, settings in self._table.items()
+                if settings.dead_letter_topic
+            }
 
     async def _wait_until_loaded(self) -> None:
         if not self._read.is_set():
@@ -111,6 +118,11 @@ class Catalog:
             return None
         return self._table.get(topic) or self._table.get(FIRST_USE + topic)
 
+    async def owner_of_dead_letters(self, mqtt_topic: str) -> str | None:
+        """Return the topic of the queue that has chosen this MQTT topic for its dead letters, or None."""
+        await self._wait_until_loaded()
+        return self._dead_letters.get(mqtt_topic)
+
     async def record_first_use(self, topic: str) -> None:
         """Record that a queue is created on first use. This does not override the settings of a client that
         creates the queue at the same moment, possibly through another gateway.
@@ -125,9 +137,9 @@ class Catalog:
         if self._table is not None:
             await self._table.set(topic, StoredSettings(**msgspec.structs.asdict(settings)))
             self._rebuild_bindings()
-        elif settings.binds:
+        elif settings.binds or settings.dead_letter_topic or settings.batch:
             raise InvalidRequest(
-                reason=f"this client has no right to use topic {TOPIC}, which stores the bindings"
+                reason=f"this client has no right to use topic {TOPIC}, which stores these settings"
             )
 
     # --- bindings -------------------------------------------------------------------------------------

@@ -11,7 +11,14 @@ import msgspec
 
 from millpond.errors import Forbidden, UnknownTopic
 from millpond_gateway.mqtt.queues.catalog import Catalog
-from millpond_gateway.mqtt.queues.names import DEFAULT_GROUP, is_unnamed, parse_queue_name, topic_of
+from millpond_gateway.mqtt.queues.names import (
+    DEFAULT_GROUP,
+    is_unnamed,
+    parse_address,
+    parse_queue_name,
+    topic_of,
+)
+from millpond_gateway.mqtt.queues.nested import flattened
 from millpond_gateway.mqtt.queues.settings import DEFAULTS, SET_BY, Settings, parse_changes, with_changes
 from millpond_gateway.shared.cluster import Cluster
 
@@ -111,17 +118,21 @@ class QueueAdmin:
         if not isinstance(queue, str):
             raise ValueError("name: the name of the queue is missing")  # noqa: TRY004 - the sender's mistake
         topic = topic_of(parse_queue_name(queue))
-        first = {"partitions": 1} if changes.get("order") == "strict" else {}
-        settings = with_changes(DEFAULTS, first | changes)
+        flat = flattened(changes, DEFAULTS)
+        first = {"partitions": 1} if flat.get("order") == "strict" else {}
+        settings = with_changes(DEFAULTS, first | flat)
+        await self._check_dead_letter_topic(topic, settings)
         making = self._making.setdefault(topic, _Creation())
         async with making.lock:
             try:
                 await self.configure(topic, changes)
             except UnknownTopic:
                 # Bindings are stored last, so that a queue that cannot be created binds nothing.
-                await self._catalog.store(topic, with_changes(settings, {"binds": ()}))
+                await self._catalog.store(
+                    topic, with_changes(settings, {"binds": (), "dead_letter_topic": None})
+                )
                 await self._create_topic(topic, settings)
-                if settings.binds:
+                if settings.binds or settings.dead_letter_topic:
                     await self._catalog.store(topic, settings)
             making.count += 1
 
@@ -130,6 +141,9 @@ class QueueAdmin:
         admin = (await self._cluster.client()).admin
         groups = [found.group for found in await admin.list_queues(topic)]
         before = await self._catalog.settings_of(topic)
+        changes = flattened(changes, before or DEFAULTS)
+        if (name := changes.pop("name", None)) is not None and topic_of(parse_queue_name(str(name))) != topic:
+            raise ValueError("name: a queue cannot be renamed")
         if before is None:  # the queue was not created over MQTT
             partitions = len((await admin.describe_topic(topic)).partitions)
             settings = with_changes(msgspec.structs.replace(DEFAULTS, partitions=partitions), changes)
@@ -137,14 +151,33 @@ class QueueAdmin:
             settings = with_changes(before, changes)
             if msgspec.structs.asdict(settings) == msgspec.structs.asdict(before):
                 return
+        await self._check_dead_letter_topic(topic, settings)
         if changes.keys() & {"partitions", "message_bytes", "ttl"}:
             wanted = settings.partitions if "partitions" in changes else None
             # Only what was asked for: the topic may have settings that were not chosen here.
             config = {key: value for key, value in settings.topic_config().items() if SET_BY[key] in changes}
             await admin.alter_topic(topic, partitions=wanted, config=config)
         chosen = {key: value for key, value in settings.group_settings().items() if key in changes}
-        if "total_timeout" in changes:
+        if changes.keys() & {"total_timeout", "backoff"}:
             chosen["retries"] = settings.retry_delays()
+        if "webhook" in changes:
+            chosen |= {
+                "webhook": settings.webhook,
+                "webhook_secret": settings.webhook and settings.webhook_secret,
+            }
         for group in groups if chosen else ():
             await admin.alter_queue(topic, group, **chosen)
         await self._catalog.store(topic, settings)
+
+    async def _check_dead_letter_topic(self, topic: str, settings: Settings) -> None:
+        """Raise ValueError if the topic that a queue has chosen for its dead letters has other messages."""
+        if (chosen := settings.dead_letter_topic) is None:
+            return
+        address = parse_address(chosen)
+        named, owner = topic_of(address.queue), await self._catalog.owner_of_dead_letters(chosen)
+        if owner == topic or (address.is_dead and named == topic):
+            return
+        with suppress(UnknownTopic):
+            if owner is None and named != topic:
+                await (await self._cluster.client()).admin.list_queues(named)
+            raise ValueError(f"dead_letter_topic: {chosen} belongs to the queue {owner or named}")

@@ -85,6 +85,11 @@ class Address(NamedTuple):
     group: str | None = None
     """The group in `$share/GROUP/$queue/NAME`."""
 
+    @property
+    def mqtt_topic(self) -> str:
+        """The MQTT topic of the queue's messages."""
+        return f"{QUEUE}{DEAD if self.is_dead else ''}{self.queue}"
+
 
 def is_queue_address(topic: str) -> bool:
     """Whether a topic or filter is under `$queue/` or `$admin/`, also inside a shared subscription."""

@@ -77,7 +77,9 @@ class Report:
         return {
             "queue": self._queue,
             "topic": self._topic,
-            "settings": None if settings is None else msgspec.structs.asdict(settings),
+            "settings": None
+            if settings is None
+            else msgspec.structs.asdict(settings) | {"webhook_secret": None},
             "groups": groups,
         }
 

@@ -2,25 +2,43 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from millpond_gateway.mqtt.queues.names import is_queue_address
+from millpond.admin.queues import new_webhook_secret
+from millpond_gateway.mqtt.queues.names import QUEUE, Verb, is_queue_address, parse_address
 from millpond_gateway.mqtt.routing.filters import is_filter
 
 RETRIES: Final = (5.0, 10.0, 20.0, 40.0, 80.0, 160.0, 300.0, 300.0, 300.0)
 """The default retry delays in seconds, for ten attempts: doubling each time, up to five minutes."""
 TTL_SECONDS: Final = 168 * 3600.0
+SECONDS_MAX: Final = 366 * 86_400.0
 HEADERS_BYTES: Final = 64 << 10
 """Room for keys and headers beside the largest payload."""
 SET_BY: Final = MappingProxyType({"record_bytes_max": "message_bytes", "retention_ms": "ttl"})
 """For each topic setting, the queue setting from which it is derived."""
 
-Seconds = Annotated[float, msgspec.Meta(ge=0, le=366 * 86_400)]
+Seconds = Annotated[float, msgspec.Meta(ge=0, le=SECONDS_MAX)]
 Count = Annotated[int, msgspec.Meta(ge=1)]
+
+
+class Backoff(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """How the delays between retries grow, if `retries` is a number."""
+
+    initial_backoff: Seconds = 5.0
+    max_backoff: Seconds = 300.0
+    backoff_multiplier: Annotated[float, msgspec.Meta(ge=1, le=1000)] = 2.0
+
+    def delays(self, count: int) -> Iterator[float]:
+        """Yield the first delays."""
+        delay = self.initial_backoff
+        for _ in range(count):
+            delay = min(delay, self.max_backoff)
+            yield delay
+            delay *= self.backoff_multiplier
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -35,13 +53,20 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         Annotated[tuple[Seconds, ...], msgspec.Meta(max_length=200)]
         | Annotated[int, msgspec.Meta(ge=0, le=200)]
     ) = RETRIES
-    """The delays before retries, or how many of the default delays to use, of which the last repeats."""
-    total_timeout: Annotated[float, msgspec.Meta(gt=0, le=366 * 86_400)] = 3 * 3600.0
+    """The delays before retries, or their number."""
+    backoff: Backoff | None = None
+    total_timeout: Annotated[float, msgspec.Meta(gt=0, le=SECONDS_MAX)] = 3 * 3600.0
     """After this long in retries, a message becomes a dead letter, however many attempts are left."""
     dead_letter: bool = True
+    dead_letter_topic: str | None = None
+    """Another MQTT topic for the dead letters, beside `$queue/dlq/NAME`."""
+    webhook: Annotated[str, msgspec.Meta(pattern=r"^https?://[^\s/]\S*$", max_length=2000)] | None = None
+    webhook_secret: Annotated[str, msgspec.Meta(pattern=r"^whsec_[A-Za-z0-9+/]{32,86}={0,2}$")] | None = None
+    batch: Annotated[int, msgspec.Meta(ge=1, le=10_000)] | None = None
+    """How many unsettled jobs a worker is given, unless its Receive Maximum is lower."""
     depth: Count | None = 100_000
-    ttl: Annotated[float, msgspec.Meta(gt=0, le=366 * 86_400)] | None = TTL_SECONDS
-    lease: Annotated[float, msgspec.Meta(ge=1, le=366 * 86_400)] = 30.0
+    ttl: Annotated[float, msgspec.Meta(gt=0, le=SECONDS_MAX)] | None = TTL_SECONDS
+    lease: Annotated[float, msgspec.Meta(ge=1, le=SECONDS_MAX)] = 30.0
     rate: Annotated[float, msgspec.Meta(gt=0)] | None = None
     binds: Annotated[tuple[str, ...], msgspec.Meta(max_length=100)] = ()
 
@@ -55,6 +80,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             "ttl": self.ttl,
             "lease": self.lease,
             "rate": self.rate,
+            **({"webhook": self.webhook, "webhook_secret": self.webhook_secret} if self.webhook else {}),
         }
 
     def retry_delays(self) -> list[float]:
@@ -62,7 +88,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         found, left = [], self.total_timeout
         waits = self.retries
         if isinstance(waits, int):
-            waits = (*RETRIES, *RETRIES[-1:] * waits)[:waits]
+            waits = tuple((self.backoff or Backoff()).delays(waits))
         for delay in waits:
             left -= delay
             if left < 0:
@@ -95,7 +121,14 @@ def with_changes(settings: Settings, changes: Mapping[str, Any]) -> Settings:
     """Return a validated copy of the settings with these changes. Raises ValueError, which names the
     setting.
     """
-    made = msgspec.convert({**msgspec.structs.asdict(settings), **changes}, Settings)
+    made = msgspec.convert({**msgspec.to_builtins(settings), **changes}, Settings)
+    if made.webhook is not None and made.webhook_secret is None:
+        made = msgspec.structs.replace(made, webhook_secret=new_webhook_secret())
+    letters = made.dead_letter_topic
+    if letters is not None and not (
+        letters.startswith(QUEUE) and parse_address(letters).verb is Verb.MESSAGES
+    ):
+        raise ValueError(f"dead_letter_topic: dead letters are jobs, so it has to be {QUEUE}NAME")
     is_new = (made.order, made.partitions) != (settings.order, settings.partitions)
     if is_new and made.order == "strict" and made.partitions > 1:
         raise ValueError(

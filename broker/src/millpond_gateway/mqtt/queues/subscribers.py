@@ -16,9 +16,7 @@ from millpond_gateway.mqtt.queues.catalog import Catalog
 from millpond_gateway.mqtt.queues.making import Order, QueueAdmin
 from millpond_gateway.mqtt.queues.messages import BadProperty, parse_seconds
 from millpond_gateway.mqtt.queues.names import (
-    DEAD,
     DEFAULT_GROUP,
-    QUEUE,
     Address,
     BadName,
     Verb,
@@ -69,13 +67,16 @@ class Subscribers:
             return self._subscribe_to_report(client, subscription, address, properties)
         if address.verb is not Verb.MESSAGES:
             raise BadName(f"{subscription.filter} is for publishing")
+        owner = await self._catalog.owner_of_dead_letters(address.mqtt_topic)
+        topic, is_dead = owner or topic_of(address.queue), address.is_dead or owner is not None
         terms = _subscription_options_of(client, subscription, address, properties)
-        topic = topic_of(address.queue)
+        if (settings := await self._catalog.settings_of(topic)) is not None and settings.batch:
+            terms = terms._replace(credit=min(settings.batch, client.receive_max or CREDIT_MAX))
         if not terms.group:
-            terms = terms._replace(group=await self._default_group(client, topic, is_dead=address.is_dead))
+            terms = terms._replace(group=await self._default_group(client, topic, is_dead=is_dead))
         # A group that works on a queue gets no dead letters of it but those that are to be tried again.
-        group = f"{terms.group}.dlq" if address.is_dead else terms.group
-        place = SourceKey(topic, group, address.is_dead)
+        group = f"{terms.group}.dlq" if is_dead else terms.group
+        place = SourceKey(topic, group, is_dead)
         granted = Answer(ReasonCode(terms.qos))
         before = self._find_active_subscriber(client, subscription.filter)
         if before is not None and before.source.place == place:
@@ -170,10 +171,9 @@ class Subscribers:
         client does not hold it.
         """
         for subscriber in list(self._found.get(client.id, ())):
-            is_meant = (
-                subscriber.terms.queue == address.queue
-                and subscriber.source.place.is_dead == address.is_dead
-                and group in (None, subscriber.terms.group)
+            is_meant = subscriber.terms.topic == address.mqtt_topic and group in (
+                None,
+                subscriber.terms.group,
             )
             with suppress(LeaseLost):
                 if is_meant and await subscriber.settle_by_id(message_id, address.verb, delay, reason):
@@ -277,7 +277,7 @@ def _subscription_options_of(
         filter=subscription.filter,
         queue=address.queue,
         group=address.group or properties.user_property("consumer-group") or "",
-        topic=f"{QUEUE}{DEAD if address.is_dead else ''}{address.queue}",
+        topic=address.mqtt_topic,
         qos=subscription.qos,
         settles_by_puback=by_puback,
         credit=min(client.receive_max or CREDIT, CREDIT_MAX),

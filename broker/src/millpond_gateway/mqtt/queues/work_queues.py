@@ -72,7 +72,9 @@ class WorkQueues:
         await self._tasks.__aexit__(kind, error, trace)
 
     def _start_task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        return self._tasks.create_task(_run_and_log_errors(work, name), name=name)
+        task = self._tasks.create_task(_run_and_log_errors(work, name), name=name)
+        task.add_done_callback(lambda _task: work.close())  # it may have been cancelled before it began
+        return task
 
     # --- the port -------------------------------------------------------------------------------------
 
@@ -129,7 +131,7 @@ class WorkQueues:
     # --- what clients publish -------------------------------------------------------------------------
 
     async def _store_job(self, client: Client, address: Address, publish: Publish) -> Answer:
-        if address.is_dead:
+        if address.is_dead or await self._catalog.owner_of_dead_letters(address.mqtt_topic):
             raise BadName("only workers can make dead letters")
         with self._storing.reserve_memory(publish) as has_room:
             if has_room:
@@ -177,7 +179,8 @@ class WorkQueues:
             return Answer()
         more = f" ({len(lost)} of the {len(ids)} jobs; the others are settled)" if len(ids) > 1 else ""
         return invalid_request_answer(
-            f"{', '.join(lost)[:1000]} is no longer held by this client: it was settled or given to another{more}"
+            f"{', '.join(lost)[:1000]} is no longer held by this client: it was settled or given to another"
+            + more
         )
 
     async def _handle_admin_request(self, address: Address, publish: Publish) -> Answer:
