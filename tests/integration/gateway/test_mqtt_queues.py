@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+import urllib.request
 import uuid
 from collections.abc import AsyncIterator
 
@@ -543,3 +544,23 @@ async def test_settings_are_taken_as_one_nested_document(queues, queue, connecti
 async def test_nested_settings_that_cannot_be_followed_are_refused(queues, queue, settings, reason):
     answer = await Device(queues, "admin").send("$admin/queue/create", json.dumps({"name": queue} | settings))
     assert reason in answer.text
+
+
+async def test_metrics_count_deliveries_their_latency_and_dead_letters_by_reason(queues, queue, cluster):
+    worker = Device(queues, "mailer-1")
+    await worker.ok("$admin/queue/create", json.dumps({"name": queue, "partitions": 1, "retries": [0]}))
+    await worker.subscribe(f"$queue/{queue}")
+    for verbs in (["$ack"], ["$reject"], ["$nack", "$nack"]):
+        await worker.ok(f"$queue/{queue}", b"job")
+        for verb in verbs:
+            await worker.ok(f"$queue/{queue}/{verb}", message_id=told(await worker.next())["message-id"])
+    with urllib.request.urlopen(f"http://{cluster.http_address()}/metrics") as answer:  # noqa: ASYNC210 - the broker is another process
+        text = answer.read().decode().replace(f'topic="{queue.replace("/", "--")}",group="mailer"', "*")
+    assert {
+        "millpond_queue_delivered_total{*} 4",
+        'millpond_queue_delivered_within_total{*,le="600"} 3',
+        'millpond_queue_deaths_total{*,reason="failed"} 1',
+        'millpond_queue_deaths_total{*,reason="rejected"} 1',
+        'millpond_queue_deaths_total{*,reason="lost"} 0',
+    } <= set(text.splitlines())
+    await worker.leave()

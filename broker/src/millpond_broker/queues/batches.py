@@ -32,6 +32,9 @@ class SentBatches:
         """The offsets of the batches that were sent last."""
         self._read = Range(0, 0)
         self._fresh = b""
+        self._fresh_ms = 0
+        self.sent_ms = 0
+        """The timestamp of the first of the batches that were sent last."""
 
     def read(self, table: LeaseTable, now: float, bytes_max: int) -> int:
         """Read messages that were never leased, and return the offset up to which they may be leased now."""
@@ -43,6 +46,7 @@ class SentBatches:
             stored := self._partition.read(first, bytes_max, self._partition.stable_end)
         ):
             end = stored[-1].batch.header.next_offset
+            self._fresh_ms = stored[0].batch.header.max_timestamp
             self._fresh = b"".join(self._partition.without_aborted(stored))
         self._read = Range(first, end)
         return end
@@ -59,11 +63,11 @@ class SentBatches:
         if self._sent.start <= start and end <= self._sent.end:
             return b""
         if start == self._read.start:
-            self._sent = self._read
+            self._sent, self.sent_ms = self._read, self._fresh_ms
             return self._fresh
         stored = self._partition.read(start, 1)[:1]
         header = stored[0].batch.header
-        self._sent = Range(header.base_offset, header.next_offset)
+        self._sent, self.sent_ms = Range(header.base_offset, header.next_offset), header.max_timestamp
         return b"".join(self._partition.without_aborted(stored))
 
 

@@ -2,9 +2,18 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final
 
+from millpond_broker.core.queues.leases import Lease
+from millpond_broker.core.queues.pending_changes import Death
 from millpond_broker.core.queues.progress import Change
+
+WAITS_MS: Final = (5, 25, 100, 500, 2000, 10_000, 60_000, 600_000)
+"""The upper bounds of the buckets for the time from sending a message to its first delivery."""
 
 
 @dataclass(slots=True)
@@ -16,6 +25,23 @@ class QueueCounters:
     """Attempts that failed and are followed by another one."""
     cut: int = 0
     """Messages that `retention_bytes` deleted before they were settled."""
+    delivered: int = 0
+    waits: list[int] = field(default_factory=lambda: [0] * (len(WAITS_MS) + 1))
+    """First deliveries by their bucket of WAITS_MS. The last bucket has no bound."""
+    dead: Counter[str] = field(default_factory=Counter)
+    """Messages that have failed for good, by cause."""
+
+    def count_delivery(self, lease: Lease, waited_ms: int) -> None:
+        """Count the messages of a lease, which were sent this long ago."""
+        messages = lease.records.end - lease.records.start
+        self.delivered += messages
+        if not lease.failures:
+            self.waits[bisect_left(WAITS_MS, waited_ms)] += messages
+
+    def count_deaths(self, deaths: Iterable[Death]) -> None:
+        """Count messages whose final failure has been stored."""
+        for death in deaths:
+            self.dead[death.cause] += death.records.end - death.records.start
 
     def count(self, change: Change) -> None:
         """Count a change that has been stored."""

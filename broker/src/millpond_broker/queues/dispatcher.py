@@ -427,6 +427,7 @@ class Dispatcher:
                 continue
             self.counters.count(change)
             if deaths := table.stored(self._clock.monotonic(), self._clock.now_ms()):
+                self.counters.count_deaths(deaths)
                 self._died(self.partition, self.key[0], deaths)
             answers = table.changes.answers
             while answers:

@@ -8,14 +8,17 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from typing import Final
+from itertools import accumulate
+from typing import Final, get_args
 
 from millpond.wire.errors import MillpondError
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.administration import describe
+from millpond_broker.core.queues.pending_changes import Cause
 from millpond_broker.core.queues.settings import day_of, queue_topic
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.queues.backlog import Backlogs
+from millpond_broker.queues.counters import WAITS_MS
 from millpond_broker.queues.dispatcher import Dispatchers
 from millpond_broker.replication.lag import hidden_offset_counter, lag_at
 from millpond_broker.replication.partition import Partition
@@ -24,6 +27,8 @@ from millpond_broker.replication.replica_manager import ReplicaManager
 AGE_SECONDS: Final = 60.0
 """How old the counts of queues without workers may be."""
 SUMMED: Final = ("ready", "leased", "waiting", "dead", "expired")
+BOUNDS: Final = (*(f"{ms / 1000:g}" for ms in WAITS_MS), "+Inf")
+"""The buckets of waiting times, as Prometheus names them."""
 
 Name = tuple[str, str]
 """Topic and group."""
@@ -48,6 +53,9 @@ class QueueGauges:
                 counts["settled"] += counted.settled
                 counts["redelivered"] += counted.redelivered
                 counts["cut"] += counted.cut
+                counts["delivered"] += counted.delivered
+                counts.update(counted.dead)
+                counts.update(dict(zip(BOUNDS, accumulate(counted.waits), strict=True)))
         found: dict[Name, Counter[str]] = {}
         yield from self._partition_gauges(image, now_ms, found)
         for (topic, group), counts in found.items():
@@ -57,8 +65,12 @@ class QueueGauges:
             yield "queue_oldest_seconds", labels, counts["oldest_ms"] / 1000
             yield "queue_unattended_days", labels, counts["unattended_days"]
             counts.update(counters.get((topic, group), {}))
-            for name in ("settled", "redelivered", "dead", "expired", "cut"):
+            for name in ("settled", "delivered", "redelivered", "dead", "expired", "cut"):
                 yield f"queue_{name}_total", labels, counts[name]
+            for cause in get_args(Cause):
+                yield "queue_deaths_total", labels | {"reason": cause}, counts[cause]
+            for bound in BOUNDS:
+                yield "queue_delivered_within_total", labels | {"le": bound}, counts[bound]
 
     def _partition_gauges(
         self, image: MetadataImage, now_ms: int, found: dict[Name, Counter[str]]

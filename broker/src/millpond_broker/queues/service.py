@@ -241,6 +241,7 @@ class WorkQueues:
                 found.charge_rate_limit(lease.records.end - lease.records.start)
                 leased.append(Leased(0, lease, b""))  # first, so that the lease is released if the read fails
                 leased[-1] = Leased(0, lease, sent.of(lease))
+                found.counters.count_delivery(lease, now_ms - sent.sent_ms)
             return len(leases)
 
         answers = 0

@@ -83,7 +83,7 @@ class Webhooks:
         place = topic.topic_id, group
         notice = self._waiting.setdefault(place, _Notice())
         name, number = partition.name
-        for records, attempts, reason in deaths:
+        for records, attempts, reason, _ in deaths:
             notice.count += records.end - records.start
             for offset in range(*records)[: LISTED_MAX - len(notice.dead)]:
                 notice.dead.append(Dead(f"{name}-{number}-{offset}", attempts, reason))

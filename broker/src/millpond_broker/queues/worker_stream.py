@@ -441,6 +441,7 @@ class WorkSession:
             self.credit -= messages
             work.dispatcher.charge_rate_limit(messages)
             found.append(Leased(work.handle, lease, work.sent.of(lease), ttl_ms or 0))
+            work.dispatcher.counters.count_delivery(lease, self.clock.now_ms() - work.sent.sent_ms)
         return found
 
 

@@ -8,7 +8,7 @@ from typing import Final
 from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.leases import RETRIES_SECONDS, AttemptHistory, Settled, Settlement, Verdict
 from millpond_broker.core.queues.order import SUSPECT_DEATHS
-from millpond_broker.core.queues.pending_changes import Death, PendingChanges
+from millpond_broker.core.queues.pending_changes import Cause, Death, PendingChanges
 from millpond_broker.core.queues.progress import Redelivery
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
 from millpond_broker.core.queues.waiting import Waiting
@@ -110,6 +110,7 @@ class Outcomes:
         """Count a failed attempt, and schedule a retry if one is left. Return whether it was final."""
         retries_s = self._retries_s(tried)
         failures, deaths = tried.failures + 1, tried.deaths + is_death
+        cause: Cause = "lost" if is_death else "rejected" if is_last else "failed"
         is_last = is_last or failures > len(retries_s)
         if is_last and is_death and retries_s and tried.deaths < SUSPECT_DEATHS:
             # Another message may have killed the worker. This one gets a last attempt, running alone, unless
@@ -117,7 +118,7 @@ class Outcomes:
             is_last, deaths, delay_s = False, SUSPECT_DEATHS, 0.0
         if is_last and self._may_dead_letter:
             if self._has_dead_letter_right(tried):
-                self._make_dead(records, failures, deaths, reason)
+                self._make_dead(Death(records, failures, reason, cause), deaths)
                 return True
             delay_s = WITHOUT_RIGHT_SECONDS
         listed_s = retries_s[min(failures, len(retries_s)) - 1] if retries_s else RETRIES_SECONDS[-1]
@@ -151,9 +152,9 @@ class Outcomes:
         of_queue = self.settings.retries_ms
         return RETRIES_SECONDS if of_queue is None else [delay / 1000 for delay in of_queue]
 
-    def _make_dead(self, records: Range, failures: int, deaths: int, reason: str) -> None:
-        changes = self._changes
-        changes.pending.deaths.append(Death(records, failures, reason))
+    def _make_dead(self, death: Death, deaths: int) -> None:
+        changes, (records, failures, reason, _) = self._changes, death
+        changes.pending.deaths.append(death)
         if changes.progress.is_closed:
             changes.settle(records, is_finished=False)  # already a dead letter, which stays where it is
         elif not self.settings.dead_letter:

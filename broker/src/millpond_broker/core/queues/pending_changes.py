@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.leases import Answer
@@ -34,12 +34,17 @@ STEP_RECORDS_MAX: Final = 4_000
 """The maximum number of redeliveries in one step."""
 
 
+Cause = Literal["failed", "rejected", "lost"]
+"""Why a message died: its last attempt failed, its worker rejected it, or its worker was lost."""
+
+
 class Death(NamedTuple):
     """A range of messages that have failed for good, with the number of attempts and the last reason."""
 
     records: Range
     attempts: int
     reason: str
+    cause: Cause = "failed"
 
 
 @dataclass(slots=True, eq=False)
