@@ -79,6 +79,12 @@ def fill(client: Any) -> dict[str, Any]:
     if "has_grown" in client.admin.describe_topic("orders").config:
         found["scheduled"] += schedule_in_transactions(client, at + 1)
         found["table"] = grow_and_compact(client)
+    if "key_hash" in client.admin.describe_topic("orders").config:
+        found["settings"] = {"key_hash": "murmur2", "note.owner": "billing"}
+        client.admin.create_topic("mirrored", partitions=2, config=found["settings"])
+        found["long_groups"] = ["team/app:prod"]
+        client.admin.reset_offsets("team/app:prod", "orders", to="beginning")
+        client.admin.add_rule("ann", "write", "mqtt:sensors/#")
     return found
 
 

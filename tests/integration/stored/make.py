@@ -27,6 +27,7 @@ VERSIONS: Final = {
     6: "2aa1131",
     7: "6532a6b3",
     8: "2c31163e",
+    9: "20a5b580",
 }
 """A commit with each feature level: the last one, where there is a later level."""
 KINDS: Final = ("broker", "queue")
