@@ -49,7 +49,7 @@ GRPCIO_NEWEST := grpcio<2
 STUBS := client/src/millpond/v1 broker/src/millpond_broker/v1
 
 .DELETE_ON_ERROR:
-.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check clean
+.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check mqtt-check clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "%-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -141,6 +141,12 @@ kafka-check: $(VENV)/.installed-dev .kafka/.installed .kafka/programs/.installed
 		echo "NOT TESTED: the programs in $(PROGRAMS)/$$kit, whose tools or libraries cannot be had here"; done
 	KAFKA_JARS='$(CURDIR)/.kafka' $(BIN)/python -m pytest --quiet tests/integration/kafka/test_programs.py tests/integration/kafka/test_tools.py tests/integration/kafka/test_java_programs.py tests/integration/kafka/test_mirror_maker.py tests/integration/kafka/differential tests/integration/schemas/test_avro_like_java.py
 
+mqtt-check: $(VENV)/.installed-dev .mqtt/mosquitto/.installed ## the MQTT gateway beside a real Mosquitto, and with its clients, its bridges and MQTT.js
+	@if $(MAKE) --no-print-directory .mqtt/node/.installed; then export MQTT_JS='$(CURDIR)/.mqtt/node/node_modules'; \
+		else echo "NOT TESTED with MQTT.js, which cannot be had here"; fi; \
+	PATH="$$PATH:$(CURDIR)/.mqtt/mosquitto/bin:$(CURDIR)/.mqtt/mosquitto/sbin" $(BIN)/python -m pytest --quiet \
+		tests/integration/gateway/mqtt_peers tests/integration/gateway/test_mqtt_libraries.py $(PYTEST_ARGS)
+
 upgrade: $(VENV)/.installed-dev ## three brokers of an earlier version, FROM=commit, get today's one by one under load, with an account of every record
 	$(BIN)/python -m tests.upgrade $(if $(FROM),--commit $(FROM))
 
@@ -203,7 +209,7 @@ grpc-check: $(VENV)/.installed-dev ## both ends of the supported range of grpcio
 	done
 
 clean: ## remove what the other targets made
-	rm -rf $(VENV) .venv-* .kafka .tools .peers build dist site bench.json compare.json compare.svg targets.json .coverage .hypothesis .mypy_cache .pytest_cache .ruff_cache
+	rm -rf $(VENV) .venv-* .kafka .mqtt .tools .peers build dist site bench.json compare.json compare.svg targets.json .coverage .hypothesis .mypy_cache .pytest_cache .ruff_cache
 	find bench client broker tests deploy docs -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # A stamp for each set of packages; an installation that broke off leaves none and is done again.
@@ -292,6 +298,16 @@ PROGRAMS := tests/integration/kafka/programs
 .kafka/python/.installed: $(PROGRAMS)/python/requirements.txt
 	'$(PYTHON)' -m venv --clear $(@D)
 	$(@D)/bin/python $(PIP_INSTALL) --requirement $<
+	@touch $@
+
+# Mosquitto with its clients: this machine's own, or else that of conda-forge.
+.mqtt/mosquitto/.installed:
+	@{ command -v mosquitto && command -v mosquitto_pub; } >/dev/null || \
+		micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge mosquitto
+	@mkdir -p $(@D) && touch $@
+
+.mqtt/node/.installed: tests/integration/gateway/mqtt_peers/package.json
+	mkdir -p $(@D) && cp $< $(@D) && npm install --prefix $(@D) --silent --no-audit --no-fund --ignore-scripts
 	@touch $@
 
 $(PROTO_VENV)/.installed: Makefile

@@ -57,6 +57,8 @@ def test_without_arguments_everything_runs(run):
         ".kafka/kcat/.installed",
         ".kafka/.installed",
         "kafka-check",
+        ".mqtt/mosquitto/.installed",
+        "mqtt-check",
         "demo",
     ]
 
