@@ -82,8 +82,11 @@ def fill(client: Any) -> dict[str, Any]:
     if "key_hash" in client.admin.describe_topic("orders").config:
         found["settings"] = {"key_hash": "murmur2", "note.owner": "billing"}
         client.admin.create_topic("mirrored", partitions=2, config=found["settings"])
-        found["long_groups"] = ["team/app:prod"]
-        client.admin.reset_offsets("team/app:prod", "orders", to="beginning")
+        with client.consumer("orders", group="team/app:prod", commit="manual") as consumer:
+            record = next(iter(consumer))
+            consumer.commit(record)
+        offsets = client.admin.describe_group("team/app:prod").offsets
+        found["groups"]["team/app:prod"] = {str(each.partition): each.committed for each in offsets}
         client.admin.add_rule("ann", "write", "mqtt:sensors/#")
     return found
 

@@ -55,8 +55,6 @@ async def check(client: Client, expected: dict[str, Any]) -> None:
             assert [each.value.decode() async for each in consumer] == expected["committed"]
     if "settings" in expected:
         assert (await client.admin.describe_topic("mirrored")).config.items() >= expected["settings"].items()
-    for group in expected.get("long_groups", []):
-        assert {each.committed for each in (await client.admin.describe_group(group)).offsets} == {0}
     if "table" in expected:
         async with client.table("people", key_deserializer=bytes.decode) as table:
             assert sorted(table) == expected["table"]
