@@ -39,7 +39,7 @@ EVERYTHING: dict[str, Any] = {
     },
     "imagePullSecrets": [{"name": "registry"}],
     "tls": {"secretName": "certificates", "issuerRef": {"name": "ours"}, "extraNames": ["mqtt.example"]},
-    "mqtt": {"enabled": True, "service": {"type": "LoadBalancer"}},
+    "mqtt": {"enabled": True, "tokenSecret": "devices", "service": {"type": "LoadBalancer"}},
     "kafka": {"enabled": True, "tokenSecret": "token"},
     "security": {"required": True, "administrators": ["ann", "bob"]},
     "monitoring": {"serviceMonitor": True, "rules": True, "dashboard": True, "labels": {"release": "p"}},
@@ -185,3 +185,10 @@ def test_with_tls_every_gateway_serves_it_under_a_name_of_the_certificate(tmp_pa
     manual = (CHART.parents[2] / "docs/operate/kubernetes.md").read_text(encoding="utf-8")
     in_manual = set(re.findall(r"\b(millpond[\w.-]*):\d{4}\b", manual))
     assert {"millpond", "millpond-gateway"} <= in_manual <= set(names)
+
+
+def test_an_mqtt_gateway_with_a_token_refuses_clients_without_one(tmp_path: Path) -> None:
+    for token in ("", "devices"):
+        text = helm(tmp_path, {**SECRET, "mqtt": {"enabled": True, "tokenSecret": token}}).stdout
+        assert "- --mqtt\n" in text
+        assert ("--no-mqtt-anonymous" in text) == ("MILLPOND_TOKEN_FILE" in text) == bool(token)

@@ -75,6 +75,9 @@ gateway:
 mqtt:
   enabled: false
   replicas: 2
+  # For rules by MQTT topic, or over 100 credentials: a Secret with the key `token`, of a principal that may
+  # administer 'topic:mqtt.*' and 'group:mqtt-share-*'. Clients that do not sign in are then refused.
+  tokenSecret: ""
   resources:
     requests: {cpu: 100m, memory: 128Mi}
     limits: {memory: 512Mi}

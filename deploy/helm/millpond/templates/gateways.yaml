@@ -72,6 +72,9 @@ spec:
             {{- if $isKafka }}
             - --kafka-advertise=$(POD_NAME).{{ $name }}.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}:{{ $port }}
             {{- end }}
+            {{- if and (eq $protocol "mqtt") $its.tokenSecret }}
+            - --no-mqtt-anonymous
+            {{- end }}
             {{- if $tls }}
             - --{{ $protocol }}-certificate=/run/millpond/tls/tls.crt
             - --{{ $protocol }}-key=/run/millpond/tls/tls.key
