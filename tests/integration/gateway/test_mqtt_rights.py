@@ -183,6 +183,18 @@ def test_a_gateway_without_a_token_gives_a_reader_retained_and_live_messages(sec
             assert reader.payloads(2) == [b"retained", b"live"]
 
 
+def test_retaining_at_a_gateway_without_a_token_needs_its_own_right(tokenless, admin, service, name):
+    admin.add_rule(name, "write", "topic:mqtt.messages")
+    admin.add_rule(f"{name}-all", "write", "topic:mqtt.*")
+    lacking, allowed = (login(admin.create_token(each)) for each in (name, f"{name}-all"))
+    service.subscribe(name)
+    assert answer_to(tokenless, user=lacking, will=Will(name, b"will", retain=True)) is REFUSED
+    for user, payload, reason in ((lacking, b"forbidden", REFUSED), (allowed, b"allowed", 0)):
+        with MqttClient(tokenless, user=user) as client:
+            assert client.publish(name, payload, retain=True) == reason
+    assert service.payloads(1) == [b"allowed"]
+
+
 def test_a_gateway_without_a_token_says_why_it_cannot_apply_rules_for_mqtt(tokenless, admin, name):
     with MqttClient(tokenless, user=device(admin, name)) as client:
         assert client.connack.reason is REFUSED

@@ -157,6 +157,9 @@ class Hub:
     def _may(self, operation: str, *topics: str) -> bool:
         return all(may(self._login, operation, topic) for topic in topics)
 
+    def _may_not_retain(self) -> Forbidden:
+        return Forbidden(principal=self._login.principal, operation="write", resource=f"topic:{RETAINED}")
+
     async def _open_tables(self, client: millpond.Client, stack: AsyncExitStack) -> tuple[Any, Any]:
         """Return the tables of sessions and of retained messages, as far as the hub's rights go."""
         sessions: Any = MemoryTable(self._on_session_changed)
@@ -392,6 +395,8 @@ class Hub:
         queues = self.queues
         if queues.owns(publish.topic):
             return self._start_storing(queues.publish(client, publish))
+        if publish.retain and not self._may("write", RETAINED):
+            return self._refuse(self._may_not_retain())
         if publish.retain or not publish.qos:
             try:
                 check_fits_any_record(publish, client.id)
@@ -533,6 +538,8 @@ class Hub:
             is_for_cluster_to_check = client.login is UNRESTRICTED and self.queues.owns(will.topic)
             if not (is_for_cluster_to_check or may_publish(login, will.topic)):
                 raise _forbidden(login.principal, "write", will.topic)
+            if will.retain and not self._may("write", RETAINED):
+                raise self._may_not_retain()
         owner = "" if login.is_unrestricted else login.principal
         return await self.sessions.open(client, client_id, connect, owner)
 

@@ -18,6 +18,8 @@ from millpond_gateway.shared.credential import Credential
 
 CHECKS_MAX: Final = 48
 """How many credentials are checked at once. A broker takes 64 from one address."""
+TURN_SECONDS: Final = 5.0
+"""How long a client waits for its turn. In a crowd, those that get one must have time left to connect."""
 POLL_SECONDS: Final = 0.5
 """How often logins are compared with the version of the metadata, which costs no call."""
 ASK_SECONDS: Final = 5.0
@@ -43,14 +45,22 @@ class Logins:
             self.own = UNRESTRICTED
 
     async def check(self, credential: Credential) -> Login | None:
-        """Return a client's login, or None if the brokers are too old to tell. Raises Unauthenticated."""
+        """Return a client's login, or None if the brokers are too old to tell. Raises Unauthenticated, and
+        BrokerNotReady while too many wait.
+        """
         try:
-            async with self._checking:
-                found = await check_logins(self._client, token=credential.token, user=credential.user)
+            async with asyncio.timeout(TURN_SECONDS):
+                await self._checking.acquire()
+        except TimeoutError:
+            raise BrokerNotReady(reason="too many clients are signing in") from None
+        try:
+            found = await check_logins(self._client, token=credential.token, user=credential.user)
         except InvalidConfig as error:
             raise Unauthenticated(reason=error.reason) from None
         except UnsupportedFormat:
             return None
+        finally:
+            self._checking.release()
         (login,) = found.logins
         if login.refusal:
             raise Unauthenticated(reason=login.refusal)
