@@ -19,11 +19,11 @@ from typing import Any, Final
 
 import millpond
 from millpond import Ack
-from millpond.errors import BrokerNotReady, Forbidden, MillpondError, PartialDelivery, RecordTooLarge
+from millpond.errors import BrokerNotReady, Forbidden, MillpondError, RecordTooLarge
 from millpond_gateway.mqtt.connection import Connection
 from millpond_gateway.mqtt.errors import answer_for_error
 from millpond_gateway.mqtt.logins import Logins
-from millpond_gateway.mqtt.messages import Mark, Message, check_fits_any_record, headers_of
+from millpond_gateway.mqtt.messages import Mark, Message, check_fits_any_record
 from millpond_gateway.mqtt.own_tables import MemoryTable, WriteOnlyTable
 from millpond_gateway.mqtt.packets import (
     NO_PROPERTIES,
@@ -43,7 +43,7 @@ from millpond_gateway.mqtt.routing.filters import SHARE, is_filter, parse_shared
 from millpond_gateway.mqtt.routing.live import LIVE, LiveForwarder
 from millpond_gateway.mqtt.routing.live import PARTITIONS as LIVE_PARTITIONS
 from millpond_gateway.mqtt.routing.log import MESSAGES, PARTITIONS, Batch, Log, messages_of
-from millpond_gateway.mqtt.routing.order import FORWARDED_MS, partition_of
+from millpond_gateway.mqtt.routing.order import FORWARDED_MS
 from millpond_gateway.mqtt.routing.retained import RETAINED, RetainedMessages
 from millpond_gateway.mqtt.routing.routes import Route, Routes
 from millpond_gateway.mqtt.routing.shares import Share, Shares, stored_filter_bytes
@@ -51,8 +51,9 @@ from millpond_gateway.mqtt.sessions.keeper import SessionKeeper
 from millpond_gateway.mqtt.sessions.outgoing import OutgoingMessage
 from millpond_gateway.mqtt.sessions.stored import HeldSubscription
 from millpond_gateway.mqtt.sessions.table import CLIENT, HUB, SESSIONS, TAKE, Sessions, now_ms
+from millpond_gateway.mqtt.storing import MessageStore
 from millpond_gateway.shared.cluster import Cluster
-from millpond_gateway.shared.tasks import Background, result_of
+from millpond_gateway.shared.tasks import Background
 
 CHECK_SECONDS: Final = 0.5
 CLOSE_SECONDS: Final = 3.0
@@ -96,7 +97,6 @@ class Hub:
         self._routes: Routes[Any] = Routes()
         self._retained = RetainedMessages()
         self._leaving: set[asyncio.Task[None]] = set()
-        self._waiting_for_room = 0
         self._has_others = False
         self._beats = 0
         self._said: bytes = b""
@@ -110,7 +110,6 @@ class Hub:
         """
         client = await self.cluster.client()
         await self._learn_rights(client)
-        self._messages = (await self.cluster.producer()).topic(MESSAGES)
         self._log = Log(client, self._dispatch_batch)
         self._live = LiveForwarder(client, self._own, self._dispatch_live)
         self.catching_up = CatchingUp(self._log, self._routes)
@@ -121,6 +120,14 @@ class Hub:
             table, retained = await self._open_tables(client, stack)
             await self._retained.load(retained)
             self.sessions = Sessions(table, self._peers, self._log, self.publish_will, self._background)
+            self._store = MessageStore(
+                await self.cluster.producer(),
+                log=self._log,
+                retained=self._retained,
+                queues=self.queues,
+                sessions=self.sessions,
+                background=self._background,
+            )
             self._keeper = SessionKeeper(self.sessions, self._peers)
             for key, value in table.items():
                 if key.startswith(HUB):
@@ -376,16 +383,6 @@ class Hub:
         ]
         return self._live.send(message, served) if self._has_others or self._unannounced else None
 
-    async def _store_copies(self, client: Connection, publish: Publish, retained: Message | None) -> None:
-        """Retain a message, and store it in the queues that bind its topic. Neither step waits for the other,
-        or later messages could overtake it.
-        """
-        retaining = None if retained is None else self._start_storing(self._retained.put(retained))
-        if self.queues.is_binding:
-            await self.queues.copy_to_queues(client, publish)
-        if retaining is not None:
-            await result_of(retaining)
-
     def publish(self, client: Connection, publish: Publish) -> Awaitable[object] | None:
         """Store a message, or forward one with QoS 0. Returns what to await before acknowledging it, if
         anything. Pass the result to `answer_of`.
@@ -394,7 +391,7 @@ class Hub:
             return self._refuse(_forbidden(client.login.principal, "write", publish.topic))
         queues = self.queues
         if queues.owns(publish.topic):
-            return self._start_storing(queues.publish(client, publish))
+            return self._store.start_storing(queues.publish(client, publish))
         if publish.retain and not self._may("write", RETAINED):
             return self._refuse(self._may_not_retain())
         if publish.retain or not publish.qos:
@@ -411,39 +408,16 @@ class Hub:
                 client.order.record_forwarded(mark, message.at_ms)
             if not (is_bound or publish.retain):
                 return None
-            return self._start_storing(
-                self._store_copies(client, publish, message if publish.retain else None)
+            return self._store.start_storing(
+                self._store.store_copies(client, publish, message if publish.retain else None)
             )
-        if publish.qos == 2 and client.session.is_persistent:
-            return self._start_storing(self._store_exactly_once(client, publish))
-        if not self._waiting_for_room:
-            with suppress(MillpondError):  # the task below waits for room, or meets the error again
-                delivery = self._messages.send_nowait(publish.payload, **self._record_of(client, publish))
-                return (
-                    self._start_storing(self._finish_storing(client, publish, delivery))
-                    if publish.retain or is_bound
-                    else delivery
-                )
-        self._waiting_for_room += 1
-        return self._start_storing(self._store_when_there_is_room(client, publish))
-
-    def _record_of(self, client: Connection, publish: Publish) -> dict[str, Any]:
-        """Return the key, headers and partition of a message's record in the log."""
-        return {
-            "key": publish.topic.encode(),
-            "headers": headers_of(publish, client.id, client.order.mark_for_log(now_ms())),
-            "partition": partition_of(client.id, len(self._log.ends)),
-        }
+        return self._store.store(client, publish)
 
     def _refuse(self, error: MillpondError) -> Awaitable[object]:
         """Return the outcome of a message that is refused at once. It is answered in its turn."""
         refused: asyncio.Future[object] = self._loop.create_future()
         refused.set_result(error)
         return refused
-
-    def _start_storing(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
-        """Start a task that returns its error instead of raising it."""
-        return self._background.start_for_result(work, "mqtt-store")
 
     def answer_of(self, outcome: object) -> Answer:
         """Return the answer to a PUBLISH, or raise the error that kept it from being stored."""
@@ -452,52 +426,6 @@ class Hub:
         if isinstance(outcome, Ack):
             self._log.record_acknowledged(outcome.partition, outcome.offset)
         return outcome if isinstance(outcome, Answer) else Answer()
-
-    async def _store_when_there_is_room(self, client: Connection, publish: Publish) -> object:
-        """Store a message once the producer's buffer has room. Waiting messages keep their order."""
-        try:
-            delivery = await self._messages.enqueue(publish.payload, **self._record_of(client, publish))
-        finally:
-            self._waiting_for_room -= 1
-        return await self._finish_storing(client, publish, delivery)
-
-    async def _finish_storing(self, client: Connection, publish: Publish, delivery: Awaitable[Ack]) -> Ack:
-        """Wait until a message and its retained and queued copies are stored."""
-        retained = Message.of(publish, client.id, now_ms()) if publish.retain else None
-        await self._store_copies(client, publish, retained)
-        return await delivery
-
-    async def _store_exactly_once(self, client: Connection, publish: Publish) -> object:
-        """Store a message with QoS 2 exactly once, even if this gateway dies before the PUBREC and another
-        one receives the message again. Its idempotency key is first stored with the session. The key begins
-        with the time at which the message first arrived.
-        """
-        async with client.once:
-            received = client.session.received
-            if not publish.is_duplicate or publish.packet_id not in received:
-                # [MQTT-3.3.1-1]: without DUP this is a new message, even if it reuses a packet id.
-                received[publish.packet_id] = f"{now_ms()}-{secrets.token_hex(12)}"
-            name = received[publish.packet_id]
-            await self.sessions.save(client)
-            record = self._record_of(client, publish)
-            try:
-                result = await self._messages.send_many(
-                    [publish.payload],
-                    keys=[record["key"]],
-                    headers=[record["headers"]],
-                    partition=record["partition"],
-                    idempotency_key=name,
-                )
-            except PartialDelivery as error:
-                raise error.failed[0] from error
-        retained = None
-        if publish.retain:
-            message = Message.of(publish, client.id, int(name.partition("-")[0]))
-            latest = self._retained.message_of(publish.topic)
-            if latest is None or latest.at_ms <= message.at_ms:  # otherwise it has been replaced since
-                retained = message
-        await self._store_copies(client, publish, retained)
-        return Ack(MESSAGES, result.partitions[0], result.offsets[0], result.timestamps[0])
 
     async def publish_will(self, will: Message) -> None:
         """Publish the will of a client that has gone. Raises MillpondError."""
@@ -518,14 +446,7 @@ class Hub:
             if will.retain:
                 await self._retained.put(will)
             return
-        if will.retain:  # first, so that whoever has got the will also finds it retained
-            await self._retained.put(will)  # [MQTT-3.1.2-15]
-        await self._messages.send(
-            will.payload,
-            key=will.topic.encode(),
-            headers=headers_of(publish, will.sender, will.after),
-            partition=partition_of(will.sender, len(self._log.ends)),
-        )
+        await self._store.store_will(will, publish)
 
     # --- subscriptions ------------------------------------------------------------------------------------
 
