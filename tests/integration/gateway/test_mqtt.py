@@ -148,6 +148,12 @@ def test_a_later_connection_takes_over_from_an_earlier_one(gateways: tuple[str, 
         each.cut()
 
 
+def test_the_later_connection_wins_however_soon_it_follows(gateways: tuple[str, str], name: str):
+    for number in range(50):
+        with MqttClient(gateways[0], f"{name}{number}") as first, MqttClient(gateways[1], f"{name}{number}"):
+            assert first.expect(Disconnect).reason is ReasonCode.SESSION_TAKEN_OVER
+
+
 def test_another_gateway_goes_on_where_a_lost_one_was(
     cluster: LocalCluster, gateways: tuple[str, str], name: str
 ):

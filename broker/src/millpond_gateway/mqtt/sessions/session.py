@@ -62,7 +62,7 @@ class Session:
         self.id: Final = client_id
         self.writer: Final = Writer(connect)
         self.expiry_s = expiry_of(connect)
-        self.epoch = 0
+        self.epoch = 0.0
         self.owner = ""
         self._is_old_bridge = connect.is_bridge and not self.is_v5
         self.keep_alive_s = connect.keep_alive_s

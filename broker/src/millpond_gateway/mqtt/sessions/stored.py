@@ -48,8 +48,10 @@ class StoredSession:
     """The id of the hub that has the connection; empty if the client is offline."""
     owner: str = ""
     """The principal that has opened the session; empty if the cluster does not require security."""
-    epoch: int = 0
-    """Counts the connections of this client. A later one has taken over from all earlier ones."""
+    epoch: float = 0
+    """Orders the connections of this client, by their time in ms. A later one has taken over from all earlier
+    ones. It has a fraction, since a client can reach two gateways within one millisecond.
+    """
     expiry_s: int = 0
     """For how long the session is kept after the connection has ended."""
     away_since_ms: int = 0

@@ -202,7 +202,7 @@ class Sessions:
                 await self._publish_will(before.will)  # [MQTT-3.1.2-8]: its session has ended
         session = Session(client_id, connect, before if goes_on else None)
         session.owner = owner
-        session.epoch = max(at_ms, 0 if before is None else before.epoch + 1)
+        session.epoch = max(time.time_ns() / 1e6, 0 if before is None else before.epoch + 1)
         if before is not None and goes_on:
             await self._set_replay_offsets(session, before.at)
         holder.session = session
@@ -358,7 +358,7 @@ class Sessions:
         if holder is None or (value is not None and value.startswith(self._own)):
             return
         other = self.stored_session(client_id)
-        if other is not None and other.epoch > holder.session.epoch:
+        if other is not None and (other.epoch, other.hub) > (holder.session.epoch, self._peers.own):
             del self.connected[client_id]  # the session is no longer ours to store
             holder.end_as_taken_over()
         else:  # a hub wrote it that did not know yet that it had lost the client
