@@ -89,3 +89,14 @@ def test_other_values_stay_as_they_are(gateway, client, topic_with):
     found = read(gateway, topic)
     assert found[0]["value"] == [None]
     assert ["decoded" in each for each in found] == [False] * 4
+
+
+def test_a_repeat_writes_nothing_twice_when_a_refused_value_fits_by_now(gateway, client):
+    topic, to = "repeated-json", "/v1/topics/repeated-json/messages"
+    gateway.ok("POST", "/v1/topics", {"name": topic, "partitions": 2, "config": {"schema": "required"}})
+    messages = [{"value": {"a": 2**40}, "partition": 1}, {"value": {"a": 1}, "partition": 0}]
+    for kind in ("int", "long"):
+        client.admin.register_schema(f"{topic}-value", Schema(text=json.dumps(record(a=kind)), kind="AVRO"))
+        answer = gateway.call("POST", to, messages, Idempotency_Key="once")
+    assert answer.json["results"][0]["offset"] == 0
+    assert [each["decoded"] for each in read(gateway, topic)] == [{"a": 1}]

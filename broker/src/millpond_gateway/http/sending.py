@@ -89,19 +89,19 @@ class RequestSender:
         partition keep their order.
         """
         try:
-            if unfit := await self._encode_values():
-                self._record_errors(unfit)
-                fitting = {way: [at for at in indexes if at not in unfit] for way, indexes in ways.items()}
-                ways = {way: indexes for way, indexes in fitting.items() if indexes}
-                later = {at: message for at, message in later.items() if at not in unfit}
+            unfit = await self._encode_values()
             for priority in dict.fromkeys(way.priority for way in ways):
                 if self._could_overtake(ways, priority):
                     await self._choose_partitions(ways, priority)
         except MillpondError as error:
             self._record_errors(dict.fromkeys(range(len(self.results)), error))
             return
+        if unfit:  # empty calls keep their numbers, which are part of the others' idempotency keys
+            self._record_errors(unfit)
+            ways = {way: [at for at in indexes if at not in unfit] for way, indexes in ways.items()}
+            later = {at: message for at, message in later.items() if at not in unfit}
         calls = chain(
-            (self._send(way, indexes, number) for number, (way, indexes) in enumerate(ways.items())),
+            (self._send(way, its, number) for number, (way, its) in enumerate(ways.items()) if its),
             (self._schedule(index, message) for index, message in later.items()),
         )
 
