@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -69,10 +69,15 @@ class JsonConverter:
                     found[index] = known.codec.to_json(value)
         return found
 
-    async def from_json(self, topic: str, values: Sequence[bytes | None]) -> dict[int, bytes | InvalidRecord]:
+    async def from_json(
+        self, topic: str, values: Sequence[bytes | None], *, is_text: Callable[[int], bool] | None = None
+    ) -> dict[int, bytes | InvalidRecord]:
         """Encode JSON with the latest version of the topic's subject, if that is Avro or Protobuf and the
         topic has the setting `schema`. Return, by index, the new value or why there is none. Tombstones and
         values that name a schema are left out. Raises MillpondError if the registry does not answer.
+
+        `is_text` tells by its index whether a value is a text. A schema of strings takes that as it is, even
+        if it looks like JSON.
         """
         connection = self._client.connection
         try:
@@ -91,14 +96,14 @@ class JsonConverter:
             if before is None or before.expires_at < time.monotonic()
             else before
         )
-        found = await _encode(subject, latest.codec, texts)
+        found = await _encode(subject, latest.codec, texts, is_text)
         is_refused = any(isinstance(each, InvalidRecord) for each in found.values())
         if (
             is_refused
             and latest is before
             and (newer := await self._latest(subject, before)).codec is not latest.codec
         ):
-            return await _encode(subject, newer.codec, texts)
+            return await _encode(subject, newer.codec, texts, is_text)
         return found
 
     async def _fetch_by_id(self, schema_id: int, before: _Cached | None) -> _Cached:
@@ -151,7 +156,10 @@ class JsonConverter:
 
 
 async def _encode(
-    subject: str, codec: JsonCodec | None, texts: Sequence[tuple[int, bytes]]
+    subject: str,
+    codec: JsonCodec | None,
+    texts: Sequence[tuple[int, bytes]],
+    is_text: Callable[[int], bool] | None,
 ) -> dict[int, bytes | InvalidRecord]:
     found: dict[int, bytes | InvalidRecord] = {}
     if codec is None or isinstance(codec, JsonSchemaCodec):
@@ -165,7 +173,10 @@ async def _encode(
                 raise ValueError(
                     f"the values before it have more than {ENCODED_BYTES_MAX:,} bytes; send fewer"
                 )
-            found[index] = value = codec.from_json(text)
+            if isinstance(codec, AvroCodec) and is_text is not None and is_text(index):
+                found[index] = value = codec.from_text(text)
+            else:
+                found[index] = value = codec.from_json(text)
             size_bytes += len(value)
         except (ValueError, RecursionError) as error:
             reason = "it is nested too deeply" if isinstance(error, RecursionError) else str(error)

@@ -100,3 +100,14 @@ def test_a_repeat_writes_nothing_twice_when_a_refused_value_fits_by_now(gateway,
         answer = gateway.call("POST", to, messages, Idempotency_Key="once")
     assert answer.json["results"][0]["offset"] == 0
     assert [each["decoded"] for each in read(gateway, topic)] == [{"a": 1}]
+
+
+def test_a_text_that_looks_like_json_stays_that_text(gateway, topic_with):
+    topic = topic_with("AVRO", '["null", "long", "string"]')
+    texts = ['"quoted"', "null", "7", "{name}", '{"a": 1}']
+    for values in (texts, [*texts, 7]):
+        gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": each} for each in values])
+    for value in ("8", 8):
+        gateway.ok("POST", "/produce", {"topic": topic, "value": value})
+    found = gateway.ok("GET", f"/consume?topic={topic}&partition=0&offset=0&count=20")["messages"]
+    assert [each["decoded"] for each in found] == [*texts, *texts, 7, "8", 8]

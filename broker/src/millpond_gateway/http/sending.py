@@ -25,7 +25,7 @@ from millpond.gateways import find_topic
 from millpond_gateway.http.errors import error_object
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Priority
-from millpond_gateway.http.values import CONTENT_TYPE
+from millpond_gateway.http.values import CONTENT_TYPE, JSON
 
 CALLS_MAX: Final = 256
 """How many calls of the SDK one request makes at a time."""
@@ -120,7 +120,11 @@ class RequestSender:
         """Encode JSON for a topic of Avro or Protobuf. Return the errors of the values that do not fit."""
         values, _, headers, _ = self._columns
         unfit: dict[int, MillpondError] = {}
-        for index, value in (await (await self._gateway.converter()).from_json(self._topic, values)).items():
+        converter = await self._gateway.converter()
+        encoded = await converter.from_json(
+            self._topic, values, is_text=lambda at: headers is None or _is_text(headers[at])
+        )
+        for index, value in encoded.items():
             if isinstance(value, MillpondError):
                 unfit[index] = value
                 continue
@@ -261,6 +265,11 @@ class RequestSender:
             self.results[index] = shared[id(reason)]
 
 
+def _is_text(headers: Any) -> bool:
+    """Whether the value with these headers was not given as JSON."""
+    return (CONTENT_TYPE, JSON) not in (headers or ())
+
+
 def _without_content_type(headers: Any) -> Any:
     """Drop the header that described a value before it was encoded."""
     return tuple(pair for pair in headers or () if pair[0] != CONTENT_TYPE) or None
@@ -278,7 +287,8 @@ async def send_one(
     idempotency_key: str | None,
 ) -> Ack:
     """Send one message, and return its acknowledgement. Raises MillpondError."""
-    for encoded in (await (await gateway.converter()).from_json(topic, [value])).values():
+    converter = await gateway.converter()
+    for encoded in (await converter.from_json(topic, [value], is_text=lambda _: _is_text(headers))).values():
         if isinstance(encoded, MillpondError):
             raise encoded
         value, headers = encoded, _without_content_type(headers)

@@ -72,6 +72,13 @@ class AvroCodec:
                 raise
         return self._encode(text.decode())  # texts arrive without their quotes
 
+    def from_text(self, text: bytes) -> bytes:
+        """Return a text as a string or symbol. If the schema takes none, the text is read as JSON."""
+        if self._takes_text:
+            with suppress(ValueError):
+                return self._encode(text.decode())
+        return self.from_json(text)
+
     def _encode(self, value: Any) -> bytes:
         return framed(self._id, writing.encode(self._type, value, json_form.from_json))
 
