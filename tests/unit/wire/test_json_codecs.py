@@ -40,6 +40,9 @@ def logical(name, kind="long"):
         (["null", "bytes", "string"], '{"base64":"/w=="}', b"\2\2\xff"),
         (["null", "bytes", "string"], '"ä"', b"\4\4\xc3\xa4"),
         (["double", "long"], str(2**53 + 1), b"\2" + varint(2**53 + 1)),
+        ([record("Paid", id="int"), record("Refunded", id="int")], '{"Refunded":{"id":1}}', b"\2\2"),
+        ([{"type": "map", "values": record("Paid", id="int")}, "Paid"], '{"Paid":{"id":1}}', b"\2\2"),
+        (["null", record("Paid", id="int")], '{"id":1}', b"\2\2"),
     ],
 )
 def test_a_value_and_its_json(its, text, data):

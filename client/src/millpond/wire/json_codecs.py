@@ -57,7 +57,7 @@ class AvroCodec:
     def __init__(self, schema_id: int, its: Type) -> None:
         self._id = schema_id
         self._type = its
-        self._reader = Reader(its, its, json_form.to_json)
+        self._reader = Reader(its, its, json_form.to_json, names_branches=True)
         branches = its.members if its.kind == "union" else [its]
         self._takes_text = any(each.kind in ("string", "enum") for each in branches)
 

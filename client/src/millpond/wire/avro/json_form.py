@@ -1,6 +1,7 @@
 """Avro values as plain JSON, and back.
 
-A union is its value, a decimal is text, a time is ISO 8601, and bytes are {"base64": "…"}.
+A union is its value, a decimal is text, a time is ISO 8601, and bytes are {"base64": "…"}. Where a union has
+several records or maps, they are named: {"shop.Refund": {…}}.
 """
 
 from __future__ import annotations

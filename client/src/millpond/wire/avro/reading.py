@@ -37,9 +37,15 @@ _Read = Callable[[_Cursor], Any]
 
 
 class Reader:
-    """Reads what was written with one type, as another type describes it."""
+    """Reads what was written with one type, as another type describes it.
 
-    def __init__(self, writer: Type, reader: Type, converter: Converter) -> None:
+    With `names_branches`, a record or map in a union of several becomes {"its name": value}.
+    """
+
+    def __init__(
+        self, writer: Type, reader: Type, converter: Converter, *, names_branches: bool = False
+    ) -> None:
+        self._names_branches = names_branches
         self._converter = converter
         self._compiled: dict[tuple[Type, Type], _Read] = {}
         self._read = self._compile(writer, reader)
@@ -57,7 +63,7 @@ class Reader:
 
     def _compile(self, writer: Type, reader: Type) -> _Read:
         if writer.kind == "union":
-            return _union(writer, [self._compile(each, reader) for each in writer.members])
+            return _union(writer, [self._branch(writer, each, reader) for each in writer.members])
         if (found := matching_type(reader, writer)) is None:
             return partial(_fail, mismatch(reader, writer))
         if writer.members:
@@ -67,6 +73,12 @@ class Reader:
             make = {"record": self._record, "enum": _enum}.get(writer.kind, self._simple)
             self._compiled[writer, found] = make(writer, found)
         return self._compiled[writer, found]
+
+    def _branch(self, union: Type, branch: Type, reader: Type) -> _Read:
+        read = self._compile(branch, reader)
+        if self._names_branches and union.has_several_objects and branch.kind in ("record", "map"):
+            return lambda cursor: {branch.name or branch.kind: read(cursor)}
+        return read
 
     def _simple(self, writer: Type, reader: Type) -> _Read:
         if writer.size != reader.size:

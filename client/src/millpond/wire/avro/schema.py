@@ -81,6 +81,11 @@ class Type:
         return self.name.rpartition(".")[2]
 
     @cached_property
+    def has_several_objects(self) -> bool:
+        """Whether it is a union of several records or maps, which plain JSON may not tell apart."""
+        return sum(each.kind in ("record", "map") for each in self.members) > 1
+
+    @cached_property
     def branches(self) -> dict[tuple[str, str], Type]:
         """A union's branches by kind and by full name or alias. A short name is there after a dot."""
         found = {(each.kind, f".{each.short_name}"): each for each in reversed(self.members)}

@@ -139,9 +139,8 @@ class _Writer:
             attempts.sort(key=lambda attempt: _LOSSY.get(attempt[1].kind, 0))
             if isinstance(value, dict) and len(value) == 1:  # Avro's own JSON names the branch: {"int": 7}
                 ((name, inner),) = value.items()
-                attempts += [
-                    (at, each, inner) for at, each, _ in attempts if name == (each.name or each.kind)
-                ]
+                named = [(at, each, inner) for at, each, _ in attempts if name == (each.name or each.kind)]
+                attempts = named + attempts if its.has_several_objects else attempts + named
         start, errors = len(self.output), []
         for index, branch, item in attempts:
             try:
