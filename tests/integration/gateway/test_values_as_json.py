@@ -111,3 +111,21 @@ def test_a_text_that_looks_like_json_stays_that_text(gateway, topic_with):
         gateway.ok("POST", "/produce", {"topic": topic, "value": value})
     found = gateway.ok("GET", f"/consume?topic={topic}&partition=0&offset=0&count=20")["messages"]
     assert [each["decoded"] for each in found] == [*texts, *texts, 7, "8", 8]
+
+
+def test_json_that_protobuf_would_take_for_another_value_is_refused(gateway, topic_with):
+    fields = "bytes data = 1; repeated Kind kinds = 2; int32 order_id = 3;"
+    fields += " map<string, double> rates = 4; M next = 5;"
+    topic = topic_with(
+        "PROTOBUF", f'syntax = "proto3"; enum Kind {{ A = 0; B = 1; }} message M {{ {fields} }}'
+    )
+    for value, words in (
+        ({"next": {"data": "hello, world!!"}}, "base64"),
+        ({"kinds": [1.5]}, "kinds: 1.5"),
+        ({"order_id": 1, "orderId": 2}, "twice"),
+        ({"rates": {"a": True}}, "rates: true"),
+    ):
+        assert words in gateway.call("POST", "/produce", {"topic": topic, "value": value}).error["message"]
+    fitting = {"next": {"data": "/w=="}, "kinds": ["B"], "order_id": 1, "rates": {"a": 1.5}}
+    gateway.ok("POST", "/produce", {"topic": topic, "value": fitting})
+    assert [each["decoded"] for each in read(gateway, topic)] == [fitting]

@@ -84,6 +84,8 @@ def test_other_forms_are_taken_too(its, text, data):
             "a/skew: record Line has no such",
         ),
         ({"type": "array", "items": record("Line", sku="string")}, "[{}]", "a/0/sku: the field is missing"),
+        (logical("timestamp-micros"), '"2026-12-27T09:00:00.123456789Z"', "no fractions of a microsecond"),
+        ("int", '1, "a": 2', "'a' is given twice"),
         ("int", "", "it is not JSON"),
     ],
 )

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from decimal import Decimal
 from typing import Any, Final, NoReturn, Protocol
 
 from google.protobuf import json_format
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.message import Error as ProtobufError
 
@@ -27,6 +30,7 @@ JSON_BYTES_PER_BYTE: Final = 64
 TYPE_KEY: Final = "@type"
 """Names a Protobuf message other than the first of its schema."""
 
+_BASE64: Final = re.compile(r"[A-Za-z0-9+/_-]*={0,2}")
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False)
 
 
@@ -44,7 +48,7 @@ class JsonSchemaCodec:
     """Values of a JSON Schema are JSON already, with or without an id."""
 
     def to_json(self, value: bytes) -> bytes:
-        _parse(value[HEAD_BYTES:], float)
+        _parse(value[HEAD_BYTES:], float, None)
         return b" ".join(value[HEAD_BYTES:].splitlines())
 
     def from_json(self, text: bytes) -> bytes:
@@ -110,6 +114,7 @@ class ProtobufCodec:
         if not isinstance(found := _parse(text, float), dict):
             raise ValueError("it is not a JSON object")  # noqa: TRY004 - of the input
         position = self._position_of(str(found.pop(TYPE_KEY))) if TYPE_KEY in found else (0,)
+        _check_message(self._classes.at(position).DESCRIPTOR, found)
         try:
             message = json_format.ParseDict(
                 found, self._classes.at(position)(), descriptor_pool=self._classes.pool
@@ -129,9 +134,46 @@ def _refuse_constant(name: str) -> NoReturn:
     raise ValueError(f"{name} is not a number")
 
 
-def _parse(text: bytes, fraction: type) -> Any:
+def _object_of(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    if len(found := dict(pairs)) < len(pairs):
+        name, _ = Counter(name for name, _ in pairs).most_common(1)[0]
+        raise ValueError(f"{name[:100]!r} is given twice")
+    return found
+
+
+def _check_message(its: Descriptor, found: Any) -> None:
+    """Raise ValueError for JSON that Protobuf's parser would take for another value."""
+    if not isinstance(found, dict) or its.file.package == "google.protobuf":  # those have forms of their own
+        return
+    for field in its.fields:
+        given = [found[name] for name in {field.name, field.json_name} if name in found]
+        if len(given) > 1:
+            raise ValueError(f"{field.name} is given twice, also as {field.json_name}")
+        for value in given:
+            is_map = field.message_type is not None and field.message_type.GetOptions().map_entry
+            if is_map and isinstance(value, dict):
+                _check_items(field.name, field.message_type.fields_by_name["value"], value.values())
+            else:
+                _check_items(field.name, field, value if isinstance(value, list) else [value])
+
+
+def _check_items(name: str, field: FieldDescriptor, items: Iterable[Any]) -> None:
+    for item in items:
+        if field.message_type is not None:
+            _check_message(field.message_type, item)
+        elif field.type == field.TYPE_BYTES and isinstance(item, str) and not _BASE64.fullmatch(item):
+            raise ValueError(f"{name}: bytes are written in base64")
+        elif (isinstance(item, bool) and field.type != field.TYPE_BOOL) or (
+            field.type == field.TYPE_ENUM and isinstance(item, float) and not item.is_integer()
+        ):
+            raise ValueError(f"{name}: {json.dumps(item)} is not a value of its type")
+
+
+def _parse(text: bytes, fraction: type, object_of: Callable[[Any], Any] | None = _object_of) -> Any:
     try:
-        return json.loads(text.decode(), parse_float=fraction, parse_constant=_refuse_constant)
+        return json.loads(
+            text.decode(), parse_float=fraction, parse_constant=_refuse_constant, object_pairs_hook=object_of
+        )
     except (ValueError, ArithmeticError) as error:
         raise ValueError(f"it is not JSON: {error}") from None
 

@@ -7,6 +7,7 @@ several records or maps, they are named: {"shop.Refund": {…}}.
 from __future__ import annotations
 
 import math
+import re
 from base64 import b64decode, b64encode
 from collections.abc import Callable
 from datetime import UTC, date, datetime, time, timedelta
@@ -27,6 +28,8 @@ _UNITS: Final = {
     "micros": timedelta(microseconds=1),
 }
 """By the last word of a logical type. Nanoseconds stay numbers, since `datetime` would lose digits."""
+_BELOW_MICROSECONDS: Final = re.compile(r"[.,]\d{6}0*[1-9]")
+"""Digits that `fromisoformat` would drop."""
 _NOT_FINITE: Final = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
 
 
@@ -130,6 +133,6 @@ def _time_number(name: str, unit: timedelta, text: str) -> int:
     if (needs_zone := name.startswith("timestamp-")) != (moment.tzinfo is not None):
         raise Mismatch(f"a {name} {'needs a time zone, such as Z' if needs_zone else 'has no time zone'}")
     number, rest = divmod((moment if needs_zone else moment.replace(tzinfo=UTC)) - _EPOCH, unit)
-    if rest:
-        raise Mismatch(f"a {name} has no fractions of a millisecond")
+    if rest or _BELOW_MICROSECONDS.search(text):
+        raise Mismatch(f"a {name} has no fractions of a {'milli' if 'millis' in name else 'micro'}second")
     return number
