@@ -288,7 +288,8 @@ async def send_one(
 ) -> Ack:
     """Send one message, and return its acknowledgement. Raises MillpondError."""
     converter = await gateway.converter()
-    for encoded in (await converter.from_json(topic, [value], is_text=lambda _: _is_text(headers))).values():
+    is_text = _is_text(headers)
+    for encoded in (await converter.from_json(topic, [value], is_text=lambda _: is_text)).values():
         if isinstance(encoded, MillpondError):
             raise encoded
         value, headers = encoded, _without_content_type(headers)

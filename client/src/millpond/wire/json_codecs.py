@@ -150,9 +150,9 @@ def _check_message(its: Descriptor, found: Any) -> None:
         if len(given) > 1:
             raise ValueError(f"{field.name} is given twice, also as {field.json_name}")
         for value in given:
-            is_map = field.message_type is not None and field.message_type.GetOptions().map_entry
-            if is_map and isinstance(value, dict):
-                _check_items(field.name, field.message_type.fields_by_name["value"], value.values())
+            entry = field.message_type
+            if entry is not None and entry.GetOptions().map_entry and isinstance(value, dict):
+                _check_items(field.name, entry.fields_by_name["value"], value.values())
             else:
                 _check_items(field.name, field, value if isinstance(value, list) else [value])
 
