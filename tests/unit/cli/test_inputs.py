@@ -207,10 +207,28 @@ def test_a_long_sheet_is_read_in_pieces_and_tells_what_it_left_out():
         ("a,b\n1,2\n1,2,3\n", "3 cells in line 3"),
         ('a,b\n1,2\n3,"open\n', "quote is not closed in the row that begins in line 3"),
         ("a,a\n1,2\n", "has 'a' 2 times"),
+        ("1,Ann\n2,Bob\n", "begins with '1'; put a row of names above it"),
+        ("price\n1,5\n2,5\n3,5\n4,5\n", "2 cells in line 2"),
+        ("id,name\n1,a,b,c,d\n2,e,f,g,h\n", "5 cells in line 2"),
     ],
 )
 def test_a_row_that_does_not_fit_ends_the_input(text, reason):
     assert reason in read(text.encode(), "csv").wrong
+
+
+@pytest.mark.parametrize(
+    ("text", "firsts", "notice"),
+    [
+        ("id,name\n1,a\n\ufeffid,name\n2,b\n", ["1", "2"], "line 3 repeats the header"),
+        ("id,name,price\n1,a,5\n2,b", ["1", "2"], "line 3 is the first with fewer cells"),
+        ("Ann,19.99\nBob,5\n", ["Bob"], "'Ann, 19.99' was taken for the header"),
+        ("id,name,,,\n1,a,x,y,z\n2,b,x,y,z\n", ["1", "2"], ""),
+    ],
+)
+def test_no_row_is_left_out_or_filled_in_silently(text, firsts, notice):
+    records = read(text.encode(), "csv")
+    assert [next(iter(json.loads(each).values())) for each in records.found] == firsts
+    assert notice in (records.notice or "")
 
 
 def test_elements_of_an_array_are_values_with_their_numbers_as_written():

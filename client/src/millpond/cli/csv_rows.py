@@ -18,6 +18,8 @@ SAMPLE_LINES: Final = 50
 """The delimiter and the header are chosen once this many lines have been read."""
 _STATED_DELIMITER: Final = re.compile(r'"?sep=(.)"?\n')
 """A first line by which Excel is told the delimiter."""
+_NUMBER: Final = re.compile(r"[-+]?\d[\d.,:/ TZ+-]*")
+"""Dates and times count too."""
 _NAME: Final = re.compile(r"[^\W\d][\w .()/%-]{0,40}")
 
 
@@ -38,8 +40,9 @@ class CsvRows:
         self.wrong: str | None = None
         """Why the next row cannot be read."""
         self.notice: str | None = None
-        """Which rows above the header were left out."""
+        """Which rows were left out, or were read in a way that the user may not expect."""
         csv.field_size_limit(row_bytes_max)
+        self._notes: dict[str, str] = {}
         self._row_bytes_max = row_bytes_max
         self._utf8 = codecs.getincrementaldecoder("utf-8")()
         self._text = ""
@@ -76,7 +79,14 @@ class CsvRows:
                 self._take_header(cells)
             elif any(cells[len(self._names) :]):
                 self.wrong = f"has {len(cells)} cells in line {line:,}, and the header has {len(self._names)}"
+            elif len(cells) > 1 and _names_of(cells) == self._names:  # as in files that were joined
+                self._note("header", f"line {line:,} repeats the header, and such lines were not sent")
             else:
+                if len(cells) < len(self._names):
+                    self._note(
+                        "short",
+                        f"line {line:,} is the first with fewer cells than the header; they were left empty",
+                    )
                 row = dict(zip_longest(self._names, cells[: len(self._names)], fillvalue=""))
                 found.append(json.dumps(row, ensure_ascii=False, separators=(",", ":")).encode())
             if self.wrong is not None:
@@ -91,13 +101,26 @@ class CsvRows:
         self._titles = _count_title_rows(rows)
         if self._titles:
             header = ", ".join(rows[self._titles])
-            self.notice = f"the header is {header!r}; the text above it, from {rows[0][0]!r} on, was not sent"
+            self._note(
+                "title", f"the header is {header!r}; the text above it, from {rows[0][0]!r} on, was not sent"
+            )
+
+    def _note(self, kind: str, text: str) -> None:
+        """Add the first text of each kind to the notice."""
+        self._notes.setdefault(kind, text)
+        self.notice = "; ".join(self._notes.values())
 
     def _take_header(self, cells: list[str]) -> None:
-        self._names = [name.strip() or f"column {number}" for number, name in enumerate(cells, 1)]
+        self._names = _names_of(cells)
         name, count = Counter(self._names).most_common(1)[0]
         if count > 1:
             self.wrong = f"cannot be read: the header has {name!r} {count} times, or the file has no header"
+        elif _NUMBER.fullmatch(self._names[0]):
+            self.wrong = (
+                f"cannot be read: the file begins with {self._names[0]!r}; put a row of names above it"
+            )
+        elif any(_NUMBER.fullmatch(name) for name in self._names):
+            self._note("numbers", f"the row {', '.join(cells)!r} was taken for the header, and was not sent")
 
     def _take_rows(self, *, is_end: bool) -> Iterator[tuple[int, list[str]]]:
         """Yield the complete rows that are not blank, each with the number of its first line."""
@@ -117,6 +140,10 @@ class CsvRows:
                     f"is not CSV: {reason} in the row that begins in line {self._lines + taken + 1:,}"
                 )
         self._text, self._lines = "".join(lines[taken:]) + unfinished, self._lines + taken
+
+
+def _names_of(cells: list[str]) -> list[str]:
+    return [name.lstrip("\ufeff").strip() or f"column {number}" for number, name in enumerate(cells, 1)]
 
 
 def _sample_rows(text: str, delimiter: str) -> list[list[str]]:
@@ -147,4 +174,5 @@ def _count_title_rows(rows: list[list[str]]) -> int:
     width = max(filled, default=0)
     if sum(len(row) > 1 for row in rows) * 2 < min(len(rows), 4):  # one column, with a stray delimiter
         return 0
-    return next((at for at, row in enumerate(rows) if filled[at] * 2 > width or not row[0].strip()), 0)
+    count = next((at for at, row in enumerate(rows) if filled[at] * 2 > width or not row[0].strip()), 0)
+    return 0 if count and _NUMBER.fullmatch(rows[count][0].strip()) else count  # data under a narrow header
