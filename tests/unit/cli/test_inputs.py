@@ -258,3 +258,11 @@ def test_an_input_that_is_read_as_lines_says_what_it_looks_like(text, form):
     records = Input("lines", is_chosen=False)
     assert records.feed(text.encode()) + records.feed(b"")
     assert (records.notice and records.notice.partition("--input ")[2].split()[0]) == form
+
+
+@pytest.mark.parametrize("size", [None, 1])
+def test_json_lines_of_arrays_are_not_taken_apart(size):
+    assert found(b"[1,2]\n[3,4]\n", "json-values", size) == [b"[1,2]", b"[3,4]"]
+    assert (
+        found(b"[1,2]\n\n", "json-values", size) == found(b"[1,\n2]\n", "json-values", size) == [b"1", b"2"]
+    )

@@ -133,6 +133,8 @@ class Input:
             is_in_a_character = is_wide and len(start) % 4 > 0
             if is_in_a_character or not _has_line_or_array(start):
                 return len(start) <= RECORD_BYTES_MAX
+            if self._form == "json-values" and _may_be_lines_of_arrays(start):
+                return len(start) <= _SAMPLE_BYTES
         return any(len(start) < len(mark) and mark.startswith(start) for mark in _BEGINNINGS)
 
     def _detect_format(self, start: bytes) -> bytes:
@@ -161,7 +163,8 @@ class Input:
         if encoding != "utf-8" or self._form in ("text", "csv"):
             self._decoder = _Decoder(encoding)
         if self._form in JSON_FORMS:
-            if _is_array_or_multiline_json(start.decode(encoding, "replace")):
+            text = start.decode(encoding, "replace")
+            if _is_array_or_multiline_json(text) and not (self._form == "json-values" and _has_lines(text)):
                 self._splitter = JsonValues(RECORD_BYTES_MAX)
         elif has_mark or self._form in ("text", "csv"):
             self._newlines = _NewlineConverter()
@@ -218,6 +221,21 @@ def _has_line_or_array(start: bytes) -> bool:
     """Whether the text has a complete line that is not blank, or an array."""
     text = start.lstrip(b" \t\r\n\0\xef\xbb\xbf\xff\xfe")
     return text.startswith(b"[") or b"\n" in text
+
+
+def _may_be_lines_of_arrays(start: bytes) -> bool:
+    """Whether the text begins with an array, and has nothing after its first line yet."""
+    text = start.strip(b" \t\r\n\0\xef\xbb\xbf\xff\xfe")
+    return text.startswith(b"[") and b"\n" not in text
+
+
+def _has_lines(text: str) -> bool:
+    """Whether the first line is a whole JSON value, and more follows."""
+    line, newline, _ = text.strip().partition("\n")
+    try:
+        return bool(newline) and json.loads(line) is not None
+    except (ValueError, RecursionError):
+        return False
 
 
 def _is_array_or_multiline_json(text: str) -> bool:
