@@ -15,7 +15,7 @@ from millpond.errors import InternalError
 from millpond.testing import LocalCluster
 from millpond_gateway.mqtt.packets import Properties, Publish, ReasonCode, Subscription
 from millpond_gateway.mqtt.queue_port import Answer, Delivery, Gone, Unavailable
-from millpond_gateway.mqtt.queues import WorkQueues, reports, subscribers
+from millpond_gateway.mqtt.queues import WorkQueues, reports, subscriber, subscribers
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.credential import ANONYMOUS
 from tests.support.waiting import until
@@ -564,3 +564,37 @@ async def test_metrics_count_deliveries_their_latency_and_dead_letters_by_reason
         'millpond_queue_deaths_total{*,reason="lost"} 0',
     } <= set(text.splitlines())
     await worker.leave()
+
+
+async def test_one_slow_job_does_not_make_a_worker_of_version_3_repeat_the_others(queues, queue, connection):
+    admin, worker = Device(queues, "admin"), Device(queues, "slow-1", is_v5=False)
+    settings = {"name": queue, "partitions": 1, "lease": 1, "order": "none"}
+    await admin.ok("$admin/queue/create", json.dumps(settings))
+    for payload in "abc":
+        await admin.ok(f"$queue/{queue}", payload)
+    await worker.subscribe(f"$queue/{queue}")
+    first = [await worker.next() for _ in range(3)]
+    assert (await worker.next()).publish.payload == b"a"
+    assert await worker.is_quiet()
+    for delivery in first:
+        delivery.acknowledged(ReasonCode.SUCCESS)
+    await worker.leave()
+
+    async def is_done():
+        found = await (await connection.client()).admin.describe_queue(queue.replace("/", "--"), "slow")
+        return (found.ready, found.leased, found.waiting, found.dead) == (0, 0, 0, 0)
+
+    await until(is_done)
+
+
+async def test_a_silent_worker_does_not_keep_a_dead_letter_for_ever(queues, queue, monkeypatch):
+    worker, silent = Device(queues, "mailer-1"), Device(queues, "clerk-1")
+    await worker.ok("$admin/queue/create", json.dumps({"name": queue, "partitions": 1}))
+    await worker.ok(f"$queue/{queue}", b"job")
+    await worker.subscribe(f"$queue/{queue}")
+    await worker.ok(f"$queue/{queue}/$reject", message_id=told(await worker.next())["message-id"])
+    monkeypatch.setattr(subscriber, "LIMIT_SECONDS", 0.1)
+    await silent.subscribe(f"$queue/dlq/{queue}")
+    assert [told(await silent.next())["attempt"] for _ in range(2)] == ["1", "2"]
+    await worker.leave()
+    await silent.leave()

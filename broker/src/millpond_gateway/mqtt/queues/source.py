@@ -50,7 +50,7 @@ class Source:
         self.users = 0
         """The number of subscriptions. The worker closes when the last one ends."""
         self.lease_s = math.inf
-        """The queue's lease, as `read_lease` has last found it."""
+        """The queue's lease, as `read_lease` has last found it. Infinite if unknown, or for dead letters."""
         self._lease_read_at = -math.inf
 
     async def open(self) -> None:

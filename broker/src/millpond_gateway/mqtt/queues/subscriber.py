@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import takewhile
@@ -62,7 +63,7 @@ class Job:
         if reason.is_failure:
             self._subscriber.settle(self._message, Verb.NACK, reason=f"the client answered {reason.name}")
         elif self._subscriber.terms.settles_by_puback:
-            self._subscriber.settle(self._message, Verb.ACK)
+            self._subscriber.on_puback(self._message)
 
 
 class Subscriber:
@@ -89,6 +90,8 @@ class Subscriber:
         """The messages whose outcome is not durable yet."""
         self._settled: dict[str, Verb] = {}
         """The latest messages that the client has settled by id."""
+        self._unanswered: set[str] = set()
+        """The ids that a PUBACK is still to settle. If the lease releases them, they are not resent."""
         self._has_room = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._settled_at = self._loop.time()
@@ -122,8 +125,10 @@ class Subscriber:
                 self._report_if_idle()
 
     async def _deliver(self, message: Message[Any, Any]) -> None:
-        if message.outcome is not None:
+        if message.outcome is not None or message.id in self._unanswered:
             return
+        if self.terms.settles_by_puback:
+            self._unanswered.add(message.id)
         try:
             await self.client.deliver(Job(self, message, self._publish_of(message)))
         except TooLarge:
@@ -146,10 +151,16 @@ class Subscriber:
 
     # --- outcomes -------------------------------------------------------------------------------------
 
+    def on_puback(self, message: Message[Any, Any]) -> None:
+        """Ack a message. If it has come back to this client since, ack that attempt: the work is done."""
+        held = self._held.get(message.id)
+        self.settle(message if held is None else held[0], Verb.ACK)
+
     async def settle_by_id(self, message_id: str, verb: Verb, delay: float | None, reason: str) -> bool:
         """Settle a message by its id, and wait until that is durable. Returns False if the client does not
         hold the message, or it has another outcome already.
         """
+        self._settled_at = self._loop.time()
         held = self._held.get(message_id)
         message = self._settling.get(message_id) if held is None else held[0]
         if message is None:
@@ -176,6 +187,9 @@ class Subscriber:
             settlement = message.nack(delay, reason)
         else:
             settlement = message.reject(reason)
+        self._unanswered.discard(message.id)
+        if verb is Verb.ACK:  # even a late one shows that the client works
+            self._settled_at = self._loop.time()
         held = self._held.get(message.id)
         if held is not None and held[0] is message:
             del self._held[message.id]
@@ -194,7 +208,7 @@ class Subscriber:
         """Take back messages that the client has held beyond its time limit, or in silence for the lease."""
         if self.silent_seconds(now) >= (lease_s := self.source.lease_s):
             self.release_held(f"client {self.client.id} has settled nothing for the lease of {lease_s:g} s")
-        limit_s = self.terms.limit_s or max(LIMIT_SECONDS, lease_s)
+        limit_s = self.terms.limit_s or max(LIMIT_SECONDS, lease_s if math.isfinite(lease_s) else 0)
         for message, _ in list(takewhile(lambda held: held[1] <= now - limit_s, self._held.values())):
             reason = f"client {self.client.id} has not settled it for {limit_s:g} s"
             self.settle(message, Verb.NACK, reason=reason)
@@ -223,6 +237,7 @@ class Subscriber:
                 message.release()
             else:
                 message.nack(0.0, failure)
+                self._unanswered.discard(message.id)
                 failure = None
         self._has_room.set()
         self._report_if_idle()
