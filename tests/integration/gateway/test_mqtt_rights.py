@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from contextlib import ExitStack
 
@@ -145,6 +146,27 @@ def test_a_worker_may_settle_jobs_but_not_send_any(address, admin, name):
         (job,) = worker.messages(1)
         done = Properties(user_properties=(("message-id", job.properties.user_property("message-id")),))
         assert worker.publish("$queue/jobs/$ack", b"", properties=done) == 0
+
+
+def test_settings_of_a_queue_reach_only_the_topics_that_their_sender_may_use(address, admin, name):
+    user, queue = device(admin, name), f"jobs/{name}"
+    admin.add_rule(name, "write", "mqtt:$admin/#")
+    admin.add_rule(name, "write", f"mqtt:$queue/{queue}/failed")
+
+    def settings(**more) -> bytes:
+        return json.dumps({"name": queue, "partitions": 1} | more).encode()
+
+    forbidden = [
+        settings(binds=[f"down/{name}", "down/+"]),
+        settings(dlq_config={"topic": "$queue/jobs/pay"}),
+    ]
+    with MqttClient(address, user=user) as client:
+        for topic in ("$admin/queue/create", f"$admin/queue/{queue}/config"):
+            assert [client.publish(topic, each) for each in forbidden] == [REFUSED] * 2
+            assert client.publish(topic, b"[" * 100_000) is ReasonCode.PAYLOAD_FORMAT_INVALID
+            for letters in (f"$queue/dlq/{queue}", f"$queue/{queue}/failed"):
+                assert client.publish(topic, settings(binds=[f"down/{name}"], dead_letter_topic=letters)) == 0
+    assert answer_to(address, user=user, will=Will("$admin/queue/create", forbidden[0])) is REFUSED
 
 
 def test_there_can_be_more_devices_than_connections_to_the_cluster(address, admin, service, name):

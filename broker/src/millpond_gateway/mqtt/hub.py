@@ -20,6 +20,7 @@ from typing import Any, Final
 import millpond
 from millpond import Ack
 from millpond.errors import BrokerNotReady, Forbidden, MillpondError, RecordTooLarge
+from millpond.gateways import Login
 from millpond_gateway.mqtt.connection import Connection
 from millpond_gateway.mqtt.errors import answer_for_error
 from millpond_gateway.mqtt.logins import Logins
@@ -387,8 +388,8 @@ class Hub:
         """Store a message, or forward one with QoS 0. Returns what to await before acknowledging it, if
         anything. Pass the result to `answer_of`.
         """
-        if not may_publish(client.login, publish.topic):
-            return self._refuse(_forbidden(client.login.principal, "write", publish.topic))
+        if (refusal := self._refusal_to_publish(client.login, publish.topic, publish.payload)) is not None:
+            return self._refuse(refusal)
         queues = self.queues
         if queues.owns(publish.topic):
             return self._store.start_storing(queues.publish(client, publish))
@@ -412,6 +413,17 @@ class Hub:
                 self._store.store_copies(client, publish, message if publish.retain else None)
             )
         return self._store.store(client, publish)
+
+    def _refusal_to_publish(self, login: Login, topic: str, payload: bytes) -> Forbidden | None:
+        """Return the refusal for a message that a login does not allow, or None."""
+        if login.is_unrestricted:
+            return None
+        if not may_publish(login, topic):
+            return _forbidden(login.principal, "write", topic)
+        for operation, named in self.queues.rights_for_settings(topic, payload):
+            if not (may_subscribe if operation == "read" else may_publish)(login, named):
+                return _forbidden(login.principal, operation, named)
+        return None
 
     def _refuse(self, error: MillpondError) -> Awaitable[object]:
         """Return the outcome of a message that is refused at once. It is answered in its turn."""
@@ -457,8 +469,9 @@ class Hub:
         login = self._login if client.login is UNRESTRICTED else client.login
         if (will := connect.will) is not None:
             is_for_cluster_to_check = client.login is UNRESTRICTED and self.queues.owns(will.topic)
-            if not (is_for_cluster_to_check or may_publish(login, will.topic)):
-                raise _forbidden(login.principal, "write", will.topic)
+            refusal = self._refusal_to_publish(login, will.topic, will.payload)
+            if refusal is not None and not is_for_cluster_to_check:
+                raise refusal
             if will.retain and not self._may("write", RETAINED):
                 raise self._may_not_retain()
         owner = "" if login.is_unrestricted else login.principal

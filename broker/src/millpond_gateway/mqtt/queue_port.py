@@ -93,6 +93,12 @@ class Queues(Protocol):
         """Whether queues serve this topic or filter, including `$share/GROUP/$queue/…`."""
         ...
 
+    def rights_for_settings(self, topic: str, payload: bytes) -> list[tuple[str, str]]:
+        """Return the further rights that a message needs if it has settings of a queue: pairs of "read" or
+        "write", and a filter or topic.
+        """
+        ...
+
     async def publish(self, client: Client, publish: Publish) -> Answer:
         """Handle a PUBLISH to a topic that queues own. PUBACK or PUBREC follow with the reason when this
         returns, so the message must be durable by then. A message with QoS 2 is passed on once, however often

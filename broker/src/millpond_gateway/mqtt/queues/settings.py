@@ -111,7 +111,10 @@ DEFAULTS: Final = Settings()
 
 def parse_changes(payload: bytes) -> dict[str, Any]:
     """Decode the JSON object of settings in a payload. Raises ValueError."""
-    found = msgspec.json.decode(payload)
+    try:
+        found = msgspec.json.decode(payload)
+    except RecursionError:
+        raise ValueError("the payload is nested too deeply") from None
     if not isinstance(found, dict):
         raise ValueError("the payload has to be a JSON object")  # noqa: TRY004 - the sender's mistake, not ours
     return found

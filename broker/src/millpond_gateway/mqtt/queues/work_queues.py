@@ -17,14 +17,17 @@ from millpond_gateway.mqtt.queues.catalog import Catalog
 from millpond_gateway.mqtt.queues.making import QueueAdmin
 from millpond_gateway.mqtt.queues.messages import DELAY, GROUP_ID, MESSAGE_ID, BadProperty, parse_seconds
 from millpond_gateway.mqtt.queues.names import (
+    ADMIN,
     Address,
     BadName,
     Verb,
     is_queue_address,
     parse_address,
+    parse_queue_name,
     topic_of,
 )
-from millpond_gateway.mqtt.queues.settings import parse_changes
+from millpond_gateway.mqtt.queues.nested import flattened
+from millpond_gateway.mqtt.queues.settings import DEFAULTS, parse_changes
 from millpond_gateway.mqtt.queues.storing import QueueWriter
 from millpond_gateway.mqtt.queues.subscribers import CREDIT_MAX, Subscribers
 from millpond_gateway.shared.cluster import Cluster
@@ -84,6 +87,20 @@ class WorkQueues:
 
     def owns(self, topic: str) -> bool:
         return is_queue_address(topic)
+
+    def rights_for_settings(self, topic: str, payload: bytes) -> list[tuple[str, str]]:
+        if not topic.startswith(ADMIN):
+            return []
+        try:
+            changes = flattened(parse_changes(payload), DEFAULTS)
+            queue = parse_address(topic).queue or parse_queue_name(str(changes.get("name")))
+        except ValueError:  # `publish` refuses it with the reason
+            return []
+        binds, letters = changes.get("binds"), changes.get("dead_letter_topic")
+        rights = [("read", str(each)) for each in binds] if isinstance(binds, list) else []
+        if letters not in (None, Address(Verb.MESSAGES, queue, is_dead=True).mqtt_topic):
+            rights.append(("write", str(letters)))
+        return rights
 
     async def publish(self, client: Client, publish: Publish) -> Answer:
         try:
