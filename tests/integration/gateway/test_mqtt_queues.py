@@ -598,3 +598,12 @@ async def test_a_silent_worker_does_not_keep_a_dead_letter_for_ever(queues, queu
     assert [told(await silent.next())["attempt"] for _ in range(2)] == ["1", "2"]
     await worker.leave()
     await silent.leave()
+
+
+async def test_a_number_of_retries_is_stored_as_the_list_that_earlier_gateways_need(
+    queues, queue, connection
+):
+    settings = {"name": queue, "partitions": 1, "retry_policy": {"max_retries": 2, "initial_backoff": "1s"}}
+    await Device(queues, "admin").ok("$admin/queue/create", json.dumps(settings))
+    async with (await connection.client()).table("mqtt.queues") as table:
+        assert json.loads(table[queue.replace("/", "--").encode()])["retries"] == [1, 2]

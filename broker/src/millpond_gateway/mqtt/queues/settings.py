@@ -125,6 +125,11 @@ def with_changes(settings: Settings, changes: Mapping[str, Any]) -> Settings:
     setting.
     """
     made = msgspec.convert({**msgspec.to_builtins(settings), **changes}, Settings)
+    count = made.retries
+    if not isinstance(count, int) and changes.get("backoff") and "retries" not in changes:
+        count = len(count)
+    if isinstance(count, int):  # gateways of earlier versions can only read a list
+        made = msgspec.structs.replace(made, retries=tuple((made.backoff or Backoff()).delays(count)))
     if made.webhook is not None and made.webhook_secret is None:
         made = msgspec.structs.replace(made, webhook_secret=new_webhook_secret())
     letters = made.dead_letter_topic
