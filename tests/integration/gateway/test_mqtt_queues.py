@@ -607,3 +607,14 @@ async def test_a_number_of_retries_is_stored_as_the_list_that_earlier_gateways_n
     await Device(queues, "admin").ok("$admin/queue/create", json.dumps(settings))
     async with (await connection.client()).table("mqtt.queues") as table:
         assert json.loads(table[queue.replace("/", "--").encode()])["retries"] == [1, 2]
+
+
+@pytest.mark.parametrize("prefix", ["$queue/", "$queue/dlq/"])
+async def test_no_queue_is_created_under_the_topic_of_dead_letters_of_another(queues, queue, prefix):
+    admin, other = Device(queues, "admin"), f"{queue}/other"
+    settings = {"name": queue, "partitions": 1, "dead_letter_topic": prefix + other}
+    await admin.ok("$admin/queue/create", json.dumps(settings))
+    assert (
+        "has the dead letters" in (await admin.send("$admin/queue/create", json.dumps({"name": other}))).text
+    )
+    assert (await admin.send(f"$queue/{other}", b"job")).reason.is_failure

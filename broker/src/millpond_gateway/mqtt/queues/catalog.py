@@ -15,6 +15,7 @@ import msgspec
 import millpond
 from millpond.errors import Forbidden, InvalidRequest, MillpondError, UnknownTopic
 from millpond_gateway.mqtt.queue_port import Unavailable
+from millpond_gateway.mqtt.queues.names import parse_address, topic_of
 from millpond_gateway.mqtt.queues.settings import Settings, StoredSettings
 from millpond_gateway.mqtt.routing.filters import matches
 from millpond_gateway.shared.cluster import Cluster
@@ -122,6 +123,13 @@ class Catalog:
         """Return the topic of the queue that has chosen this MQTT topic for its dead letters, or None."""
         await self._wait_until_loaded()
         return self._dead_letters.get(mqtt_topic)
+
+    async def check_name_is_free(self, topic: str) -> None:
+        """Raise InvalidRequest if another queue's dead letters have an MQTT topic that this one needs."""
+        await self._wait_until_loaded()
+        for chosen, owner in self._dead_letters.items():
+            if owner != topic and topic_of(parse_address(chosen).queue) == topic:
+                raise InvalidRequest(reason=f"{chosen} has the dead letters of the queue {owner}")
 
     async def record_first_use(self, topic: str) -> None:
         """Record that a queue is created on first use. This does not override the settings of a client that

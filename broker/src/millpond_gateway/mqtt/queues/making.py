@@ -51,6 +51,7 @@ class QueueAdmin:
             if making.count == count:
                 settings = await self._catalog.settings_of(topic)
                 if settings is None:
+                    await self._catalog.check_name_is_free(topic)
                     await self._catalog.record_first_use(topic)
                 await self._create_topic(topic, settings or DEFAULTS)
                 making.count += 1
@@ -127,6 +128,7 @@ class QueueAdmin:
             try:
                 await self.configure(topic, changes)
             except UnknownTopic:
+                await self._catalog.check_name_is_free(topic)
                 # Bindings are stored last, so that a queue that cannot be created binds nothing.
                 await self._catalog.store(
                     topic, with_changes(settings, {"binds": (), "dead_letter_topic": None})
