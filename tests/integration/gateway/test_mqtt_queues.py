@@ -618,3 +618,14 @@ async def test_no_queue_is_created_under_the_topic_of_dead_letters_of_another(qu
         "has the dead letters" in (await admin.send("$admin/queue/create", json.dumps({"name": other}))).text
     )
     assert (await admin.send(f"$queue/{other}", b"job")).reason.is_failure
+
+
+async def test_a_publisher_cannot_choose_the_source_topic_of_a_bound_message(queues, queue):
+    worker = Device(queues, "reader-1")
+    await worker.ok("$admin/queue/create", json.dumps({"name": queue, "partitions": 1, "binds": [queue]}))
+    claimed = Properties(user_properties=(("source-topic", "another/device"),))
+    await queues.copy_to_queues(worker, Publish(queue, b"21", qos=1, properties=claimed))
+    await worker.subscribe(f"$queue/{queue}")
+    found = (await worker.next()).publish.properties.user_properties
+    assert [value for name, value in found if name == "source-topic"] == [queue]
+    await worker.leave()

@@ -190,7 +190,7 @@ class QueueWriter:
     async def _store_copy(self, topic: str, publish: Publish) -> bool:
         """Store a copy in one queue. Returns False if the queue refuses it for good."""
         properties = publish.properties
-        headers = [*headers_of(properties, (PARTITION_KEY,)), (SOURCE, publish.topic.encode())]
+        headers = [*headers_of(properties, (PARTITION_KEY, SOURCE)), (SOURCE, publish.topic.encode())]
         key = properties.user_property(PARTITION_KEY) or publish.topic  # keeps each MQTT topic in order
         try:
             await self._send_in_order(
