@@ -36,6 +36,8 @@ STORED = [
     (None, "line 2"),
     (None, "x" * 100_000),
 ]
+STORED_AS_TEXT = [*STORED[:3], *((None, body) for body in BODIES[2:])]
+"""With text/plain or no content type, only a list has messages. curl names a form."""
 
 
 @pytest.mark.timeout(300)  # the first time, Go compiles its library
@@ -56,6 +58,7 @@ def test_what_a_client_sends_is_stored(gateway: Gateway, program: str):
     )
     assert ran.returncode == 0, ran.stderr
     results = [each for line in ran.stdout.splitlines() for each in json.loads(line)["results"]]
-    assert [each["offset"] for each in results] == list(range(len(STORED)))
+    stored = STORED if program == "curl" else STORED_AS_TEXT
+    assert [each["offset"] for each in results] == list(range(len(stored)))
     found = gateway.ok("GET", f"/consume?topic={topic}")["messages"]
-    assert [(each["key"], each["value"]) for each in found] == STORED
+    assert [(each["key"], each["value"]) for each in found] == stored

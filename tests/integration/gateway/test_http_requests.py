@@ -120,13 +120,14 @@ def test_keys_may_be_empty_or_numbers(gateway: Gateway, topic: str, to: str):
 def test_messages_are_recognised_with_the_content_type_that_a_client_chose(
     gateway: Gateway, topic: str, to: str, kind: str | None
 ):
-    for body in (
-        b'[{"key": "k", "value": "1"}, {"value": "2"}]',
-        b'{"key": "k", "value": "3"}',
-        b'{"value": "4"}\r\n\r\n{"value": "5"}\r\n',
-        BOM_UTF8 + b'[{"value": "6"}]',
+    objects = to if kind in (FORM, JSON) else f"{to}?as=messages"
+    for path, body in (
+        (to, b'[{"key": "k", "value": "1"}, {"value": "2"}]'),
+        (objects, b'{"key": "k", "value": "3"}'),
+        (objects, b'{"value": "4"}\r\n\r\n{"value": "5"}\r\n'),
+        (to, BOM_UTF8 + b'[{"value": "6"}]'),
     ):
-        gateway.ok("POST", to, body, **typed(kind))
+        gateway.ok("POST", path, body, **typed(kind))
     for body in (b'["a", "b"]', b'[{"value": "a"}, {"val', b'[{"value": "a", "colour": 1}]'):
         assert gateway.call("POST", to, body, **typed(kind)).status == 400
     assert stored(gateway, topic) == list("123456")
@@ -134,6 +135,7 @@ def test_messages_are_recognised_with_the_content_type_that_a_client_chose(
 
 def test_other_bodies_stay_one_value(gateway: Gateway, topic: str, to: str):
     texts = ["[main] started", '{"value": 21.5, "unit": "C"}', "{name}", "a\nb", ""]
+    texts += ['{"value": 21.5}', '{"id": "s1", "value": 21.5}', '{"value": null}', '{"value":1}\n{"value":2}']
     for text in texts:
         gateway.ok("POST", to, text.encode(), Content_Type="text/plain")
     listed = '[{"value": "a"}]'
@@ -220,7 +222,7 @@ def test_bad_input_is_never_the_fault_of_the_gateway(gateway: Gateway, topic: st
         ("POST", f"{to}?timestamp={huge}", b"x"),
         ("POST", to, {"value": "x", "at": "0001-01-01T00:00:00+23:00"}),
         ("POST", to, {"value": "x", "cron": "@daily", "id": "x", "timezone": "../\0"}),
-        ("POST", to, b'{"value": "x", "key": ' + b"9" * 5000 + b"}"),
+        ("POST", f"{to}?as=messages", b'{"value": "x", "key": ' + b"9" * 5000 + b"}"),
         ("POST", "/v1/topics/" + "t" * 5000 + "/messages", b"x"),
         ("PATCH", queue, {"depth": huge}),
         ("GET", f"{queue}/messages?after={encode_opaque({topic: {0: huge}})}", None),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from codecs import BOM_UTF8
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 import msgspec
 
@@ -28,14 +28,8 @@ _LINE: Final = re.compile(rb"\S[^\n]*")
 _LIST_OF_OBJECTS: Final = re.compile(rb'\s*\[\s*\{\s*"')
 
 
-def outline_of(message: type[msgspec.Struct]) -> Any:
-    """Return a type that matches the field names of a message, and allocates nothing for their contents."""
-    fields = [(name, msgspec.Raw, msgspec.Raw()) for name in message.__struct_fields__ if name != "value"]
-    return msgspec.defstruct("Outline", [("value", msgspec.Raw), *fields], forbid_unknown_fields=True)
-
-
-def syntax_of(body: bytes, content_type: str, meaning: Meaning | None, outline: Any) -> Syntax:
-    """Return how to read a body. `meaning` is the parameter `as`, and `outline` is from `outline_of`.
+def syntax_of(body: bytes, content_type: str, meaning: Meaning | None) -> Syntax:
+    """Return how to read a body. `meaning` is the parameter `as`.
 
     Raises Refusal for a list of messages whose content type says that it is something else.
     """
@@ -52,19 +46,16 @@ def syntax_of(body: bytes, content_type: str, meaning: Meaning | None, outline: 
         return "bytes"
     found = _FIRST_BYTE.search(body)
     first = b"" if found is None else found[0]
-    if (first == b"{" or meaning == "values") and _has_lines(body, msgspec.Raw if is_json else outline):
-        return "lines"
     if is_json or (content_type == FORM_TYPE and first in (b"{", b"[")):
-        return "json"
-    if first == b"[" and (_is_list_of_messages(body) or is_valid(body)):
-        return "json"
-    return "json" if first == b"{" and is_valid(body, outline) else "bytes"
+        return "lines" if (first == b"{" or meaning == "values") and _has_lines(body) else "json"
+    # An object stays one value: {"value": 21.5} may be a sensor's own data.
+    return "json" if first == b"[" and (_is_list_of_messages(body) or is_valid(body)) else "bytes"
 
 
-def is_valid(text: bytes | memoryview, kind: Any = msgspec.Raw) -> bool:
-    """Whether a text is JSON of this type. The default type allows any, and allocates nothing."""
+def is_valid(text: bytes | memoryview) -> bool:
+    """Whether a text is JSON. This allocates nothing."""
     try:
-        msgspec.json.decode(text, type=kind)
+        msgspec.json.decode(text, type=msgspec.Raw)
     except ValueError:
         return False
     except RecursionError:
@@ -77,12 +68,10 @@ def _is_list_of_messages(body: bytes) -> bool:
     return _LIST_OF_OBJECTS.match(body) is not None and b'"value"' in body
 
 
-def _has_lines(body: bytes, kind: Any) -> bool:
-    """Whether the first line is JSON of this type, and more follows."""
+def _has_lines(body: bytes) -> bool:
+    """Whether the first line is JSON, and more follows."""
     first = _LINE.search(body)
-    return (
-        first is not None and _FIRST_BYTE.search(body, first.end()) is not None and is_valid(first[0], kind)
-    )
+    return first is not None and _FIRST_BYTE.search(body, first.end()) is not None and is_valid(first[0])
 
 
 def list_of_lines(body: bytes) -> bytes:

@@ -21,7 +21,6 @@ from millpond_gateway.http.message_bodies import (
     Meaning,
     is_valid,
     list_of_lines,
-    outline_of,
     syntax_of,
 )
 from millpond_gateway.http.operations import (
@@ -126,7 +125,6 @@ _FOR_ALL: Final = ("key", *MessageOptions.__struct_fields__)
 _MESSAGES: Final = NewMessage | Annotated[list[NewMessage], msgspec.Meta(min_length=1)]
 _TEXT_MESSAGES: Final = Annotated[list[TextMessage], msgspec.Meta(min_length=1)]
 _VALUES: Final = Annotated[list[msgspec.Raw], msgspec.Meta(min_length=1)]
-_OUTLINE: Final = outline_of(NewMessage)
 
 
 async def produce(gateway: Gateway, call: Call) -> Produced:
@@ -154,7 +152,7 @@ async def produce_many(gateway: Gateway, call: Call) -> Results | Response:
     """
     body: Body = call.body
     for_all = {name: given for name in _FOR_ALL if (given := getattr(call.query, name)) is not None}
-    syntax = syntax_of(body.data, media_type(call.request), call.query.meaning, _OUTLINE)
+    syntax = syntax_of(body.data, media_type(call.request), call.query.meaning)
     if syntax == "bytes":
         value, headers = _whole_value(call)
         if for_all.keys() <= {"key", "partition", "timestamp"}:
