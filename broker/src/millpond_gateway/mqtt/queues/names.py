@@ -54,6 +54,9 @@ _MADE_UP: Final = re.compile(
     re.VERBOSE,
 )
 """The part before the first dash of the client ids that libraries make up, anew at each start."""
+_UUID: Final = re.compile(r"(auto-)?[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}.*", re.IGNORECASE)
+_MAYBE_CHOSEN: Final = re.compile(r"(auto|[0-9a-f]{8})-", re.IGNORECASE)
+"""Ids that begin like this are made up only if they are UUIDs, unlike `auto-scaler-1`."""
 
 
 class BadName(ValueError):
@@ -178,3 +181,10 @@ def is_unnamed(group: str) -> bool:
     up.
     """
     return group == DEFAULT_GROUP or _MADE_UP.fullmatch(group) is not None
+
+
+def is_made_up(client_id: str) -> bool:
+    """Whether a client's id names no group, because it is empty or a library made it up."""
+    if _MAYBE_CHOSEN.match(client_id):
+        return _UUID.fullmatch(client_id) is not None
+    return is_unnamed(default_group_of(client_id))

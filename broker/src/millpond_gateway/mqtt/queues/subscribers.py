@@ -21,6 +21,7 @@ from millpond_gateway.mqtt.queues.names import (
     BadName,
     Verb,
     default_group_of,
+    is_made_up,
     is_unnamed,
     parse_address,
     topic_of,
@@ -103,7 +104,7 @@ class Subscribers:
 
     async def _default_group(self, client: Client, topic: str, *, is_dead: bool) -> str:
         group = default_group_of(client.id)
-        if group == DEFAULT_GROUP or not is_unnamed(group):
+        if group == DEFAULT_GROUP or not is_made_up(client.id):
             return group
         return await self._maker.group_for_unnamed(topic, group, is_dead=is_dead)
 

@@ -15,7 +15,7 @@ from millpond_gateway.mqtt.queues.names import (
     BadName,
     Verb,
     default_group_of,
-    is_unnamed,
+    is_made_up,
     parse_address,
     topic_of,
 )
@@ -138,5 +138,7 @@ def test_a_client_without_a_group_has_that_of_its_id():
 def test_ids_that_libraries_make_up_name_no_group():
     made_up = ["mqttjs_1f2e3d4c", "mqttx_00aa11bb", "mosq-XyZ", "mosqsub|4711-host", "paho123456789012", ""]
     made_up += ["nodered_0123456789abcdef", "amqtt/Ab3dEf6h", str(uuid.UUID(int=7 << 100)), "7a" * 16]
+    made_up += [str(uuid.UUID("abcdefab" * 4)), f"auto-{uuid.UUID(int=7)}"]
     chosen = ["mailer-1", "mailer", "mqttjs_mailer", "resizer7", "deadbeef-1", "paho-1"]
-    assert [each for each in made_up + chosen if is_unnamed(default_group_of(each))] == made_up
+    chosen += ["auto-scaler-1", "20260101-worker"]
+    assert [each for each in made_up + chosen if is_made_up(each)] == made_up
