@@ -25,7 +25,6 @@ from millpond_gateway.mqtt.packets.codec import encode
 from millpond_gateway.mqtt.sessions.incoming import RECEIVE_MAX
 from tests.support.gateway import running
 from tests.support.mqtt_client import MqttClient
-from tests.support.waiting import block_until
 
 V3, V5 = Version.V3_1_1, Version.V5_0
 
@@ -88,18 +87,21 @@ def test_a_client_that_ignores_the_receive_maximum_is_only_slowed(address: str, 
 
 @pytest.fixture(scope="module")
 def elsewhere(cluster: LocalCluster, address: str) -> Iterator[str]:
-    """A second gateway, once messages with QoS 0 reach it from the first."""
-
-    def is_reached() -> bool:
-        near.publish("hello", b"0", 0)
-        near.publish("hello", b"1", 1)
-        return far.payloads(1) == [b"0"]
-
+    """A second gateway."""
     with running(cluster.bootstrap, "--mqtt", "127.0.0.1:0") as gateway:
-        with MqttClient(address) as near, MqttClient(gateway.ready["mqtt"]) as far:
-            far.subscribe("hello", qos=0)
-            block_until(is_reached)
         yield gateway.ready["mqtt"]
+
+
+def test_a_gateway_forwards_qos_0_from_its_first_moment(cluster: LocalCluster, address: str, name: str):
+    with MqttClient(address) as far:
+        far.subscribe(name)
+        with (
+            running(cluster.bootstrap, "--mqtt", "127.0.0.1:0") as new,
+            MqttClient(new.ready["mqtt"]) as near,
+        ):
+            near.publish(name, b"0", 0)
+            near.publish(name, b"1", 1)
+            assert far.payloads(1) == [b"0"]
 
 
 def publish_at_once(client: MqttClient, name: str, levels: list[int]) -> list[bytes]:

@@ -133,6 +133,7 @@ class Hub:
             for key, value in table.items():
                 if key.startswith(HUB):
                     self._peers.record_existing(key.removeprefix(HUB).decode(), value)
+                    self._has_others = True  # until their heartbeats, or the lack of them, tell
             self._is_open = True
             await self._keeper.load()
             await (self._log.open() if self._may("read", MESSAGES) else self._log.open_for_writing())
@@ -282,7 +283,7 @@ class Hub:
         """Send heartbeats. The hub with the lowest rank also removes expired retained messages."""
         while True:
             await asyncio.sleep(BEAT_SECONDS)
-            self._has_others = any(self._peers.live_hubs())
+            self._has_others = self._peers.may_have_others
             try:
                 await self._send_heartbeat()
                 if self._peers.rank(self._loop.time()) == 0 and self._may("write", RETAINED):

@@ -63,6 +63,11 @@ class Peers:
         """Yield the other hubs that are alive."""
         return (hub for hub, _ in self._members.live_members())
 
+    @property
+    def may_have_others(self) -> bool:
+        """Whether another hub is alive, or was found at the start and is not known to be dead."""
+        return self._members.has_unconfirmed or any(self.live_hubs())
+
     def settled_offsets_of(self, hub: str) -> tuple[int, ...]:
         """Return, for each partition, the offset below which a hub's clients had received everything."""
         return (self._members.value_of(hub) or _HubState()).settled
