@@ -255,7 +255,7 @@ MUTANTS: Final = (
         "retries are not recognised",
         producer_state.Producers,
         "check",
-        lambda _self, _header: None,
+        lambda _self, _header, _first_epoch=None: None,
         ("duplicate",),
         found_by=3,
     ),
