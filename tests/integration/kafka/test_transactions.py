@@ -123,3 +123,15 @@ def test_a_copy_is_exact_whoever_is_killed(kafka_cluster, client, name):
         stack.enter_context(running(kafka_cluster.bootstrap, "--kafka", address))
         block_until(is_copied, "all is copied through another gateway")
         assert Counter(values(client, copy)) == {b"%d" % number: 1 for number in range(count)}
+
+
+def test_later_transactions_pass_the_schema_of_their_topic(gateways, client, name):
+    client.admin.create_topic(name, partitions=1, config={"schema": "required"})
+    schema = client.admin.register_schema(f"{name}-value", {"type": "integer"})
+    sent = [b"\0%b%d" % (schema.id.to_bytes(4), number) for number in range(3)]
+    writer = producer(gateways[0], name)
+    for value in sent:
+        writer.begin_transaction()
+        writer.produce(name, value)
+        writer.commit_transaction(CALL_SECONDS)
+    assert values(client, name) == sent

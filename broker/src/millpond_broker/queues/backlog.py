@@ -196,9 +196,9 @@ class Backlogs:
 
     # --- depth ----------------------------------------------------------------------------------------
 
-    def check_room(self, partition: Partition, batch: bytes) -> None:
+    def check_room(self, partition: Partition, batch: bytes, first_epoch: int | None) -> None:
         """Raise QueueFull if a queue of the topic has no room for a batch. Each leader has a share of the
-        depth for its partitions.
+        depth for its partitions. `first_epoch` is that of a delegated transaction (rule 26).
         """
         image = self._metadata.image
         if self._limits_in is not image.topics:
@@ -208,7 +208,10 @@ class Backlogs:
             share = -(-limit.depth * len(led) // limit.partitions)
             room = share - sum(self._count_unsettled(limit.group, part) for part in led)
             header = parse_header(batch)
-            if header.record_count > room and partition.leading()[0].producers.check(header) is None:
+            if (
+                header.record_count > room
+                and partition.leading()[0].producers.check(header, first_epoch) is None
+            ):
                 topic = partition.name.topic
                 raise QueueFull(topic=topic, group=limit.group, depth=limit.depth, room=max(0, room))
 

@@ -147,7 +147,7 @@ class ProduceSession:
         backlog: Backlog,
         clock: Clock,
         metrics: BrokerMetrics,
-        check_room: Callable[[Partition, bytes], None],
+        check_room: Callable[[Partition, bytes, int | None], None],
     ) -> None:
         """`check_room`: raises QueueFull if a work queue of the topic has too large a backlog (rule Q13)."""
         self._partitions = partitions
@@ -216,7 +216,7 @@ class ProduceSession:
             try:
                 log, _ = self._partition_of(batch).leading()
                 # A duplicate was checked when it was first written, perhaps against another schema.
-                if log.producers.check(parse_batch(batch.data).header) is None:
+                if log.producers.check(parse_batch(batch.data).header, batch.first_epoch) is None:
                     assert self.checks is not None, "it was, when they came"
                     await self.checks.check(batch.topic_id, batch.data)
             except MillpondError as error:
@@ -238,7 +238,7 @@ class ProduceSession:
             if reason is not None:
                 raise reason
             partition = self._partition_of(batch)
-            self._check_room(partition, batch.data)
+            self._check_room(partition, batch.data, batch.first_epoch)
             appended = partition.produce(batch.data, acks, waiting, batch.first_epoch)
         except MillpondError as error:
             refused = self._metrics.refused
