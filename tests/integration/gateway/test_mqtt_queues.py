@@ -537,7 +537,9 @@ async def test_settings_are_taken_as_one_nested_document(queues, queue, connecti
         ({"limits": {"depth": 5}}, "unknown field `depth`"),
         ({"cluster": {"consumer_routing_mode": "direct"}}, "any gateway serves any worker"),
         ({"dlq_config": {"topic": "alerts/dead"}}, "has to be $queue/NAME"),
-        ({"dlq_config": {"alert_webhook": "mail me"}}, "webhook"),
+        ({"dlq_config": {"alert_webhook": "mail me"}}, "$.dlq_config.alert_webhook"),
+        ({"performance": {"delivery_timeout": "500ms"}}, ">= 1.0 - at `$.performance.delivery_timeout`"),
+        ({"retry_policy": {"max_backoff": "400d"}}, "$.retry_policy.max_backoff"),
         ({"ordering": "none", "order": "key"}, "both of its names"),
     ],
 )

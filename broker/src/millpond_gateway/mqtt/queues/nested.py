@@ -106,10 +106,13 @@ def flattened(changes: Mapping[str, Any], before: Settings) -> dict[str, Any]:
     if document.cluster != _Cluster():
         raise ValueError("cluster: any gateway serves any worker (proxy), and keys choose partitions (hash)")
     found: dict[str, Any] = {} if document.ordering is UNSET else {"order": _ORDERS[document.ordering]}
-    for part in (document.retry_policy, document.dlq_config, document.limits, document.performance):
-        for name, value in part.given().items():
+    for part in ("retry_policy", "dlq_config", "limits", "performance"):
+        for name, value in getattr(document, part).given().items():
             if (flat := _FLAT_NAMES.get(name)) is not None:
                 found[flat] = value or _UNLESS_ZERO.get(flat, value)
+                _check_field(Settings, flat, found[flat], written_as=f"{part}.{name}")
+            elif name in Backoff.__struct_fields__:
+                _check_field(Backoff, name, value, written_as=f"{part}.{name}")
     policy = document.retry_policy.given()
     policy.pop("total_timeout", None)
     if policy:
@@ -121,6 +124,14 @@ def flattened(changes: Mapping[str, Any], before: Settings) -> dict[str, Any]:
     if twice := sorted(found.keys() & flat_changes.keys()):
         raise ValueError(f"{twice[0]}: is given under both of its names")
     return flat_changes | found
+
+
+def _check_field(kind: type[msgspec.Struct], name: str, value: object, *, written_as: str) -> None:
+    """Raise ValueError, with the name that the sender used, if a field does not take a value."""
+    try:
+        msgspec.convert({name: value}, kind)
+    except msgspec.ValidationError as error:
+        raise ValueError(str(error).replace(f"`$.{name}`", f"`$.{written_as}`")) from None
 
 
 def _parse_duration(_kind: type, text: object) -> _Duration:
