@@ -108,7 +108,7 @@ def load_producers(files: Files, directory: Path, segments: list[Segment], log_s
         content = _read_snapshot_if_intact(files, path)
         if content is not None:
             producers = Producers.restore(
-                content["producers"], content.get("transactions"), content.get("sequences", ())
+                content["producers"], content.get("transactions"), content.get("sequences", ()), candidate
             )
             offset = candidate
             break

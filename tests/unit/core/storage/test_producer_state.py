@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from millpond.wire.batch import ANONYMOUS, Producer, encode_batch
 from millpond.wire.errors import OutOfOrderSequence, ProducerFenced
-from millpond.wire.header import KEYED_ID_MIN, BatchHeader
+from millpond.wire.header import KEYED_ID_MIN, Attributes, BatchHeader
 from millpond_broker.core.storage import producer_state as core_producers
 from millpond_broker.core.storage.producer_state import (
     BATCHES_REMEMBERED,
@@ -20,6 +20,7 @@ from millpond_broker.core.storage.producer_state import (
     Producers,
     SeenBatch,
 )
+from millpond_broker.core.transactions.log import Transaction, marker
 
 SEQUENCE_MAX = 2**31 - 1
 
@@ -289,3 +290,27 @@ def test_compaction_keeps_the_batches_by_which_retries_are_recognised() -> None:
     producers.observe(header(2, Producer(KEYED_ID_MIN + 7, 0, 0)))
     producers.observe(header(3, Producer(8, 0, 0)))
     assert producers.remembered(3) == {1, 2}
+
+
+@pytest.mark.parametrize("restart_at", [None, 1, 2, 3])
+@pytest.mark.parametrize("removed", [0, 1])
+def test_a_delegated_sequence_is_unknown_after_a_gap(removed, restart_at):
+    """Rule 26: the second transaction wrote nothing here, or a batch that compaction removed before this
+    replica got it. The third goes on from where the producer's sequence stands.
+    """
+    log = [
+        header(0, Producer(7, 0, 0))._replace(attributes=Attributes.TRANSACTIONAL),
+        marker(Transaction(7, 0), is_committed=True).header._replace(base_offset=1),
+        header(2 + removed, ANONYMOUS),
+        marker(Transaction(7, 1), is_committed=False).header._replace(base_offset=3 + removed),
+    ]
+    producers = Producers()
+    for count, each in enumerate(log, 1):
+        producers.observe(each)
+        if count == restart_at:
+            snapshots = producers.snapshot(), producers.transactions.snapshot()
+            producers = Producers.restore(*snapshots, producers.sequences_snapshot(), each.next_offset)
+    assert producers.check(header(0, Producer(7, 2, 1 + removed)), first_epoch=0) is None
+    if not removed:
+        with pytest.raises(OutOfOrderSequence):
+            producers.check(header(0, Producer(7, 2, 2)), first_epoch=0)

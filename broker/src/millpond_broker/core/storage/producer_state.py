@@ -86,6 +86,9 @@ class Producers:
         self._keyed: dict[int, ProducerState] = {}
         # The latest timestamp of all batches so far.
         self._latest = 0
+        # Where the latest batch ends, if that is known, and where the latest gap between batches ends.
+        self._end: int | None = None
+        self._gap_end = 0
         self.transactions = LogTransactions()
         """What the log says about transactions."""
 
@@ -146,7 +149,7 @@ class Producers:
     def next_sequence(self, producer_id: int) -> NextSequence | None:
         """Return what follows a producer's latest transactional batch, or None if that is not known."""
         state = self._states.get(producer_id)
-        if state is None:
+        if state is None or self._is_before_gap(state):
             return None
         if _ends_with_marker(state):
             return state.before_marker
@@ -154,8 +157,15 @@ class Producers:
             return None  # compaction has made these batches ordinary ones, and may have removed later ones
         return NextSequence(state.epoch, (state.batches[-1].last_sequence + 1) % _SEQUENCE_MODULUS)
 
+    def _is_before_gap(self, state: ProducerState) -> bool:
+        """Whether compaction may have removed later batches of a producer before this replica got them."""
+        return state.batches[-1].base_offset < self._gap_end
+
     def observe(self, header: BatchHeader) -> None:
         """Record a batch that is in the log. Without a producer id, only empty batches matter."""
+        if self._end is not None and header.base_offset > self._end:
+            self._gap_end = header.base_offset
+        self._end = header.next_offset
         if header.max_timestamp > self._latest:  # noqa: PLR1730 - `max` takes longer
             self._latest = header.max_timestamp
         if header.producer_id == NO_PRODUCER_ID:
@@ -263,7 +273,7 @@ class Producers:
         return [
             [producer_id, *state.before_marker]
             for producer_id, state in sorted(self._states.items())
-            if state.before_marker is not None
+            if state.before_marker is not None and not self._is_before_gap(state)
         ]
 
     @classmethod
@@ -272,9 +282,13 @@ class Producers:
         snapshot: list[Any],
         transactions: dict[str, Any] | None = None,
         sequences: Iterable[list[int]] = (),
+        log_end: int | None = None,
     ) -> Producers:
-        """Restore the state from the snapshots of the producers, the transactions and the sequences."""
+        """Restore the state from the snapshots of the producers, the transactions and the sequences, which
+        were taken at `log_end`.
+        """
         table = cls()
+        table._end = log_end
         if transactions is not None:
             table.transactions = LogTransactions.restore(transactions)
         # Snapshots are sorted by id. Order the producers by the offset of their latest batch.
