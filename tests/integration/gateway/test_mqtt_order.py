@@ -158,3 +158,18 @@ def test_what_several_publishers_left_for_a_client_comes_in_the_order_of_time(cl
         MqttClient(later.ready["mqtt"], name + "late", **kept) as client,
     ):
         assert client.payloads(len(sent)) == sent
+
+
+def test_a_confirmed_retained_message_is_found_at_once_at_another_gateway(cluster, address: str, name: str):
+    with (
+        running(cluster.bootstrap, "--mqtt", "127.0.0.1:0") as other,
+        MqttClient(address) as publisher,
+        MqttClient(other.ready["mqtt"]) as subscriber,
+    ):
+        for number in range(100):
+            topic = f"{name}/{number}"
+            publisher.publish(topic, b"state", retain=True)
+            subscriber.subscribe(topic, qos=1)
+            while not (found := subscriber.messages(1)[0]).retain:
+                pass  # the live copy may still be under way
+            assert found.topic == topic

@@ -536,6 +536,8 @@ class Hub:
             answers.append(answer)
             if gets_retained and not answer.reason.is_failure:
                 session.owe_retained(held)
+        if self._has_others and session.owes_retained:
+            await self._retained.catch_up()
         if session.is_persistent:
             await self.sessions.save(client)
         return answers

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 import millpond
+from millpond.errors import MillpondError
 from millpond_gateway.mqtt.messages import Message, decode_message, encode_message
 from millpond_gateway.mqtt.routing.filters import is_topic
 from millpond_gateway.mqtt.routing.trees import TopicTree
@@ -27,6 +28,9 @@ LINGER_MS: Final = 2_261_000
 Devices republish at round intervals, so an odd duration makes a removal unlikely to race with a new message.
 """
 
+CATCH_UP_SECONDS: Final = 2.0
+"""How long the table may take to catch up. Then new subscribers get what this hub has."""
+
 _log: Final = logging.getLogger("millpond")
 
 
@@ -41,6 +45,8 @@ class RetainedMessages:
         """Messages that are being stored. New subscribers get them already."""
         self._removing: dict[str, bytes | None] = {}
         """Topics whose expired messages are being removed, with what was published there meanwhile."""
+        self._catching_up = asyncio.Lock()
+        self._catch_ups_started = 0
 
     async def load(self, table: Any) -> None:
         """Load the table's current contents. `on_table_changed` receives later changes."""
@@ -49,6 +55,17 @@ class RetainedMessages:
             self.on_table_changed(key, table.get(key))
             if index % YIELD_MESSAGES == 0:
                 await asyncio.sleep(0)
+
+    async def catch_up(self) -> None:
+        """Wait until this hub has what any hub stored before the call. Calls may share a request."""
+        started = self._catch_ups_started
+        async with self._catching_up:
+            if started == self._catch_ups_started and isinstance(self._table, millpond.Table):
+                self._catch_ups_started += 1
+                try:
+                    await self._table.catch_up(timeout=CATCH_UP_SECONDS)
+                except MillpondError as error:
+                    _log.debug("retained MQTT messages may be out of date: %s", error)
 
     def on_table_changed(self, key: bytes, value: bytes | None) -> None:
         """Record that any hub has replaced or removed a topic's message."""
