@@ -43,7 +43,7 @@ class Gateway:
         """Stay connected and expire silent members, until `stop` or a refusal."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.members.expire_silent(), name="gateway-members")
-            await self.cluster.run(admit)
+            await self.cluster.run(admit, self.members.close)
 
     def stop(self) -> None:
         """Close the connection."""

@@ -195,6 +195,11 @@ class Members:
         self._members.pop(member.id, None)
         await member.consumer.close()
 
+    async def close(self) -> None:
+        """Let all members leave at the same time. The client would close them one after another."""
+        members, self._members = self._members.values(), {}
+        await asyncio.gather(*(each.consumer.close() for each in members), return_exceptions=True)
+
     async def expire_silent(self) -> None:
         """Remove silent members from their groups, until the gateway stops."""
         loop = asyncio.get_running_loop()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Final
 
@@ -47,10 +47,12 @@ class Cluster:
         self.stopping: Final = asyncio.Event()
         """Set before the connection closes, to end long polls and streams."""
 
-    async def run(self, admit: Admit) -> None:
+    async def run(self, admit: Admit, before_close: Callable[[], Awaitable[None]] | None = None) -> None:
         """Stay connected until `stop`, or until the credential is refused."""
         async with self.running(admit):
             await self._ended.wait()
+            if before_close is not None:
+                await before_close()
 
     def stop(self) -> None:
         """Make `run` close the connection and return."""
