@@ -14,7 +14,7 @@ import pytest
 import pytest_asyncio
 
 from millpond.client import Client
-from millpond.errors import InternalError, MillpondError, Outcome, StorageFull
+from millpond.errors import InternalError, Outcome, StorageFull
 from tests.integration.cluster.raw import RawProducer
 from tests.support.cluster import controller_of, healed, led_by
 from tests.support.faulty_disks import FaultyCluster, fill, flip_a_bit, is_flipped, small_disk
@@ -95,28 +95,28 @@ async def test_a_leader_without_room_refuses_a_write_and_hands_over(
     """Rule 40: retriable, and nothing of it is written. Then all partitions go on without it."""
     needs_a_small_disk(three)
     load = Load(topic, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_SECONDS)
-    async with Reading(client, topic) as reading, load.running(client):
-        await load.progress()
+    async with Reading(client, topic) as reading:
+        async with load.running(client):
+            await load.progress()
+        # The load rests: the leader hands over at the first write that fails, and that has to be this one.
         controller = await controller_of(client)
         leader = controller if controls else 1 + controller % 3
         partition = await led_by(client, topic, leader)
         ballast = fill(data_of(three, leader))
-        try:
-            async with RawProducer(client, topic, partition, acks="all") as raw:
-                await raw.send(b"x" * 100_000)
-                answer = await raw.answer()
-                assert isinstance(answer, MillpondError), f"acknowledged at {answer}"
-                assert answer.retriable
-                assert isinstance(answer, StorageFull), str(answer)
-                assert answer.outcome is Outcome.NOT_WRITTEN
-                assert f"on broker {leader}" in str(answer)
+        async with RawProducer(client, topic, partition, acks="all") as raw:
+            await raw.send(b"x" * 100_000)
+            answer = await raw.answer()
+        assert isinstance(answer, StorageFull), str(answer)
+        assert answer.retriable
+        assert answer.outcome is Outcome.NOT_WRITTEN
+        assert f"on broker {leader}" in str(answer)
+        async with load.running(client):
             await load.progress(timeout=LAG_SECONDS + AGAIN_SECONDS)
             assert (await client.admin.describe_topic(topic)).partitions
-        finally:
             ballast.unlink()
-        await load.progress(timeout=LAG_SECONDS + AGAIN_SECONDS)
-        await healed(client)
-        await load.progress()
+            await load.progress(timeout=LAG_SECONDS + AGAIN_SECONDS)
+            await healed(client)
+            await load.progress()
     assert not load.failures
     await reading.reaches(load)
     await load.audit(three.bootstrap)
