@@ -66,6 +66,7 @@ EARLIER_NAMES: Final = MappingProxyType(
 
 UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
     {
+        "millpond._lazy": Unit("_lazy", 0),
         "millpond.wire": Unit("wire", 0),
         "millpond.v1": Unit("v1", 0),
         "millpond._streams": Unit("_streams", 1),

@@ -89,13 +89,20 @@ def test_the_wheel_holds_all_packages_their_type_markers_and_the_licence(wheel: 
 def test_the_package_loads_the_standard_library_only(bare: Path) -> None:
     modules = loaded_by(bare / "python", "import millpond")
     assert foreign(modules) == {"millpond"}
-    assert ours(modules) == {"millpond", "millpond.wire", "millpond.wire.record"}
+    assert ours(modules) == {"millpond", "millpond._lazy", "millpond.wire", "millpond.wire.record"}
+    assert foreign(loaded_by(bare / "python", "import millpond.sync")) == {"millpond"}
+
+
+def test_a_client_loads_the_admin_client_only_when_that_is_used() -> None:
+    python = Path(sys.executable)
+    assert "millpond.admin" not in loaded_by(python, "from millpond.sync import connect")
+    assert "millpond.admin" in loaded_by(python, "import millpond.sync; millpond.admin.Admin")
 
 
 def test_the_command_loads_the_standard_library_only(bare: Path) -> None:
     modules = loaded_by(bare / "python", "from millpond.cli import main; main(['--help'])")
     assert foreign(modules) == {"millpond"}
-    expected = {"millpond", "millpond.cli", "millpond.wire", "millpond.wire.record"}
+    expected = {"millpond", "millpond._lazy", "millpond.cli", "millpond.wire", "millpond.wire.record"}
     assert ours(modules) == expected
 
 

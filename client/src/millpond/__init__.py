@@ -4,9 +4,9 @@ Importing this package imports only the standard library. The client and the emb
 dependencies, are imported from their own modules when they are first used.
 """
 
-from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from millpond._lazy import at_first_use
 from millpond.wire.record import Headers, Record, TopicPartition
 
 if TYPE_CHECKING:
@@ -80,10 +80,4 @@ def __dir__() -> list[str]:
 
 
 def __getattr__(name: str) -> Any:
-    if name in ("errors", "sync"):  # so that `except millpond.errors.UnknownTopic` needs no import of its own
-        return import_module(f"millpond.{name}")
-    if name not in _AT_FIRST_USE:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = getattr(import_module(_AT_FIRST_USE[name]), name)
-    globals()[name] = value
-    return value
+    return at_first_use(__name__, name, _AT_FIRST_USE)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack, overload
 
 from millpond._core.counters import received
 from millpond._core.durations import Duration, in_seconds
@@ -18,7 +18,6 @@ from millpond._transport.default_address import default_bootstrap
 from millpond._transport.leaving import Delivering
 from millpond._transport.signatures import shows_options_of
 from millpond._transport.tls import ClientTls, FilePath, TlsFiles, switch, tls_files
-from millpond.admin import Admin
 from millpond.consumer import Consumer, ConsumerOptions
 from millpond.group_consumer import GROUP_OPTIONS, NEED_GROUP, BoundConsumer, GroupConsumer
 from millpond.producer import Producer, ProducerOptions
@@ -28,6 +27,9 @@ from millpond.table import Table
 from millpond.tracing import Exporter, Tracing
 from millpond.wire.errors import ClientClosed, InvalidConfig
 from millpond.worker import Worker
+
+if TYPE_CHECKING:
+    from millpond.admin import Admin
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -89,6 +91,8 @@ class Client(Delivering):
     @property
     def admin(self) -> Admin:
         """The admin client, which describes and changes topics, brokers and offsets."""
+        from millpond.admin import Admin  # noqa: PLC0415 - much to load, and few programs need it
+
         return Admin(self.connection)
 
     @property

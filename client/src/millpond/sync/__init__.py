@@ -7,12 +7,17 @@ All synchronous clients of a process share one event loop, which runs in a daemo
 batch itself, under the producer's lock, so that records are not passed between threads one by one.
 """
 
-from millpond.sync.admin import Admin
-from millpond.sync.client import Client, connect
-from millpond.sync.consumer import Consumer
-from millpond.sync.producer import BoundTopic, Delivery, Producer
-from millpond.sync.transaction import Transaction
-from millpond.sync.worker import Worker
+from typing import TYPE_CHECKING, Any
+
+from millpond._lazy import at_first_use
+
+if TYPE_CHECKING:
+    from millpond.sync.admin import Admin
+    from millpond.sync.client import Client, connect
+    from millpond.sync.consumer import Consumer
+    from millpond.sync.producer import BoundTopic, Delivery, Producer
+    from millpond.sync.transaction import Transaction
+    from millpond.sync.worker import Worker
 
 __all__ = [
     "Admin",
@@ -25,3 +30,24 @@ __all__ = [
     "Worker",
     "connect",
 ]
+
+_AT_FIRST_USE = {
+    "Admin": "millpond.sync.admin",
+    "BoundTopic": "millpond.sync.producer",
+    "Client": "millpond.sync.client",
+    "Consumer": "millpond.sync.consumer",
+    "Delivery": "millpond.sync.producer",
+    "Producer": "millpond.sync.producer",
+    "Transaction": "millpond.sync.transaction",
+    "Worker": "millpond.sync.worker",
+    "connect": "millpond.sync.client",
+}
+"""A process that imports this package and never connects does not load gRPC."""
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
+
+
+def __getattr__(name: str) -> Any:
+    return at_first_use(__name__, name, _AT_FIRST_USE)

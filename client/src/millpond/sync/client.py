@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
 from millpond import client as asyncio_client
 from millpond import consumer as asyncio_consumer
@@ -19,7 +19,6 @@ from millpond.consumer import ConsumerOptions
 from millpond.group_consumer import GroupConsumer
 from millpond.producer import ProducerOptions
 from millpond.stats import ClientStats
-from millpond.sync.admin import Admin
 from millpond.sync.closing import Closing
 from millpond.sync.consumer import Consumer
 from millpond.sync.producer import Producer
@@ -27,6 +26,9 @@ from millpond.sync.receipts import Receipts
 from millpond.sync.table import Table
 from millpond.sync.worker import Worker
 from millpond.tracing import Tracing
+
+if TYPE_CHECKING:
+    from millpond.sync.admin import Admin
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -91,6 +93,8 @@ class Client(Closing):
     @property
     def admin(self) -> Admin:
         """The admin client, which describes and changes topics, brokers and offsets."""
+        from millpond.sync.admin import Admin  # noqa: PLC0415 - much to load, and few programs need it
+
         self._thread.check()
         return Admin(self._inner.admin, self._thread)
 
