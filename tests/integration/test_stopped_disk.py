@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from millpond.wire.record import TopicPartition
-from millpond_broker.storage.files import OsFiles, OsFileSystem
+from millpond_broker.platforms import OsFileSystem
+from millpond_broker.storage.files import OsFiles
 from millpond_broker.storage.group_commit import FILES_SYNCED_ONE_BY_ONE_MAX, GroupCommit
 from millpond_broker.storage.log import Log
 from tests.support.builders.storage import begun, fill, tiny

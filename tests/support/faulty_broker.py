@@ -15,7 +15,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from millpond_broker import app, cluster_setup
-from millpond_broker.storage.files import Buffer, File, FileSystem, OsFile, OsFiles, OsFileSystem
+from millpond_broker.platforms import OsFileSystem
+from millpond_broker.storage.files import Buffer, File, FileSystem, OsFile, OsFiles
 
 OPERATIONS = ("write", "sync", "create")
 

@@ -39,6 +39,7 @@ from millpond_broker.observe.logs import configure, event
 from millpond_broker.observe.loop_lag import measure_loop_lag
 from millpond_broker.observe.metrics import BrokerMetrics, render
 from millpond_broker.options import BrokerOptions
+from millpond_broker.platforms import raise_descriptor_limit
 from millpond_broker.replication.cleaning_process import ProcessCleaning
 from millpond_broker.replication.scrubber import ScrubOptions
 from millpond_broker.rpc.encryption import Encryption
@@ -126,12 +127,6 @@ def _leaf_errors(error: BaseException) -> Iterator[BaseException]:
             yield from _leaf_errors(inner)
     else:
         yield error
-
-
-def raise_descriptor_limit() -> None:
-    """Raise the limit of open files to the maximum allowed: each partition and each client needs some."""
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def _descriptors_max() -> int:

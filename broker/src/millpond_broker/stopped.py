@@ -31,7 +31,7 @@ from millpond.wire.errors import (
 )
 from millpond.wire.record import TopicPartition
 from millpond_broker.access import admin_token
-from millpond_broker.app import assemble, raise_descriptor_limit
+from millpond_broker.app import assemble
 from millpond_broker.broker import LOGS_AT_ONCE, ROLE, Broker
 from millpond_broker.cluster.takeover import Logs, logs_in, losses_of, take_over
 from millpond_broker.config import load
@@ -44,6 +44,7 @@ from millpond_broker.metadata.journal_records import JournalDamaged
 from millpond_broker.metadata.single_voter import replayed
 from millpond_broker.metadata.store import Store, is_formatted
 from millpond_broker.observe.metrics import BrokerMetrics
+from millpond_broker.platforms import raise_descriptor_limit
 from millpond_broker.rpc.server import RpcOptions, RpcServer
 from millpond_broker.storage.directory import LOCK, OF_FILE_SYSTEMS, DataDirectory
 from millpond_broker.storage.files import OsFiles

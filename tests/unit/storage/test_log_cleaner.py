@@ -30,7 +30,7 @@ import os
 from pathlib import Path
 from millpond_broker import log_cleaner
 os.nice(5)  # as its broker may have been started
-log_cleaner._lower_priority()
+log_cleaner.lower_priority()
 found = Path("/proc/self/sched")
 print(os.getpriority(os.PRIO_PROCESS, 0), os.sched_getscheduler(0) == os.SCHED_OTHER)
 print(*(line.split()[-1] for line in found.read_text().splitlines() if line.startswith("se.slice")))

@@ -1,4 +1,5 @@
-"""The file layer: the only module that calls the file functions of the operating system.
+"""The file layer: the only module that calls the file functions of the operating system, directly or
+through `platforms`.
 
 `Files` is the interface and `OsFiles` implements it; the simulator has an implementation that loses what was
 not synced. The documentation of each method says what is durable when it returns, since the log relies on it.
@@ -9,19 +10,18 @@ Writes stay in the page cache, and so do created, renamed and removed names, unt
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import fcntl
 import os
-import re
 import resource
-import struct
 import sys
 import threading
 import weakref
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Protocol
+
+from millpond_broker.platforms import device_and_inode, open_file_system
 
 Buffer = bytes | memoryview
 
@@ -146,26 +146,6 @@ class Files(Protocol):
         """
 
 
-_statx: Final = getattr(ctypes.CDLL(None), "statx", None)
-_STATX: Final = struct.Struct("=32xQ96xII112x")  # inode, major and minor number of the device
-_STATX_INODE: Final = 0x100
-_AT_CURRENT_DIRECTORY: Final = -100
-
-
-def _device_and_inode(path: Path) -> tuple[int, int]:
-    """Return the device and the inode of a path. Raises OSError.
-
-    statx(2) asks for nothing else. Once the times of a file were read, Linux 6.13 and later record the exact
-    time of the next write, and the next sync may have to write the inode for that.
-    """
-    answer = (ctypes.c_char * _STATX.size)()
-    if _statx is not None and not _statx(_AT_CURRENT_DIRECTORY, bytes(path), 0, _STATX_INODE, answer):
-        inode, major, minor = _STATX.unpack(answer)
-        return os.makedev(major, minor), inode
-    found = path.stat()  # which also raises the error
-    return found.st_dev, found.st_ino
-
-
 class OsFile:
     """An open file of the operating system, read and written at explicit positions."""
 
@@ -201,7 +181,7 @@ class OsFile:
 
     def is_at(self, path: Path) -> bool:
         try:
-            return _device_and_inode(path) == (self._identity or self._identify())
+            return device_and_inode(path) == (self._identity or self._identify())
         except (FileNotFoundError, NotADirectoryError):
             return False
 
@@ -264,70 +244,6 @@ class FailStopFile:
 
     def close(self) -> None:
         self._file.close()
-
-
-class OsFileSystem:
-    """Calls syncfs(2), which is not in the standard library.
-
-    The descriptor stays open between calls, because the kernel reports a background write error only to
-    descriptors that were open when it happened.
-
-    Before Linux 6.12, syncfs returns success for an ext4 file system that has become read-only after an
-    error, without writing anything. So does fdatasync for a file without unwritten data. However, changing
-    the length of a file needs the journal, which refuses it after the error. `probe` is an unnamed file for
-    this purpose. Its length alternates between 0 and 1, which takes no block, so it also works on a full
-    disk.
-    """
-
-    def __init__(self, descriptor: int, probe: int, path: Path) -> None:
-        self._descriptor = descriptor
-        self._probe = probe
-        self._probe_size = 0
-        self._path = path
-        self._libc = ctypes.CDLL(None, use_errno=True)
-
-    def sync(self) -> None:
-        if self._libc.syncfs(self._descriptor) != 0:
-            number = ctypes.get_errno()
-            raise OSError(number, os.strerror(number), str(self._path))
-        size = 1 - self._probe_size
-        try:
-            os.ftruncate(self._probe, size)
-        except OSError as error:
-            raise OSError(error.errno, os.strerror(error.errno or 0), str(self._path)) from None
-        self._probe_size = size
-
-    def close(self) -> None:
-        if self._descriptor >= 0:
-            os.close(self._descriptor)
-            os.close(self._probe)
-            self._descriptor = self._probe = -1
-
-
-_SYNCED_WHOLE: Final = frozenset({"ext3", "ext4", "xfs", "f2fs", "tmpfs"})
-"""File systems whose syncfs reports every failed write. Others, such as overlayfs, may not."""
-
-
-def _file_system_type(path: Path) -> str | None:
-    """Return the type of the file system that contains `path`, or None if the mount table does not say."""
-    device = path.stat().st_dev
-    number = f"{os.major(device)}:{os.minor(device)}"
-    try:
-        table = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="surrogateescape")
-    except OSError:
-        return None
-    for line in table.splitlines():
-        mount, _, source = line.partition(" - ")
-        if mount.split()[2] == number:
-            return source.split()[0]
-    return None
-
-
-def _syncfs_reports_errors() -> bool:
-    """Whether syncfs reports errors. Before Linux 5.8, it always returned success."""
-    name = os.uname()
-    match = re.match(r"(\d+)\.(\d+)", name.release)
-    return name.sysname == "Linux" and match is not None and (int(match[1]), int(match[2])) >= (5, 8)
 
 
 def descriptors_left() -> int:
@@ -412,17 +328,7 @@ class OsFiles:
         return path.stat().st_dev
 
     def file_system(self, path: Path) -> FileSystem | None:
-        if not _syncfs_reports_errors() or _file_system_type(path) not in _SYNCED_WHOLE:
-            return None
-        try:
-            probe = os.open(path, os.O_RDWR | os.O_TMPFILE | os.O_CLOEXEC, 0o600)
-        except OSError:  # no unnamed files or no space: without the probe, a success would prove nothing
-            return None
-        try:
-            return OsFileSystem(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC), probe, path)
-        except OSError:
-            os.close(probe)
-            raise
+        return open_file_system(path)
 
     def free_bytes(self, path: Path) -> int:
         found = os.statvfs(path)
