@@ -39,7 +39,7 @@ from millpond_broker.observe.logs import configure, event
 from millpond_broker.observe.loop_lag import measure_loop_lag
 from millpond_broker.observe.metrics import BrokerMetrics, render
 from millpond_broker.options import BrokerOptions
-from millpond_broker.platforms import raise_descriptor_limit
+from millpond_broker.platforms import can_signal_end, raise_descriptor_limit
 from millpond_broker.replication.cleaning_process import ProcessCleaning
 from millpond_broker.replication.scrubber import ScrubOptions
 from millpond_broker.rpc.encryption import Encryption
@@ -363,7 +363,7 @@ def _stop_with_stdin(stopping: asyncio.Event) -> bool:
     """Set `stopping` when standard input ends, which a pipe does when the last process that can write to it
     ends. Return False if standard input is a file, /dev/null or closed, and so cannot signal that.
     """
-    if sys.stdin is None:
+    if sys.stdin is None or not can_signal_end(sys.stdin.fileno()):
         return False
     loop, stdin = asyncio.get_running_loop(), sys.stdin.fileno()
 
@@ -380,7 +380,7 @@ def _stop_with_stdin(stopping: asyncio.Event) -> bool:
 
     try:
         loop.add_reader(stdin, read)
-    except PermissionError:  # epoll refuses regular files
+    except OSError:  # kqueue refuses /dev/tty
         return False
     return True
 

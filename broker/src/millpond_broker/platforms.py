@@ -6,16 +6,85 @@ It imports only the standard library, because the broker's child processes call 
 from __future__ import annotations
 
 import ctypes
+import errno
+import fcntl
+import logging
 import os
 import platform
 import re
 import resource
+import signal
+import socket
+import stat
 import struct
 import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 from typing import Final
 
+COUNTS_SUSPEND: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+"""The clock that goes on while the machine sleeps. On macOS that is CLOCK_MONOTONIC, unlike the clock behind
+`time.monotonic`.
+"""
+
 # --- files -----------------------------------------------------------------------------------------------
+
+_FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
+_NO_FULL_SYNC: Final = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY})
+"""How network shares and other file systems of macOS refuse F_FULLFSYNC."""
+
+
+def sync_data(descriptor: int) -> None:
+    """Make the content and the length of a file durable. Raises OSError."""
+    if hasattr(os, "fdatasync") and _FULL_SYNC is None:
+        os.fdatasync(descriptor)  # also flushes the length, because that is needed to read the data
+    else:
+        sync_all(descriptor)
+
+
+def sync_all(descriptor: int) -> None:
+    """Make a file with its attributes, or the names in a directory, durable. Raises OSError.
+
+    On macOS, fsync leaves the data in the drive's cache, and only F_FULLFSYNC flushes that. fsync is used
+    there only if the file system lacks F_FULLFSYNC, never after it has failed (rule 40).
+    """
+    if _FULL_SYNC is not None:
+        try:
+            fcntl.fcntl(descriptor, _FULL_SYNC)
+        except OSError as error:
+            if error.errno not in _NO_FULL_SYNC:
+                raise
+            _warn_of_weak_sync()
+        else:
+            return
+    os.fsync(descriptor)
+
+
+@cache  # once for each process
+def _warn_of_weak_sync() -> None:
+    logging.getLogger(__name__).warning(
+        "the file system refuses F_FULLFSYNC, so a power failure may lose confirmed records; use a local disk"
+    )
+
+
+@contextmanager
+def private_file(content: bytes) -> Iterator[str]:
+    """Yield the path of a file with this content, which only this user can read, and which ends with the
+    block. On Linux it is only in memory. Raises OSError.
+    """
+    if sys.platform == "linux" and hasattr(os, "memfd_create"):
+        with open(os.memfd_create("millpond"), "wb", buffering=0) as file:  # noqa: PTH123 - a descriptor
+            file.write(content)
+            yield f"/proc/self/fd/{file.fileno()}"
+    else:
+        with tempfile.NamedTemporaryFile(prefix="millpond-", buffering=0) as named:
+            named.write(content)
+            yield named.name
+
 
 _statx: Final = getattr(ctypes.CDLL(None), "statx", None)
 _STATX: Final = struct.Struct("=32xQ96xII112x")  # inode, major and minor number of the device
@@ -103,6 +172,8 @@ def _syncfs_reports_errors() -> bool:
 
 def open_file_system(path: Path) -> OsFileSystem | None:
     """Return a handle that syncs the whole file system of a directory, as `Files.file_system` does."""
+    if sys.platform != "linux":
+        return None
     if not _syncfs_reports_errors() or _file_system_type(path) not in _SYNCED_WHOLE:
         return None
     try:
@@ -114,6 +185,49 @@ def open_file_system(path: Path) -> OsFileSystem | None:
     except OSError:
         os.close(probe)
         raise
+
+
+# --- sockets ---------------------------------------------------------------------------------------------
+
+_RETRANSMIT_SECONDS: Final = 0x80
+"""TCP_RXT_CONNDROPTIME of macOS, which Python does not name."""
+_SOCKET_DIRECTORY_BYTES_MAX: Final = 60
+"""The path of a local socket has at most 103 bytes on macOS. This leaves room for our part of it."""
+
+
+def limit_silence(connection: socket.socket, silent_ms_max: int) -> None:
+    """Make the kernel end a connection with SO_KEEPALIVE once the other host has not answered for this long,
+    whether the connection is idle or has unacknowledged data. Raises OSError.
+    """
+    seconds = silent_ms_max // 1000
+    options = {"TCP_KEEPIDLE": 1, "TCP_KEEPALIVE": 1, "TCP_KEEPINTVL": 1}  # Linux, macOS, both
+    if hasattr(socket, "TCP_USER_TIMEOUT"):
+        options["TCP_USER_TIMEOUT"] = silent_ms_max
+    else:
+        options["TCP_KEEPCNT"] = seconds
+    for name, value in options.items():
+        if hasattr(socket, name):
+            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+    if sys.platform == "darwin":
+        connection.setsockopt(socket.IPPROTO_TCP, _RETRANSMIT_SECONDS, seconds)
+
+
+@contextmanager
+def local_address() -> Iterator[str]:
+    """Yield an unused gRPC address of a local socket, for use within the block. Raises OSError."""
+    if sys.platform == "linux":  # abstract names need no directory, and end with their socket
+        yield f"unix-abstract:millpond-{os.getpid()}-{os.urandom(8).hex()}"
+    else:
+        is_short = len(os.fsencode(tempfile.gettempdir())) <= _SOCKET_DIRECTORY_BYTES_MAX
+        parent = None if is_short else "/tmp"  # noqa: S108 - the directory in it is new and private
+        with tempfile.TemporaryDirectory(prefix="millpond-", dir=parent) as directory:
+            yield f"unix:{directory}/socket"
+
+
+def socket_path(address: str) -> str:
+    """Return an address from `local_address` as the module `socket` takes it."""
+    scheme, _, name = address.partition(":")
+    return "\0" + name if scheme == "unix-abstract" else name
 
 
 # --- processes -------------------------------------------------------------------------------------------
@@ -142,7 +256,45 @@ def lower_priority() -> None:
         ctypes.CDLL(None).syscall(ctypes.c_long(number), 0, attributes, 0)
 
 
+OPEN_MAX: Final = 10_240
+"""How many open files macOS grants every process that asks. Its hard limit is infinite, but it refuses that
+as the soft limit, or does not keep to it.
+"""
+MEMORY_CHECK_SECONDS: Final = 0.02
+"""The CPU time between two checks of a process's memory, where the kernel does not limit it."""
+
+
 def raise_descriptor_limit() -> None:
     """Raise the limit of open files to the maximum allowed: each partition and each client needs some."""
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft != hard:
+        wanted = max(soft, OPEN_MAX) if hard == resource.RLIM_INFINITY else hard
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+def limit_memory(bytes_max: int) -> None:
+    """Make this process fail, with MemoryError or by ending, if it takes more memory than this.
+
+    On macOS every process starts with far more address space, and RLIMIT_AS cannot be set below that. There
+    the process checks its resident memory while it computes.
+    """
+
+    def check(*_: object) -> None:
+        if resource.getrusage(resource.RUSAGE_SELF).ru_maxrss > bytes_max:  # in bytes on macOS
+            os._exit(1)
+
+    if sys.platform == "darwin":
+        signal.signal(signal.SIGVTALRM, check)
+        signal.setitimer(signal.ITIMER_VIRTUAL, MEMORY_CHECK_SECONDS, MEMORY_CHECK_SECONDS)
+    else:
+        _, hard = resource.getrlimit(resource.RLIMIT_AS)
+        limit = bytes_max if hard == resource.RLIM_INFINITY else min(hard, bytes_max)
+        resource.setrlimit(resource.RLIMIT_AS, (limit, hard))
+
+
+def can_signal_end(descriptor: int) -> bool:
+    """Whether an event loop can wait for the end of this input: a pipe, a socket or a terminal. For other
+    files, epoll and kqueue fail in different ways, or never report anything.
+    """
+    mode = os.fstat(descriptor).st_mode
+    return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode) or os.isatty(descriptor)

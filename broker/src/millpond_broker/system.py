@@ -12,11 +12,9 @@ from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
 from millpond_broker.core.cluster.clocks import SKEW_MS_MAX, ClockReport, ClusterTime, Correction
+from millpond_broker.platforms import COUNTS_SUSPEND
 
 T = TypeVar("T")
-
-_COUNTS_SUSPEND: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""Only Linux has a clock that counts suspended time; elsewhere the monotonic clock is used."""
 
 
 class Clock(Protocol):
@@ -39,7 +37,7 @@ class SystemClock:
         return time.time_ns() // 1_000_000
 
     monotonic = staticmethod(time.perf_counter)
-    boottime = staticmethod(partial(time.clock_gettime, _COUNTS_SUSPEND))
+    boottime = staticmethod(partial(time.clock_gettime, COUNTS_SUSPEND))
 
 
 class IdleClock(SystemClock):

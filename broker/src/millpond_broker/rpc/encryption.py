@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import socket
 import ssl
-import uuid
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 
+from millpond_broker.platforms import local_address, private_file
 from millpond_broker.rpc.mixed_port import MixedPort
 
 if TYPE_CHECKING:  # a broker without certificates does not load the library for them
@@ -75,10 +74,9 @@ class Encryption:
             context.verify_mode = ssl.CERT_REQUIRED
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the authority need not be a root
             context.load_verify_locations(cadata=now.authority.decode("ascii", "ignore"))
-        # OpenSSL reads only files. This one is in memory, and has what was checked.
-        with open(os.memfd_create("certificate"), "wb", buffering=0) as file:  # noqa: PTH123 - a descriptor
-            file.write(now.chain + b"\n" + now.key)
-            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+        # OpenSSL reads only files. This one has what was checked.
+        with private_file(now.chain + b"\n" + now.key) as path:
+            context.load_cert_chain(path)
         self._contexts[protocol, verifies] = now, context
         return context
 
@@ -145,13 +143,13 @@ def try_handshake(certificate: Certificate, is_mutual: bool) -> str | None:
     connection any more. `is_mutual`: the client presents the certificate as well, as brokers do to each
     other. This blocks for some milliseconds. Raises TimeoutError.
     """
-    pair, address = (certificate.key, certificate.chain), f"unix-abstract:millpond-trial-{uuid.uuid4().hex}"
+    pair = certificate.key, certificate.chain
     if is_mutual:
         shown = grpc.ssl_channel_credentials(certificate.authority, *pair)
     else:
         shown = grpc.ssl_channel_credentials(certificate.chain)
     options = (("grpc.ssl_target_name_override", certificate.host), ("grpc.enable_http_proxy", 0))
-    with ThreadPoolExecutor(1) as pool:
+    with local_address() as address, ThreadPoolExecutor(1) as pool:
         server = grpc.server(pool)
         try:
             server.add_secure_port(

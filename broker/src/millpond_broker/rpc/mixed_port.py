@@ -10,13 +10,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 import socket
 import threading
+from contextlib import ExitStack
 from ipaddress import ip_address
 from typing import Final
 
 from millpond_broker.observe.logs import event
+from millpond_broker.platforms import local_address, socket_path
 
 _log: Final = logging.getLogger(__name__)
 
@@ -42,11 +43,10 @@ class MixedPort:
     """
 
     def __init__(self) -> None:
-        # Abstract names need no directory, and end with their socket.
-        name = f"millpond-{os.getpid()}-{os.urandom(8).hex()}"
-        self.plain: Final = f"unix-abstract:{name}-plain"
+        self._addresses = ExitStack()
+        self.plain: Final = self._addresses.enter_context(local_address())
         """The address at which the server accepts connections without encryption."""
-        self.encrypted: Final = f"unix-abstract:{name}-tls"
+        self.encrypted: Final = self._addresses.enter_context(local_address())
         self._loop: asyncio.AbstractEventLoop | None = None
         """None until the first `listen`."""
         self._servers: list[asyncio.Server] = []
@@ -79,6 +79,7 @@ class MixedPort:
         if loop is not None and self._thread is not None:
             loop.call_soon_threadsafe(loop.stop)
             self._thread.join(STOP_SECONDS_MAX)
+        self._addresses.close()
 
     # --- on its own thread -------------------------------------------------------------------------------
 
@@ -114,7 +115,7 @@ class MixedPort:
                 # There is no name for a connection that was reset meanwhile.
                 self._plain_hosts[task] = str((writer.get_extra_info("peername") or ("unknown",))[0])
                 self._schedule_log()
-            path = "\0" + target.partition(":")[2]
+            path = socket_path(target)
             inner_reader, inner_writer = await asyncio.open_unix_connection(path, limit=COPIED_BYTES_MAX)
             try:
                 inner_writer.write(first)

@@ -30,10 +30,11 @@ _NAME_BYTES_MAX: Final = 255
 _LOG_DIRECTORY: Final = re.compile(r"(.+)-([0-9]+)-([0-9a-f]{32})")
 _OURS: Final = frozenset({_IDENTITY, _IDENTITY + ".new", LOCK, _PARTITIONS})
 OF_FILE_SYSTEMS: Final = frozenset(
-    {"lost+found", ".snapshot", ".snapshots", ".zfs", "aquota.user", "aquota.group", ".autorelabel"}
+    "lost+found .snapshot .snapshots .zfs aquota.user aquota.group .autorelabel"
+    " .DS_Store .DocumentRevisions-V100 .Spotlight-V100 .TemporaryItems .Trashes .fseventsd".split()
 )
-"""Names that the root directory of a new volume may contain. They are left alone, and do not count as foreign
-files."""
+"""Names that the root directory of a new volume may contain, or that macOS puts into a directory. They are
+left alone, and do not count as foreign files."""
 
 
 class DataDirectory:

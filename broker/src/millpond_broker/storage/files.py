@@ -21,12 +21,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Protocol
 
-from millpond_broker.platforms import device_and_inode, open_file_system
+from millpond_broker.platforms import device_and_inode, open_file_system, sync_all, sync_data
 
 Buffer = bytes | memoryview
 
 BUFFERS_PER_WRITE_MAX: Final = 1024
-"""The IOV_MAX of Linux, which limits the buffers of one vectored write."""
+"""The IOV_MAX of Linux and macOS, which limits the buffers of one vectored write."""
 DISK_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 """The error numbers of a full disk or an exhausted quota, which are temporary."""
 NO_DESCRIPTORS: Final = frozenset({errno.EMFILE, errno.ENFILE})
@@ -189,10 +189,9 @@ class OsFile:
         os.ftruncate(self._descriptor, size)
 
     def sync(self) -> None:
-        # fdatasync also flushes changes of the length, because they are needed to read the data.
-        if self._descriptor < 0:  # os.fdatasync would raise ValueError; the other functions raise OSError
+        if self._descriptor < 0:  # syncing would raise ValueError; the other functions raise OSError
             raise OSError(errno.EBADF, os.strerror(errno.EBADF))
-        os.fdatasync(self._descriptor)
+        sync_data(self._descriptor)
 
     def close(self) -> None:
         if self._descriptor >= 0:
@@ -314,7 +313,7 @@ class OsFiles:
     def sync_directory(self, path: Path) -> None:
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(descriptor)
+            sync_all(descriptor)
         finally:
             os.close(descriptor)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import resource
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -15,6 +14,7 @@ import uvicorn
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from millpond_gateway.shared.certificate import reloading_certificate, unusable_files_error
+from millpond_gateway.shared.platforms import raise_descriptor_limit
 
 WHOLE: Final = "millpond.whole"
 """A key in the scope of a request whose whole body has already arrived, as most do with their headers."""
@@ -231,8 +231,7 @@ class Server(uvicorn.Server):
 
     def __init__(self, app: Any, certificate: str | None = None, key: str | None = None) -> None:
         self._files = [file for file in (certificate, key) if file is not None]
-        _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # each connection takes one
+        raise_descriptor_limit()
         super().__init__(
             uvicorn.Config(
                 app,

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
-import resource
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Final, Generic, TypeVar, cast
 
 from millpond_gateway.shared.certificate import load_tls_context, reloading_certificate
+from millpond_gateway.shared.platforms import QUICK_ACK, raise_descriptor_limit
 
 BACKLOG: Final = 2048
 """How many connections may wait to be accepted."""
@@ -41,8 +41,7 @@ class Link(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=self._unsent_bytes_max)
-        if hasattr(socket, "TCP_QUICKACK"):
-            self._socket = transport.get_extra_info("socket")
+        self._socket = transport.get_extra_info("socket")
         self.open_links.add(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -52,8 +51,8 @@ class Link(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._transport is None or self._is_closing:
             return
-        if self._socket is not None and len(data) < QUICK_ACK_BYTES:
-            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+        if QUICK_ACK is not None and self._socket is not None and len(data) < QUICK_ACK_BYTES:
+            self._socket.setsockopt(socket.IPPROTO_TCP, QUICK_ACK, 1)
         self.received(data)
 
     def received(self, data: bytes) -> None:
@@ -137,8 +136,7 @@ class Listener(Generic[L]):
         self.links: Final[set[L]] = set()
         self._files = [file for file in (certificate, key) if file is not None]
         self._tls = load_tls_context(self._files, option)
-        _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # each client takes a file descriptor
+        raise_descriptor_limit()
 
     @asynccontextmanager
     async def accepting(self, port: socket.socket) -> AsyncIterator[None]:

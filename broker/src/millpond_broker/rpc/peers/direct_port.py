@@ -25,6 +25,7 @@ from millpond._streams.frame_socket import FrameSocket, connect, framed
 from millpond.wire.frame_buffer import LENGTH_BYTES
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.port import Peer
+from millpond_broker.platforms import limit_silence
 from millpond_broker.rpc.encryption import Encryption
 from millpond_broker.rpc.peers.direct_frames import FRAME_BYTES_MAX
 from millpond_broker.rpc.peers.direct_stream import DirectStream
@@ -166,9 +167,7 @@ def _greet(connection: FrameSocket, greeting: bytes) -> None:
 def _set_keepalive_timeouts(connection: socket.socket) -> None:
     """Make the kernel detect within SILENT_MS_MAX that the other host is gone."""
     with suppress(OSError):  # closed already
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENT_MS_MAX)
+        limit_silence(connection, SILENT_MS_MAX)
 
 
 def _opener_token(proven: AuthenticatedPeer) -> bytes:

@@ -8,13 +8,13 @@ The process reads requests from its standard input and writes the responses to i
 
 from __future__ import annotations
 
-import resource
 import signal
 import sys
 from typing import Final
 
 from millpond.wire.errors import InvalidSchema
 from millpond_broker.json_lines import from_line
+from millpond_broker.platforms import limit_memory
 from millpond_broker.schemas.checker import kinds
 from millpond_broker.schemas.checker.messages import Question, encode_answer
 from millpond_broker.schemas.checker.values import Validator
@@ -36,9 +36,7 @@ def _limit_time(size_bytes: int) -> None:
 
 def main() -> None:
     """Answer requests until standard input ends."""
-    _, hard = resource.getrlimit(resource.RLIMIT_AS)
-    limit = MEMORY_BYTES_MAX if hard == resource.RLIM_INFINITY else min(hard, MEMORY_BYTES_MAX)
-    resource.setrlimit(resource.RLIMIT_AS, (limit, hard))
+    limit_memory(MEMORY_BYTES_MAX)
     sys.setrecursionlimit(NESTED_MAX)
     output, validator = sys.stdout.buffer, Validator(_limit_time)
     for line in sys.stdin.buffer:
