@@ -46,10 +46,11 @@ from millpond.wire.batch import (
     encode_batch,
 )
 from millpond.wire.batch import Producer as BatchProducer
-from millpond.wire.compression import Codec
+from millpond.wire.compression import Codec, compress
 from millpond.wire.credentials import without_secrets
 from millpond.wire.errors import MillpondError, NotLeader
 from millpond.wire.header import Attributes
+from millpond.wire.lz4_frames import measure_lz4
 from millpond.wire.mqtt_rights import covers, is_ordinary
 from millpond.wire.record import Headers, TopicPartition
 
@@ -88,6 +89,7 @@ __all__ = [
     "batch_writer",
     "check_logins",
     "committed_offsets",
+    "compress",
     "covers",
     "declared_body_bytes",
     "decode_batch",
@@ -101,6 +103,7 @@ __all__ = [
     "group_delegate",
     "is_hole",
     "is_ordinary",
+    "measure_lz4",
     "read_to_end",
     "scram",
     "set_offsets",

@@ -90,7 +90,7 @@ EXTRAS: Final[Mapping[str, Extra]] = MappingProxyType(
         "broker": Extra(("pysyncobj", *_CLI), "millpond[broker,cli]"),
         "http": Extra(("httptools", "msgspec", "starlette", "uvicorn", *_CLI), "millpond[http,cli]"),
         "mqtt": Extra(("msgspec", "wsproto", *_CLI), "millpond[http,mqtt,cli]"),
-        "kafka": Extra(("aiokafka", "cramjam", "kio", *_CLI), "millpond[http,kafka,cli]"),
+        "kafka": Extra(("aiokafka", "kio", *_CLI), "millpond[http,kafka,cli]"),
     }
 )
 

@@ -9,6 +9,7 @@ from types import MappingProxyType
 from typing import Final
 
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
+from millpond.wire.lz4_frames import measure_lz4
 
 
 class Codec(enum.IntEnum):
@@ -22,12 +23,17 @@ class Codec(enum.IntEnum):
 
 
 _GZIP_WBITS: Final = 31  # the gzip format with the largest window
+_LZ4_BLOCKS_MIN: Final = 16
+_LZ4_BLOCK_BYTES_MIN: Final = 1024
+"""A body may have that many LZ4 blocks, and one more for this many bytes. Encoders fill blocks of 64 KiB, and
+each block costs time, even if it is empty.
+"""
 
 
 def codec_named(name: str | None) -> Codec:
     """Return the codec with this name: none, gzip, lz4 or zstd. None means none.
 
-    Raises UnsupportedFormat for snappy, whose library millpond does not install, and ValueError for anything
+    Raises UnsupportedFormat for snappy, which brokers do not store, and ValueError for anything
     else.
     """
     if name is None:
@@ -85,24 +91,28 @@ def _gzip_decompress(block: bytes | memoryview, size_bytes: int) -> bytes:
 
 
 def _lz4_compress(data: bytes) -> bytes:
-    import lz4.frame  # noqa: PLC0415 - the SDK imports a codec's library when it is first used
+    import cramjam  # noqa: PLC0415 - the SDK imports a codec's library when it is first used
 
-    return bytes(lz4.frame.compress(data))
+    # Level 0 is LZ4's fast mode. The library's default takes nine times as long.
+    compressor = cramjam.lz4.Compressor(level=0, content_checksum=False, block_linked=False)
+    compressor.compress(data)
+    return bytes(compressor.finish())
 
 
 def _lz4_decompress(block: bytes | memoryview, size_bytes: int) -> bytes:
-    import lz4.frame  # noqa: PLC0415 - the SDK imports a codec's library when it is first used
+    import cramjam  # noqa: PLC0415 - the SDK imports a codec's library when it is first used
 
-    decompressor = lz4.frame.LZ4FrameDecompressor()
+    blocks_max = _LZ4_BLOCKS_MIN + size_bytes // _LZ4_BLOCK_BYTES_MIN
     try:
-        data = bytes(decompressor.decompress(bytes(block), size_bytes + 1))
-        if not decompressor.eof and len(data) <= size_bytes:
-            data += decompressor.decompress(b"", 1)
-    except (RuntimeError, EOFError) as error:
+        extent = measure_lz4(block, blocks_max)
+        if extent.frames != 1:  # released clients read only one
+            raise CorruptBatch(reason="lz4: the block does not end where the body does")
+        if extent.blocks > blocks_max:
+            raise CorruptBatch(reason=f"lz4: more than {blocks_max} blocks for {size_bytes} bytes")
+        data = bytearray(min(size_bytes, extent.bytes_max))
+        return bytes(memoryview(data)[: cramjam.lz4.decompress_into(block, data)])
+    except (ValueError, cramjam.DecompressionError) as error:
         raise CorruptBatch(reason=f"lz4: {error}") from None
-    if not decompressor.eof or decompressor.unused_data:
-        raise CorruptBatch(reason="lz4: the block does not end where the body does")
-    return data
 
 
 def _zstd_compress(data: bytes) -> bytes:

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Mapping
-from functools import partial
 from io import BytesIO
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Final
 
 import cramjam
-import lz4.frame
 import zstandard
 
+from millpond.gateways import Codec, compress, measure_lz4
 from millpond_gateway.kafka.protocol.batch_limits import check_count
 
 GZIP, SNAPPY, LZ4, ZSTD = 1, 2, 3, 4
@@ -22,10 +21,12 @@ _XERIAL: Final = b"\x82SNAPPY\x00"
 """What Java's library puts before snappy, in blocks with their sizes. Others write plain snappy."""
 _XERIAL_HEAD_BYTES: Final = 16
 PIECES_MAX: Final = 4096
-"""The limit for the gzip members, LZ4 frames or snappy blocks of one batch. Each costs time, even if it is
-empty. Clients write one member or frame, or blocks of 32 KiB."""
+"""The limit for the gzip members, LZ4 frames or blocks, or snappy blocks of one batch. Each costs time, even
+if it is empty. Clients write one member or frame, or blocks of 32 KiB."""
 _STEP_BYTES: Final = 64 << 10
 """How much is given to a decompressor at once. It copies all that it gets beyond the end of its piece."""
+_BUFFER_FULL: Final = "failed to write whole buffer"
+"""How cramjam says that the data do not fit. It has one class for all errors."""
 
 
 class DecompressionFailed(Exception):
@@ -37,7 +38,7 @@ def unpack(codec: int, block: bytes, bytes_max: int) -> bytes:
     read = _UNPACK[codec]
     try:
         data = read(block, bytes_max)
-    except (zlib.error, RuntimeError, EOFError, zstandard.ZstdError, cramjam.DecompressionError) as error:
+    except (zlib.error, ValueError, zstandard.ZstdError, cramjam.DecompressionError) as error:
         raise DecompressionFailed(str(error)) from None
     check_count(len(data), bytes_max, "unpacked bytes")
     return data
@@ -48,21 +49,33 @@ def pack(codec: int, data: bytes | memoryview) -> bytes:
     return _PACK[codec](data)
 
 
-def _from_pieces(new_unpacker: Callable[[], Any], block: bytes, bytes_max: int) -> bytes:
-    """Decompress gzip members or LZ4 frames, of which several may follow each other."""
+def _from_gzip(block: bytes, bytes_max: int) -> bytes:
+    """Decompress gzip members, of which several may follow each other."""
     data, at, pieces = BytesIO(), 0, 0
     while at < len(block):
         pieces += 1
         check_count(pieces, PIECES_MAX, "compressed pieces")
-        unpacker = new_unpacker()
+        unpacker = zlib.decompressobj(wbits=_GZIP_WBITS)
         while not unpacker.eof:
             if not (step := block[at : at + _STEP_BYTES]):
                 raise DecompressionFailed("the end is missing")
             data.write(unpacker.decompress(step, bytes_max + 1 - data.tell()))
             check_count(data.tell(), bytes_max, "unpacked bytes")
             at += len(step)
-        at -= len(unpacker.unused_data or b"")
+        at -= len(unpacker.unused_data)
     return data.getvalue()
+
+
+def _from_lz4(block: bytes, bytes_max: int) -> bytes:
+    extent = measure_lz4(block, PIECES_MAX)
+    check_count(max(extent.frames, extent.blocks), PIECES_MAX, "compressed pieces")
+    data = bytearray(min(extent.bytes_max, bytes_max))
+    try:
+        return bytes(memoryview(data)[: cramjam.lz4.decompress_into(block, data)])
+    except cramjam.DecompressionError as error:
+        if _BUFFER_FULL in str(error):
+            check_count(len(data) + 1, bytes_max, "unpacked bytes")
+        raise
 
 
 def _from_zstd(block: bytes, bytes_max: int) -> bytes:
@@ -103,8 +116,8 @@ def _to_gzip(data: bytes | memoryview) -> bytes:
 
 
 def _to_lz4(data: bytes | memoryview) -> bytes:
-    # Java's clients read only blocks that do not depend on each other.
-    return bytes(lz4.frame.compress(data, block_linked=False, store_size=False))
+    # Java's clients read only blocks that do not depend on each other, as these are.
+    return compress(Codec.LZ4, bytes(data))
 
 
 def _to_zstd(data: bytes | memoryview) -> bytes:
@@ -113,9 +126,9 @@ def _to_zstd(data: bytes | memoryview) -> bytes:
 
 _UNPACK: Final[Mapping[int, Callable[[bytes, int], bytes]]] = MappingProxyType(
     {
-        GZIP: partial(_from_pieces, partial(zlib.decompressobj, wbits=_GZIP_WBITS)),
+        GZIP: _from_gzip,
         SNAPPY: _from_snappy,
-        LZ4: partial(_from_pieces, lz4.frame.LZ4FrameDecompressor),
+        LZ4: _from_lz4,
         ZSTD: _from_zstd,
     }
 )
