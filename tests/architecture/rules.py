@@ -69,6 +69,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond._lazy": Unit("_lazy", 0),
         "millpond.wire": Unit("wire", 0),
         "millpond.v1": Unit("v1", 0),
+        "millpond._system": Unit("_system", 0),
         "millpond._streams": Unit("_streams", 1),
         "millpond.errors": Unit("errors", 1),  # public names for the table in wire
         "millpond._core": Unit("_core", 1),

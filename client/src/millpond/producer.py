@@ -7,7 +7,6 @@ background (`_transport.producer.pipeline`).
 from __future__ import annotations
 
 import asyncio
-import os
 import weakref
 from collections.abc import Iterable
 from contextlib import suppress
@@ -15,6 +14,7 @@ from datetime import datetime, tzinfo
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypedDict, TypeVar
 
+from millpond import _system
 from millpond._core.cluster_view import ClusterView
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.producer.accumulator import AccumulatorOptions, Partitioner
@@ -71,7 +71,7 @@ def _after_fork() -> None:
         pipeline.accumulator.recount()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+_system.at_fork(after_in_child=_after_fork)
 
 
 class ProducerOptions(TypedDict, total=False):

@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 from typing import Final
 
+from millpond import _system
 from millpond.wire.errors import NotADataDirectory
 
 BESIDE: Final = ".new"
@@ -24,11 +25,11 @@ def write_whole(path: Path, text: str, mode: int = 0o644) -> None:
         return
     beside = path.with_name(path.name + BESIDE)
     beside.unlink(missing_ok=True)  # left by a killed process, maybe with another mode
-    descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
-    with os.fdopen(descriptor, "w", encoding="utf-8") as file:
+    descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    with os.fdopen(descriptor, "w", encoding="utf-8", newline="") as file:
         file.write(text)
         file.flush()
-        os.fsync(descriptor)
+        _system.sync_file(descriptor)
     beside.replace(path)
     sync_directory(path.parent)
 
@@ -45,13 +46,10 @@ def sync_directory(path: Path) -> None:
 
     Raises OSError, and NotADataDirectory if the file system cannot sync directories, as some network shares.
     """
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
+        _system.sync_directory(path)
     except OSError as error:
         if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS):
             raise
         reason = f"its file system cannot sync a directory ({error.strerror}); use a local disk"
         raise NotADataDirectory(path=str(path), reason=reason) from error
-    finally:
-        os.close(descriptor)

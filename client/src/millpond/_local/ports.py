@@ -6,9 +6,9 @@ import errno
 import os
 import random
 import socket
-from pathlib import Path
 from typing import Final
 
+from millpond import _system
 from millpond.wire.errors import ClusterUnavailable
 
 LOOPBACK: Final = "127.0.0.1"
@@ -73,17 +73,12 @@ def _candidate_ports() -> range:
     Each worker of pytest-xdist has its own part of the range, so that no other worker takes the ports of a
     stopped broker.
     """
-    everywhere = range(_LOWEST, max(_lowest_ephemeral_port(), _LOWEST + 5_000))
+    everywhere = range(
+        _LOWEST, max((_system.lowest_ephemeral_port() or _EPHEMERAL_LOWEST_OTHERWISE), _LOWEST + 5_000)
+    )
     worker = os.environ.get("PYTEST_XDIST_WORKER", "").removeprefix("gw")
     count = os.environ.get("PYTEST_XDIST_WORKER_COUNT", "")
     if not (worker.isdecimal() and count.isdecimal() and int(worker) < int(count) <= WORKERS_MAX):
         return everywhere
     share = len(everywhere) // int(count)
     return everywhere[int(worker) * share :][:share]
-
-
-def _lowest_ephemeral_port() -> int:
-    try:
-        return int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text(encoding="ascii").split()[0])
-    except (OSError, ValueError, IndexError):
-        return _EPHEMERAL_LOWEST_OTHERWISE

@@ -8,7 +8,6 @@ then stops (`--exit-with-parent`). Its stderr is the log file.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import os
 import signal
@@ -21,6 +20,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, BinaryIO, Final
 
+from millpond import _system
 from millpond._local.wait import Steps, Wait
 from millpond.wire.errors import InternalError, InvalidRequest, OperationTimeout
 
@@ -198,12 +198,12 @@ class BrokerProcess:
         if self.pid is not None and not self._is_sigterm_sent:
             self._is_sigterm_sent = True
             self.resume()
-            self._signal(signal.SIGTERM)
+            self._running().terminate()
 
     def kill(self) -> None:
         """Send SIGKILL and wait until the process has exited. Does nothing if it is not running."""
         if self.pid is not None:
-            self._signal(signal.SIGKILL)
+            self._running().kill()
         self._reap()
 
     # --- while it runs --------------------------------------------------------------------------------
@@ -212,15 +212,12 @@ class BrokerProcess:
         """Suspend the process (SIGSTOP) and wait until it is suspended. Raises InvalidRequest if it is not
         running.
         """
-        self._signal(signal.SIGSTOP)
+        _system.suspend(self._running(), is_suspended=self.is_paused)
         self.is_paused = True
-        assert self._process is not None, "a process that was signalled exists"
-        # This also returns if the process exits, and leaves its exit status for a later wait.
-        os.waitid(os.P_PID, self._process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def resume(self) -> None:
         """Resume the process (SIGCONT). Raises InvalidRequest if it is not running."""
-        self._signal(signal.SIGCONT)
+        _system.resume(self._running())
         self.is_paused = False
 
     def log(self, bytes_max: int = LOG_BYTES_MAX) -> str:
@@ -247,11 +244,11 @@ class BrokerProcess:
         assert self._process.stdout is not None, "its stdout is a pipe"
         return self._process.stdout.fileno()
 
-    def _signal(self, number: signal.Signals) -> None:
+    def _running(self) -> subprocess.Popen[bytes]:
         if self.pid is None:
             raise InvalidRequest(reason=f"{self} is not running")
         assert self._process is not None, "it has a pid"
-        self._process.send_signal(number)
+        return self._process
 
     def _wait_for_exit_status(self) -> int | None:
         """Return the exit status of an exiting process. If it does not exit, kill it and return None."""
@@ -314,7 +311,7 @@ def _lock_log(log: BinaryIO) -> None:
     """
     with contextlib.suppress(OSError):
         # Locked already, or not supported by the file system: only a hint is lost.
-        fcntl.flock(log, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        _system.lock(log.fileno())
 
 
 def has_running_writer(log: Path) -> bool:
@@ -329,7 +326,7 @@ def is_locked(path: Path) -> bool:
     """Whether a process holds the lock of a file. False if there is no such file. Raises OSError."""
     try:
         with path.open("rb") as file:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            _system.lock(file.fileno(), is_shared=True)
     except BlockingIOError:
         return True
     except FileNotFoundError:

@@ -7,8 +7,7 @@ calls itself, but none that block for long.
 from __future__ import annotations
 
 import asyncio
-import math
-import select
+import selectors
 import time
 from collections.abc import Generator
 from typing import NamedTuple, TypeVar
@@ -49,9 +48,9 @@ def _wait_readable(wait: Wait) -> bool:
     if wait.descriptor is None:
         time.sleep(left)
         return False
-    poll = select.poll()
-    poll.register(wait.descriptor, select.POLLIN)
-    return bool(poll.poll(math.ceil(left * 1000)))
+    with selectors.DefaultSelector() as selector:
+        selector.register(wait.descriptor, selectors.EVENT_READ)
+        return bool(selector.select(left))
 
 
 async def run_async(steps: Steps[T]) -> T:

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from typing import Final
 
+from millpond import _system
 from millpond.wire.frame_buffer import LENGTH_BYTES, FrameBuffer
 
 COPIED_BYTES_MAX: Final = 16 << 10
@@ -69,7 +70,7 @@ class FrameSocket:
             if size <= COPIED_BYTES_MAX:
                 sent = self.connection.send(length + frame)
             elif self._tls is None:
-                sent = self.connection.sendmsg((length, frame))
+                sent = _system.send_both(self.connection, length, frame)
             else:
                 sent = self.connection.send(length + frame[: TLS_RECORD_BYTES - LENGTH_BYTES])
         except _NOT_NOW:
@@ -232,9 +233,7 @@ async def framed(
     try:
         connection.setblocking(False)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        if hasattr(socket, "TCP_KEEPIDLE"):
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
+        _system.keep_alive(connection, KEEPALIVE_SECONDS)
         if tls is not None:
             connection = tls.wrap_socket(
                 connection, server_side=host is None, server_hostname=host, do_handshake_on_connect=False

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import os
 import sys
 import warnings
 from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any, Final, Protocol
 
+from millpond import _system
 from millpond._transport import process
 from millpond.wire.errors import ClientClosed, DeliveryFailed
 
@@ -83,9 +83,9 @@ def warn_unclosed() -> None:
 def _deliver_all(left_open: list[OpenConnection]) -> bool:
     """Deliver the remaining records and report lost ones. Returns whether all were delivered."""
     hurried = getattr(sys, "last_type", None) is KeyboardInterrupt
-    ends_at = process.monotonic() + max((each.timeout for each in left_open), default=0.0)
+    ends_at = _system.monotonic() + max((each.timeout for each in left_open), default=0.0)
     for connection in left_open:
-        left_s = INTERRUPTED_SECONDS if hurried else max(0.0, ends_at - process.monotonic())
+        left_s = INTERRUPTED_SECONDS if hurried else max(0.0, ends_at - _system.monotonic())
         try:
             _deliver_connection(connection, left_s)
         except DeliveryFailed as failed:
@@ -149,4 +149,4 @@ def _after_fork() -> None:
 
 
 atexit.register(_on_exit)
-os.register_at_fork(after_in_child=_after_fork)
+_system.at_fork(after_in_child=_after_fork)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -12,6 +11,7 @@ import grpc.aio
 from google.protobuf.descriptor import ServiceDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
+from millpond import _system
 from millpond._core.cluster_view import Unreached
 from millpond._streams.frame_socket import FrameSocket, connect, framed
 from millpond._streams.notices import TICKET_BYTES, WISH_KEY, Offer, wish
@@ -171,8 +171,7 @@ class Link:
         """Open a stream of serialized messages, which the broker may offer a direct connection."""
         self._check()
         multicallable = self._callable(service, method, "stream_stream", is_raw=True)
-        # A write to a broken socket raises SIGPIPE, which Python ignores unless the program has changed that.
-        if not (may_move and self._is_direct) or signal.getsignal(signal.SIGPIPE) is not signal.SIG_IGN:
+        if not (may_move and self._is_direct and _system.can_use_own_sockets(asyncio.get_running_loop())):
             return self._start_call(multicallable)
         wished = wish(self.address.rpartition(":")[2], is_encrypted=self._tls is not None)
         return self._start_call(multicallable, more=((WISH_KEY, wished),))

@@ -8,13 +8,13 @@ is closed.
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
+from millpond import _system
 from millpond._transport import process
 from millpond._transport.own_loop import OwnLoop
 from millpond._transport.tasks import Tasks
@@ -236,4 +236,4 @@ def _after_fork() -> None:
     _shared, _guard = None, threading.RLock()  # another thread may have held the lock
 
 
-os.register_at_fork(after_in_child=_after_fork)
+_system.at_fork(after_in_child=_after_fork)

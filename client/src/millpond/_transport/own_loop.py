@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final
 
-from millpond._transport import process
+from millpond import _system
 
 LEFT_SECONDS: Final = 1.0
 """How long cancelled tasks may take to end before their loop is closed."""
@@ -21,7 +21,7 @@ class OwnLoop(asyncio.SelectorEventLoop):
 
     def time(self) -> float:
         """The system's monotonic clock in seconds."""
-        return process.monotonic()
+        return _system.monotonic()
 
 
 def clock_of(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:

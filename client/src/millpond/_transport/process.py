@@ -6,19 +6,17 @@ Such a client is refused at once, with the reason.
 
 from __future__ import annotations
 
-import os
 import sys
 import time
+from types import BuiltinFunctionType
 from typing import Any, Final
 from weakref import WeakSet
 
+from millpond import _system
 from millpond.wire.errors import InvalidRequest
 
 CLOCK_SET_SECONDS: Final = 1.0
 """If `time.time()` differs by more than this from the system's clock, a test library has changed it."""
-_WALL_CLOCK: Final = 5 if sys.platform == "linux" else time.CLOCK_REALTIME
-"""CLOCK_REALTIME_COARSE, which time-machine does not replace."""
-_CLOCK_TYPE: Final = type(time.clock_gettime)
 
 forks = 0
 """The number of forks between the first process and this one. Tells whether a connection was opened here."""
@@ -28,14 +26,9 @@ _is_spoiled = False
 """Whether this process was forked while connections were open."""
 
 
-def monotonic() -> float:
-    """The system's monotonic clock, even if a test library has replaced `time.monotonic`."""
-    return time.clock_gettime(time.CLOCK_MONOTONIC)
-
-
 def wall_clock_ahead_s() -> float:
     """Seconds by which the system's clock is ahead of `time.time()`. 0 unless a test library changed it."""
-    ahead = time.clock_gettime(_WALL_CLOCK) - time.time()
+    ahead = _system.wall_clock() - time.time()
     return ahead if abs(ahead) > CLOCK_SET_SECONDS else 0.0
 
 
@@ -63,9 +56,9 @@ _PATCHED: Final = (
 
 def check_clock(loop_time: float) -> None:
     """Raise InvalidRequest if the event loop's clock has stopped, since timeouts would never end."""
-    if isinstance(time.monotonic, _CLOCK_TYPE):
+    if isinstance(time.monotonic, BuiltinFunctionType):
         return
-    if abs(loop_time - time.monotonic()) < CLOCK_SET_SECONDS < abs(loop_time - monotonic()):
+    if abs(loop_time - time.monotonic()) < CLOCK_SET_SECONDS < abs(loop_time - _system.monotonic()):
         raise InvalidRequest(
             reason="a test library has stopped the clock of this event loop, so timeouts never end; with "
             "freezegun, use freeze_time(…, real_asyncio=True)"
@@ -79,4 +72,4 @@ def _after_fork() -> None:
     connections.clear()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+_system.at_fork(after_in_child=_after_fork)

@@ -5,12 +5,12 @@ Several processes can write the same file.
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from millpond import _system
 from millpond._core.tracing import Span
 
 
@@ -26,9 +26,9 @@ class SpanFile:
         """Append spans, rotating the file first if they do not fit. Raises OSError."""
         data = "".join(f"{json.dumps(span.as_dict())}\n" for span in spans).encode()
         while True:
-            descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
+            descriptor = _system.open_to_append(self._path)
             try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX)  # closing it unlocks it
+                _system.lock(descriptor, waits=True)  # closing it unlocks it
                 found = os.fstat(descriptor)
                 if not self._is_current(found):
                     continue  # another process has renamed it meanwhile

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import fcntl
 import os
 import re
 import secrets
@@ -17,6 +16,7 @@ from pathlib import Path
 from typing import Final, Protocol, runtime_checkable
 from urllib.parse import unquote
 
+from millpond import _system
 from millpond._core.durations import Duration
 from millpond.backup.bucket import AWAY_SECONDS, ObjectStore
 from millpond.backup.bucket_lock import LOCK
@@ -135,13 +135,13 @@ def _lock_directory(root: Path, *, is_writing: bool) -> int | None:
     """Lock out writers, where possible: some file systems have no locks, and some are read-only."""
     flags = os.O_RDWR | os.O_CREAT if is_writing else os.O_RDONLY
     try:
-        lock = os.open(root / LOCK, flags | os.O_CLOEXEC, 0o600)
+        lock = os.open(root / LOCK, flags, 0o600)
     except OSError:
         if is_writing:
             raise
         return None
     try:
-        fcntl.flock(lock, (fcntl.LOCK_EX if is_writing else fcntl.LOCK_SH) | fcntl.LOCK_NB)
+        _system.lock(lock, is_shared=not is_writing)
     except BlockingIOError:
         os.close(lock)
         raise DirectoryInUse(path=str(root), holder="another backup or restore") from None
@@ -193,11 +193,11 @@ class DirectoryStore:
         path.parent.mkdir(mode=0o700, exist_ok=True)
         beside = path.with_name(path.name + BESIDE)
         try:
-            descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+            descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
             with os.fdopen(descriptor, "wb") as file:
                 file.write(data)
                 file.flush()
-                os.fsync(descriptor)
+                _system.sync_file(descriptor)
             beside.replace(path)
             _sync_directory(path.parent)
         except OSError as error:
@@ -211,12 +211,8 @@ class DirectoryStore:
 
 def _sync_directory(directory: Path) -> None:
     """Make an entry durable, where the file system can: network shares often cannot."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        with suppress(OSError):
-            os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    with suppress(OSError):
+        _system.sync_directory(directory)
 
 
 def new_name(prefix: str) -> str:

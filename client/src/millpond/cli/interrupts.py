@@ -14,7 +14,9 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any, Final, Self
 
-NUMBERS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+from millpond import _system
+
+NUMBERS: Final = tuple(filter(None, (signal.SIGINT, signal.SIGTERM, _system.HANG_UP)))
 """The last one means that the terminal was closed. It counts only as the first signal, because it comes
 twice, from the shell and from the system, and closing a terminal must not interrupt a running clean-up.
 """
@@ -34,7 +36,7 @@ class Interrupts:
 
     def __enter__(self) -> Self:
         for number in NUMBERS:
-            if number is signal.SIGHUP and signal.getsignal(number) is signal.SIG_IGN:
+            if number is _system.HANG_UP and signal.getsignal(number) is signal.SIG_IGN:
                 continue  # nohup: the command must outlive the terminal
             self._before[number] = signal.signal(number, self._on_signal)
         return self
@@ -65,7 +67,7 @@ class Interrupts:
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         # This runs between any two instructions of the main thread, so it only records the signal and raises
         # nothing.
-        if number == signal.SIGHUP and self._is_asked:
+        if number == _system.HANG_UP and self._is_asked:
             return
         self._is_asked = True
         if self._call is None:

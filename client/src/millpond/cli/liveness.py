@@ -9,11 +9,16 @@ from contextlib import contextmanager
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+from millpond import _system
 from millpond._transport.runner.forks import private
 from millpond.cli.output import say
 
 Troubles = Callable[[], list[str]]
 Metrics = Callable[[], str]
+
+
+class _Server(ThreadingHTTPServer):
+    allow_reuse_address = _system.IS_POSIX  # on Windows, it would let two workers have the same port
 
 
 @contextmanager
@@ -45,7 +50,7 @@ def answering(host: str, port: int, troubles: Troubles, metrics: Metrics | None 
         def log_message(self, format: str, *arguments: object) -> None:  # noqa: A002 - named by the standard library
             """Log nothing, since supervisors ask every few seconds."""
 
-    with ThreadingHTTPServer((host, port), Handler) as server, private(server.socket):
+    with _Server((host, port), Handler) as server, private(server.socket):
         server.daemon_threads = True
         serving = threading.Thread(
             target=server.serve_forever, args=(0.1,), name="millpond-http", daemon=True

@@ -13,6 +13,12 @@ Only one process can open a queue at a time; others can produce to it with `prod
 thread-safe. This package needs neither grpc nor pysyncobj.
 """
 
+from millpond import _system
+from millpond.wire import errors as _errors
+
+if not _system.IS_POSIX:  # the broker's storage cannot even be imported there
+    raise _errors.InvalidRequest(reason=_system.NEEDS_POSIX.format("the embedded queue"))
+
 from millpond.embedded.opening import open  # noqa: A004 - users write embedded.open
 from millpond.embedded.producing import Producer, producer
 from millpond.embedded.queue import Queue

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import http.client
 import shutil
-import signal
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
@@ -14,6 +13,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from millpond import _system
 from millpond._core.durations import Duration, in_seconds
 from millpond._local.broker_config import check_broker_count, write_configs
 from millpond._local.encryption import ca_certificate_path, set_up_tls
@@ -69,6 +69,8 @@ class LocalCluster:
         secure: bool = False,
         config: Mapping[str, Any] | None = None,
     ) -> None:
+        if not _system.IS_POSIX:
+            raise InvalidRequest(reason=_system.NEEDS_POSIX.format("a local cluster"))
         if brokers < 1:
             raise InvalidConfig(key="brokers", reason=f"must be at least 1, not {brokers}")
         if brokers > BROKERS_MAX:
@@ -313,7 +315,7 @@ class LocalCluster:
         own_seconds = int(self._config["limits.stop_timeout_ms"]) / 1000
         status = yield from broker.stop(STOP_SECONDS_MAX + own_seconds)
         # SIGKILL is not a failure of the broker: the test may have killed it without using `kill`.
-        if status and status != -signal.SIGKILL:
+        if status and status != -_system.KILL:
             tail = broker.log()[-2_000:]
             raise InternalError(reason=f"{broker} exited with status {status}; the end of its log:\n{tail}")
 

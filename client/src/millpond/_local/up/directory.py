@@ -7,7 +7,6 @@ copied or moved directory is kept.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import itertools
 import os
 import shutil
@@ -19,6 +18,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from millpond import _system
 from millpond._local.atomic_file import sync_directory
 from millpond._local.process import has_running_writer, is_locked
 from millpond._local.up.checks import LOCK, LOG, MARK, broker_directories, foreign_entry
@@ -73,10 +73,10 @@ def temporary_directory() -> Iterator[Path]:
 @contextmanager
 def _holding_lock(directory: Path) -> Iterator[None]:
     """Hold the lock of a directory. The system releases it if this process ends."""
-    descriptor = os.open(directory / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    descriptor = os.open(directory / LOCK, os.O_RDWR | os.O_CREAT, 0o644)
     try:
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            _system.lock(descriptor)
         except BlockingIOError:
             raise DirectoryInUse(path=str(directory), holder="another `millpond up`") from None
         if not os.fstat(descriptor).st_nlink:  # the directory was removed since the lock file was opened
@@ -126,7 +126,7 @@ def _may_be_abandoned(path: Path) -> bool:
     """
     try:
         about = path.lstat()
-        if not stat.S_ISDIR(about.st_mode) or about.st_uid != os.getuid():
+        if not stat.S_ISDIR(about.st_mode) or not _system.is_own(about):
             return False
         if _has_own_mark(path):
             return foreign_entry(path) is None

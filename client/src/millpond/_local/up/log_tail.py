@@ -29,7 +29,7 @@ class LogTail:
         self.path = path
         if path.exists():
             path.replace(path.with_name(f"{path.name}.1"))
-        self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
+        self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o644)
         self._position = 0
         self._rest = b""
 
@@ -44,7 +44,8 @@ class LogTail:
         if size - self._position > BEHIND_BYTES_MAX:
             left_out = size - self._position - READ_BYTES_MAX
             self._position += left_out
-        data = os.pread(self._descriptor, READ_BYTES_MAX, self._position)
+        os.lseek(self._descriptor, self._position, os.SEEK_SET)
+        data = os.read(self._descriptor, READ_BYTES_MAX)
         self._position += len(data)
         is_at_end = not data
         if left_out:  # the position is probably in the middle of a line

@@ -7,7 +7,6 @@ import io
 import multiprocessing.spawn
 import os
 import pickle
-import resource
 import signal
 import socket
 import sys
@@ -16,11 +15,11 @@ import traceback
 from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from pathlib import Path
 from typing import Any
 
+from millpond import _system
 from millpond._core.receipts import Receipt
 from millpond._core.worker.messages import Message, reason_of, reply_of
 from millpond._transport.own_loop import run_to_end
@@ -152,7 +151,9 @@ class _Child:
         try:
             yield
         finally:
-            self.send("ended", message.lease.number, _memory_bytes() if self._setup.tells_memory else 0)
+            self.send(
+                "ended", message.lease.number, _system.memory_bytes() if self._setup.tells_memory else 0
+            )
 
     def _report_failure(self, message: Any, error: BaseException) -> None:
         self.send("failed", message.id, message.attempt, described(error))
@@ -210,33 +211,20 @@ class _Child:
         self._ready.append(message)
 
 
-def _memory_bytes() -> int:
-    """Return the resident memory of this process, or its peak where there is no /proc."""
-    try:
-        return int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1]) * resource.getpagesize()
-    except OSError:
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-
-
 def _ignore_stop_signal(_number: int, _frame: object) -> None:
     """Do nothing: a supervisor may signal all processes, but the worker ends this one after its jobs."""
 
 
-def main(descriptor: int, lifeline: int) -> None:
-    """Run jobs for the worker at the other end of socket `descriptor`. The socket `lifeline` makes the
-    worker's death kill this process, and the processes that its jobs have started.
-    """
-    signal.signal(signal.SIGTERM, _ignore_stop_signal)
+def main(*from_parent: str) -> None:
+    """Run jobs for the worker that has started this process as a `Family`, with these last arguments."""
+    signal.signal(_system.TERMINATE, _ignore_stop_signal)
     signal.signal(signal.SIGINT, _ignore_stop_signal)
-    os.set_inheritable(lifeline, False)
-    with (
-        socket.socket(fileno=descriptor) as connection,
-        socket.socket(fileno=lifeline) as line,
-        forks.guarded(),
-        forks.private(connection),
-        forks.private(line),
-    ):
-        connection.set_inheritable(False)
+    with forks.guarded(), ExitStack() as stack:
+        sockets = _system.join_parent(*from_parent)
+        for each in sockets:
+            stack.enter_context(each)
+            stack.enter_context(forks.private(each))
+        connection = sockets[0]
         connection.setblocking(True)
         frames, found = Frames(), list[tuple[Any, ...]]()
         while not found:
@@ -252,4 +240,5 @@ def main(descriptor: int, lifeline: int) -> None:
             run_to_end(partial(_Child(connection, frames, setup).run, handler, arounds, on_start))
         except BaseException:  # the worker reports it
             connection.sendall(frame("unable", traceback.format_exc()))
+            connection.close()  # Windows resets a connection that is left open, and drops what was sent
             os._exit(1)

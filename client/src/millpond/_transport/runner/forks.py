@@ -11,10 +11,11 @@ import signal
 import socket
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import lru_cache, partial
 from typing import Any, Final
 
+from millpond import _system
 from millpond._transport import process
 
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
@@ -61,21 +62,22 @@ def _resolve_address(address: str) -> frozenset[tuple[str, int]]:
 
 
 def _before_fork() -> None:
-    _forking.mask = None
+    _forking.blocked = None
     if _guards:
         addresses = [address for each in list(process.connections) for address in list(each.links)]
         _forking.brokers = frozenset().union(*map(_resolve_address, addresses))
-        _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)  # until the child has its own ways
+        _forking.blocked = ExitStack()  # until the child has its own handlers
+        _forking.blocked.enter_context(_system.signals_blocked(_SIGNALS))
 
 
 def _restore_signal_mask() -> None:
-    if getattr(_forking, "mask", None) is not None:
-        signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask)
+    if getattr(_forking, "blocked", None) is not None:
+        _forking.blocked.close()
 
 
 def _after_fork_in_child() -> None:
     global _is_forked  # noqa: PLW0603 - one per process, like the fork itself
-    if getattr(_forking, "mask", None) is None:
+    if getattr(_forking, "blocked", None) is None:
         return
     _is_forked = True
     _guards.clear()
@@ -103,7 +105,7 @@ def _is_library_signal_handler(handler: Callable[..., Any] | int | None) -> bool
 def _sockets_connected_to(peers: frozenset[tuple[str, int]]) -> list[int]:
     """Return the descriptors of all sockets connected to these peers. gRPC does not expose its own."""
     found = []
-    for descriptor in map(int, os.listdir("/dev/fd") if peers else ()):  # noqa: PTH208 - only the names
+    for descriptor in _system.open_descriptors() if peers else ():
         with suppress(OSError):
             opened = socket.socket(fileno=descriptor)
             try:
@@ -124,6 +126,6 @@ def _redirect_to_devnull(descriptors: Iterable[int]) -> None:
     os.close(nothing)
 
 
-os.register_at_fork(
+_system.at_fork(
     before=_before_fork, after_in_parent=_restore_signal_mask, after_in_child=_after_fork_in_child
 )

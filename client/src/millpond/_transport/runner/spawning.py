@@ -6,10 +6,8 @@ The process is a new interpreter. A fork would lack the threads of gRPC and of t
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import json
 import multiprocessing.spawn
-import os
 import pickle
 import signal
 import socket
@@ -19,6 +17,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import Any, Final, Self
 
+from millpond import _system
 from millpond._transport.runner import forks
 from millpond._transport.runner.frames import READ_BYTES, Frames, Setup, frame
 from millpond._transport.runner.handlers import Work
@@ -30,9 +29,9 @@ POLL_SECONDS: Final = 0.5
 REAP_SECONDS: Final = 0.005
 
 _PROGRAM: Final = (
-    "import json, sys; sys.path[:] = json.loads(sys.argv[2]);"
+    "import json, sys; sys.path[:] = json.loads(sys.argv[1]);"
     "from millpond._transport.runner.child import main; "
-    "main(int(sys.argv[1]), int(sys.argv[3]))"
+    "main(*sys.argv[2:])"
 )
 _OF_MAIN: Final = ("sys_argv", "init_main_from_name", "init_main_from_path")
 
@@ -59,10 +58,11 @@ class Process:
     """One child process of a pool and the socket to it. Created by `started`."""
 
     def __init__(
-        self, process: subprocess.Popen[bytes], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self, family: _system.Family, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        self.pid: Final = process.pid
-        self._process = process
+        self.pid: Final = family.process.pid
+        self._family = family
+        self._process = family.process
         self._reader = reader
         self._writer = writer
         self._loop = asyncio.get_running_loop()
@@ -77,28 +77,23 @@ class Process:
             with theirs:
                 held, lifeline = map(stack.enter_context, socket.socketpair())
                 stack.enter_context(forks.private(held))
-                given = str(theirs.fileno()), json.dumps([*map(str, sys.path)]), str(lifeline.fileno())
-                process = subprocess.Popen(  # noqa: S603, ASYNC220 - this very interpreter; it does not wait
-                    [sys.executable, "-c", _PROGRAM, *given],
-                    stdin=subprocess.DEVNULL,
-                    pass_fds=(theirs.fileno(), lifeline.fileno()),
-                    process_group=0,  # Ctrl-C reaches only the worker, and a kill what a job has started
-                )
+                with lifeline:
+                    arguments = "-c", _PROGRAM, json.dumps([*map(str, sys.path)])
+                    family = _system.Family(arguments, theirs, lifeline)
+                stack.callback(family.release)
             writer = None
             try:
-                with lifeline:
-                    _kill_at_close(lifeline, process.pid)
-                reader, writer = await asyncio.open_unix_connection(sock=ours, limit=READ_BYTES)
-                made = cls(process, reader, writer)
+                reader, writer = await asyncio.open_connection(sock=ours, limit=READ_BYTES)
+                made = cls(family, reader, writer)
                 made.send(setup)
                 yield made
             finally:
                 if writer is not None:
                     writer.transport.abort()
-                if process.poll() is None:
-                    _kill_process_group(process)
+                if family.process.poll() is None:
+                    family.kill()
                     with suppress(subprocess.TimeoutExpired):
-                        process.wait(END_SECONDS)
+                        family.process.wait(END_SECONDS)
 
     def send(self, *items: object) -> None:
         """Send the process a message, unless it is ending."""
@@ -115,7 +110,7 @@ class Process:
     def kill(self) -> None:
         """Kill the process, and the processes that its jobs have started."""
         if self._process.returncode is None:
-            _kill_process_group(self._process)
+            self._family.kill()
 
     async def listen(self, hear: Callable[[tuple[Any, ...]], None]) -> str:
         """Pass on the process's messages until it has ended. Return how, as in "was killed by SIGSEGV"."""
@@ -143,24 +138,8 @@ class Process:
         finally:
             looking.cancel()
         if not was_told_to_end:  # what its jobs have started would go on beside their next attempts
-            _kill_process_group(self._process)
+            self._family.kill()
         if status >= 0:
             return f"ended with status {status}"
         names = {each.value: each.name for each in signal.Signals}
         return f"was killed by {names.get(-status, f'signal {-status}')}"
-
-
-def _kill_at_close(lifeline: socket.socket, group: int) -> None:
-    """Have Linux kill a group of processes when the other end of this socket is closed, as by the worker's
-    death. That also ends a job that holds the interpreter. Nothing is ever sent through the socket.
-    """
-    with suppress(OSError, AttributeError):
-        fcntl.fcntl(lifeline, fcntl.F_SETSIG, signal.SIGKILL)
-        fcntl.fcntl(lifeline, fcntl.F_SETOWN, -group)
-        fcntl.fcntl(lifeline, fcntl.F_SETFL, fcntl.fcntl(lifeline, fcntl.F_GETFL) | os.O_ASYNC)
-
-
-def _kill_process_group(process: subprocess.Popen[bytes]) -> None:
-    with suppress(OSError):
-        os.killpg(process.pid, signal.SIGKILL)
-    process.kill()  # a job may have moved it to another group

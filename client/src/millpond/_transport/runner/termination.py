@@ -1,4 +1,5 @@
-"""Makes SIGTERM, which supervisors and containers send, end workers as `close` does.
+"""Makes SIGTERM, which supervisors and containers send, end workers as `close` does. On Windows, Ctrl-Break
+takes its place.
 
 This applies only while a worker runs in the main thread, and unless the program handles the signal itself. A
 program that keeps running after its workers have ended is terminated END_SECONDS later.
@@ -13,6 +14,8 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
+
+from millpond import _system
 
 END_SECONDS: Final = 10.0
 """For a program to end by itself after its workers."""
@@ -38,23 +41,21 @@ def _end_program() -> None:
 def on_sigterm(end: Callable[[], None], loop: asyncio.AbstractEventLoop | None = None) -> Iterator[None]:
     """Call `end` when the signal comes: in the event loop if one is given, otherwise in the main thread."""
     is_main = threading.current_thread() is threading.main_thread()
-    if not is_main or (not _ends and signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL):
+    if not is_main or (not _ends and signal.getsignal(_system.TERMINATE) is not signal.SIG_DFL):
         yield
         return
     if not _ends:
         if loop is None:
-            signal.signal(signal.SIGTERM, lambda *_: _end_all_workers())
+            signal.signal(_system.TERMINATE, lambda *_: _end_all_workers())
         else:
-            loop.add_signal_handler(signal.SIGTERM, _end_all_workers)
+            _system.add_signal_handler(loop, _system.TERMINATE, _end_all_workers)
     key = object()
     _ends[key] = end
     try:
         yield
     finally:
         if _ends.pop(key, None) is not None and not _ends:  # a forked child has none
-            if loop is not None:
-                loop.remove_signal_handler(signal.SIGTERM)
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            _system.remove_signal_handler(loop, _system.TERMINATE)
             if _has_come.is_set():
                 _has_come.clear()
                 ending = threading.Timer(END_SECONDS, _end_program)
@@ -62,4 +63,4 @@ def on_sigterm(end: Callable[[], None], loop: asyncio.AbstractEventLoop | None =
                 ending.start()
 
 
-os.register_at_fork(after_in_child=_ends.clear)
+_system.at_fork(after_in_child=_ends.clear)

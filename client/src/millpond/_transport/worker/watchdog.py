@@ -19,6 +19,8 @@ from pathlib import Path
 from types import FrameType
 from typing import Final
 
+from millpond import _system
+
 BLOCKED_SECONDS: Final = 2.0
 """The time for which a loop must not have run to be named."""
 POLL_SECONDS: Final = 0.5
@@ -134,7 +136,7 @@ def _after_fork() -> None:
     _watchdog = _Watchdog()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+_system.at_fork(after_in_child=_after_fork)
 
 
 def watch(what: str) -> Pulse:

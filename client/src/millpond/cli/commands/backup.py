@@ -10,6 +10,7 @@ from urllib.parse import unquote
 
 import click
 
+from millpond import _system
 from millpond.cli import INCOMPLETE
 from millpond.cli.app import Command
 from millpond.cli.output import counted, say
@@ -112,6 +113,9 @@ class _StoppedDataDirectory:
         """Connect to a broker that serves a copy of the directory for as long as the block runs."""
         from millpond.backup.writing import Stopped  # noqa: PLC0415 - help needs none of it
         from millpond.client import connect  # noqa: PLC0415 - as above
+
+        if not _system.IS_POSIX:
+            raise click.UsageError(_system.NEEDS_POSIX.format("millpond backup --data-dir"))
         from millpond_broker.stopped import served_copy  # noqa: PLC0415 - the server, for this option only
 
         async with served_copy(self._path, lambda line: say(f"millpond: {line}"), self._patience) as copy:
