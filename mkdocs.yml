@@ -42,6 +42,7 @@ nav:
       - use/requests.md
       - use/tables.md
       - use/transactions.md
+      - use/types.md
       - use/schemas.md
       - use/web.md
       - use/testing.md

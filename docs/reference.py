@@ -154,6 +154,7 @@ PAGES: Final = (
             Part("serde.Avro", "serde", made="millpond.serde.Avro", shows=("prepare",)),
             Part("serde.Protobuf", "serde", made="millpond.serde.Protobuf", shows=("prepare",)),
             Part("converter.JsonConverter", "converter", made="millpond.converter.JsonConverter"),
+            Part("_core.typed_json.Json", "converter"),
             Part("_core.serdes.Serde", "serde"),
             Part("_core.serdes.SerdeContext"),
         ),

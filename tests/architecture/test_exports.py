@@ -22,6 +22,7 @@ PUBLIC = [
     "Delivery",
     "Duration",
     "Headers",
+    "Json",
     "Message",
     "Producer",
     "Record",

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from millpond._core.consumer.record_batch import RecordBatch
     from millpond._core.durations import Duration
     from millpond._core.serdes import Serde, SerdeContext
+    from millpond._core.typed_json import Json
     from millpond.admin.queues import Backoff
     from millpond.changes import Changes
     from millpond.client import Client, connect
@@ -36,6 +37,7 @@ __all__ = [
     "Delivery",
     "Duration",
     "Headers",
+    "Json",
     "Message",
     "Producer",
     "Record",
@@ -60,6 +62,7 @@ _AT_FIRST_USE = {
     "Consumer": "millpond.consumer",
     "Delivery": "millpond.producer",
     "Duration": "millpond._core.durations",
+    "Json": "millpond._core.typed_json",
     "Message": "millpond.worker",
     "Producer": "millpond.producer",
     "RecordBatch": "millpond._core.consumer.record_batch",

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack, overload
 
 from millpond._core.counters import received
 from millpond._core.durations import Duration, in_seconds
-from millpond._core.serdes import Deserializer, Serializer
+from millpond._core.serdes import Deserializer, Key, MaybeNone, Serializer, Value
 from millpond._core.timestamps import check_number
 from millpond._transport import at_exit
 from millpond._transport.authorization import Authorization, authorization_of
@@ -26,7 +26,7 @@ from millpond.stats import ClientStats, Reporter, stats_of
 from millpond.table import Table
 from millpond.tracing import Exporter, Tracing
 from millpond.wire.errors import ClientClosed, InvalidConfig
-from millpond.worker import Worker
+from millpond.worker import Worker, WorkerArguments
 
 if TYPE_CHECKING:
     from millpond.admin import Admin
@@ -178,20 +178,50 @@ class Client(Delivering):
         return consumer
 
     @shows_options_of(Worker)
-    def worker(self, *topics: str, **options: Any) -> Worker[Any, Any]:
+    def worker(
+        self,
+        *topics: str,
+        group: str,
+        key_deserializer: Deserializer[Key] | None = None,
+        value_deserializer: Deserializer[Value] | None = None,
+        **options: Unpack[WorkerArguments],
+    ) -> Worker[Key | MaybeNone, Value | MaybeNone]:
         """Return a worker, which takes messages of a work queue. Await it or enter it with `async with` to
         open it. Options: see `Worker`.
         """
         self.connection.check()
-        return Worker(self.connection, *topics, **options)
+        return Worker[Any, Any](
+            self.connection,
+            *topics,
+            group=group,
+            key_deserializer=key_deserializer,
+            value_deserializer=value_deserializer,
+            **options,
+        )
 
-    @shows_options_of(Table)
-    def table(self, topic: str, **options: Any) -> Table[Any, Any]:
+    def table(
+        self,
+        topic: str,
+        *,
+        key_serializer: Serializer[Key] | None = None,
+        value_serializer: Serializer[Value] | None = None,
+        key_deserializer: Deserializer[Key] | None = None,
+        value_deserializer: Deserializer[Value] | None = None,
+        on_change: Callable[[Key, Value | None], Awaitable[None] | None] | None = None,
+    ) -> Table[Key, Value]:
         """Return a dictionary with the latest value of each key of a compacted topic. Await it or enter it
         with `async with` to read the topic; then it follows all changes. Options: see `Table`.
         """
         self.connection.check()
-        return Table(self.connection, topic, **options)
+        return Table(
+            self.connection,
+            topic,
+            key_serializer=key_serializer,
+            value_serializer=value_serializer,
+            key_deserializer=key_deserializer,
+            value_deserializer=value_deserializer,
+            on_change=on_change,
+        )
 
     def stats(self) -> ClientStats:
         """Return how much this client has sent and received since it was opened, how fast, and what failed.

@@ -27,7 +27,7 @@ from millpond._core.consumer.record_batch import Reading, RecordBatch
 from millpond._core.consumer.subscription import Start, assign
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.retry import Deadline
-from millpond._core.serdes import Deserializer, decode_with
+from millpond._core.serdes import Deserializer
 from millpond._core.timestamps import milliseconds
 from millpond._transport.admin.ends import find_ends
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, check_partition, list_offsets
@@ -159,11 +159,7 @@ class Consumer(Openable, Generic[K, V]):
         self._fetcher = Fetcher(
             buffer_bytes=buffer_bytes, raise_on_gap=on_gap == "raise", jitter=random.random, rack=rack
         )
-        reading = Reading(
-            None if key_deserializer is None else decode_with(key_deserializer, "key_deserializer"),
-            None if value_deserializer is None else decode_with(value_deserializer, "value_deserializer"),
-            on_bad_record == "deliver",
-        )
+        reading = Reading.of(key_deserializer, value_deserializer, deliver_bad=on_bad_record == "deliver")
         self._has_group = False
         self._hand: RecordReader[K, V] = RecordReader(
             self._fetcher, reading, self._on_records_skipped, self._on_divergence

@@ -21,7 +21,7 @@ from millpond._core.producer.accumulator import AccumulatorOptions, Partitioner
 from millpond._core.producer.batch import Ack
 from millpond._core.producer.partition_queue import IN_FLIGHT_MAX
 from millpond._core.producer.sender import SenderOptions
-from millpond._core.serdes import Serializer, encode_with
+from millpond._core.serdes import Deserializer, Serializer, Value, encode_with
 from millpond._transport import at_exit
 from millpond._transport.connection import Connection
 from millpond._transport.leaving import Delivering
@@ -33,7 +33,7 @@ from millpond._transport.producer.traced_topic import TracedTopic
 from millpond._transport.producer.transactional import Transactional
 from millpond.consumer import Consumer
 from millpond.processing import RECORDS_TOGETHER, Handler, on_loop, process_messages, process_records
-from millpond.requests import Requests
+from millpond.requests import Requests, reply_reader
 from millpond.schedules import Scheduled, Schedules
 from millpond.transaction import Transaction
 from millpond.wire.companions import REPLIES, TRACES, Priority, companion
@@ -398,18 +398,23 @@ class Producer(Delivering, Generic[K, V]):
         key: K | None = None,
         headers: HeadersLike | None = None,
         timeout: Duration | None = None,
-    ) -> bytes | None:
+        reply_deserializer: Deserializer[Value] | None = None,
+    ) -> Value | None:
         """Send a request to a worker, and return the result of the worker's handler.
 
         Raises RequestFailed if the handler raised an exception, and OperationTimeout if there is no reply
         within `timeout` seconds, by default the client's own timeout. The request may still be handled after
         a timeout, and more than once if a worker dies.
+
+        The result is bytes, unless there is a `reply_deserializer`. If that fails, DeserializationError is
+        raised. A handler that returns a dataclass, a Pydantic model or a msgspec struct sends its JSON.
         """
+        read = reply_reader(reply_deserializer)
         request = await self._begin_request(topic, headers, timeout)
         with request.timed():
             left_s = self._connection.left_s(request.deadline)
             await self.topic(topic).send(value, key=key, headers=request.headers, timeout=left_s)
-        return await self._requests.reply(request)
+        return read(await self._requests.reply(request))
 
     async def _begin_request(self, topic: str, headers: HeadersLike | None, timeout: Duration | None) -> Any:
         if self._transactional is not None:

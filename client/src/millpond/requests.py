@@ -11,7 +11,7 @@ import asyncio
 import math
 import random
 import secrets
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import copy
 from itertools import count
@@ -19,8 +19,10 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from millpond._core.cluster_view import TopicView
+from millpond._core.consumer.record_batch import Reading, deserialize_record
 from millpond._core.durations import Duration
 from millpond._core.retry import Deadline
+from millpond._core.serdes import Deserializer, Value, decode_with
 from millpond._transport.admin.topics import create_topic
 from millpond._transport.connection import Connection
 from millpond._transport.producer.expiry import expiring
@@ -83,6 +85,12 @@ def _raising_reply_timeout(topic: str, deadline: Deadline) -> Iterator[None]:
         raise caused(late, error if isinstance(error, MillpondError) else None)  # noqa: B904 - `caused` chains it
 
 
+def reply_reader(deserializer: Deserializer[Value] | None) -> Callable[[Reply], Value | None]:
+    """Return the function that takes the result from a reply. Raises TypeError for a bad deserializer."""
+    reading = Reading(None, None if deserializer is None else decode_with(deserializer, "reply_deserializer"))
+    return lambda reply: deserialize_record(reply, reading).value
+
+
 class Requests:
     """Tracks a producer's pending requests, and reads their replies."""
 
@@ -112,7 +120,7 @@ class Requests:
         request = self._waiting[request_id] = Request(topic, had, deadline)
         return request
 
-    async def reply(self, request: Request) -> bytes | None:
+    async def reply(self, request: Request) -> Reply:
         """Wait for the reply. Raises RequestFailed if the handler raised, and OperationTimeout."""
         with request.timed():
             async with asyncio.timeout_at(request.deadline.at):
@@ -121,7 +129,7 @@ class Requests:
             raise reply
         if (reason := reply.headers.get(REQUEST_ERROR)) is not None:
             raise RequestFailed(topic=request.topic, reason=reason.decode(errors="replace"))
-        return reply.value
+        return reply
 
     async def close(self) -> None:
         """Stop reading. Requests that still wait fail with ClientClosed."""

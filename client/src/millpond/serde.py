@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVa
 
 from millpond._core.durations import Duration
 from millpond._core.serdes import SerdeContext
+from millpond._core.typed_json import Json, is_model
 from millpond._transport.admin.schemas import ask_now
 from millpond._transport.connection import Connection
 from millpond.admin.schemas import Schema, SchemaAdmin, SchemaReference, SchemaVersion
@@ -27,9 +28,14 @@ from millpond.wire.protobuf import position_of
 from millpond.wire.schemas import Framed, Kind, framed, position_in, reference_key, unframed
 
 if TYPE_CHECKING:
+    import typing_extensions
+
     from millpond.sync import Client as SyncClient
 
-T = TypeVar("T")
+    T = typing_extensions.TypeVar("T", default=Any)
+else:
+    T = TypeVar("T")
+
 
 POLL_SECONDS: Final = 5.0
 """The timeout of a blocking call to the registry. An event loop is blocked meanwhile."""
@@ -119,44 +125,50 @@ class _SchemaSerde(Generic[T]):
         """Build the validator or parsed schema for writing with a version. Does nothing by default."""
 
 
-class JsonSchema(_SchemaSerde[Any]):
+class JsonSchema(_SchemaSerde[T]):
     """Serializes values as JSON, validated against a JSON Schema.
 
     Without a `schema`, values are written with the latest version of their subject. `register` adds the
     schema to the subject if it is not there. Values that the schema does not allow raise InvalidRecord, which
-    names the field.
+    names the field. If the schema is the class of a dataclass, a Pydantic model or a msgspec struct, the
+    values are its instances.
     """
 
     def __init__(
         self,
         client: Client | SyncClient,
-        schema: str | Mapping[str, Any] | None = None,
+        schema: type[T] | str | Mapping[str, Any] | None = None,
         *,
         subject: str | None = None,
         register: bool = False,
     ) -> None:
         from millpond.wire import json_schema  # noqa: PLC0415 - needs the extra
 
-        super().__init__(client, _schema_of(schema, "JSON"), subject=subject, register=register)
+        self._model: Json[Any] | None = Json(schema) if is_model(schema) else None
+        document = schema if self._model is None else self._model.schema()
+        super().__init__(client, _schema_of(document, "JSON"), subject=subject, register=register)
         self._library = json_schema
         self._validators: dict[int, Any] = {}
 
-    def encode(self, value: Any, ctx: SerdeContext) -> bytes:
+    def encode(self, value: T, ctx: SerdeContext) -> bytes:
         """Return the bytes of a value. Raises InvalidRecord."""
         version = self._writer_schema(ctx)
         validator = self._validators[version.id]
+        plain = value if self._model is None else json.loads(self._model.encode(value))
         try:
-            if validator.is_valid(value):
-                return framed(version.id, json.dumps(value, separators=(",", ":"), allow_nan=False).encode())
-            error = next(iter(validator.iter_errors(value)))
+            if validator.is_valid(plain):
+                return framed(version.id, json.dumps(plain, separators=(",", ":"), allow_nan=False).encode())
+            error = next(iter(validator.iter_errors(plain)))
         except (TypeError, ValueError) as failure:
             raise InvalidRecord(reason=f"{version.subject}: the value is not JSON: {failure}") from None
         raise InvalidRecord(reason=f"{version.subject}: {self._library.reason_of(error)}")
 
-    def decode(self, data: bytes, _ctx: SerdeContext) -> Any:
+    def decode(self, data: bytes, _ctx: SerdeContext) -> T:
         """Deserialize JSON, with or without a schema id before it."""
         head = unframed(data)
-        return json.loads(data if head is None else data[head.start :])
+        text = data if head is None else data[head.start :]
+        value: T = json.loads(text) if self._model is None else self._model.decode(text)
+        return value
 
     async def _compile_schema(self, version: SchemaVersion, admin: SchemaAdmin) -> None:
         assert version.schema is not None, "this is not a list"
@@ -317,7 +329,7 @@ def subject_owner(connection: Connection, topic: str) -> str:
     return name
 
 
-def _schema_of(schema: str | Mapping[str, Any] | None, kind: Kind) -> Schema | None:
+def _schema_of(schema: object, kind: Kind) -> Schema | None:
     if schema is None:
         return None
     return Schema(text=schema if isinstance(schema, str) else json.dumps(schema), kind=kind)

@@ -9,7 +9,17 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+    Awaitable,
+    Callable,
+    Hashable,
+    ItemsView,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+    ValuesView,
+)
 from contextvars import ContextVar
 from copy import copy
 from functools import partial
@@ -240,11 +250,11 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
             return self._values.latest.copy()
         return {key: value for key in self if (value := self.get(key)) is not None}
 
-    def items(self) -> Any:
+    def items(self) -> ItemsView[K, V]:
         """Return the current keys and values."""
         return self.copy().items()
 
-    def values(self) -> Any:
+    def values(self) -> ValuesView[V]:
         """Return the current values."""
         return self.copy().values()
 

@@ -10,12 +10,12 @@ import asyncio
 import uuid
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final, Generic, Literal, TypeVar, Unpack
+from typing import Final, Generic, Literal, TypedDict, TypeVar, Unpack
 
 from millpond._core.consumer.record_batch import Reading
 from millpond._core.durations import Duration, Retries, in_seconds, waits_of
 from millpond._core.priorities import Priorities, weights_of
-from millpond._core.serdes import Deserializer, decode_with
+from millpond._core.serdes import Deserializer
 from millpond._core.timestamps import seconds
 from millpond._core.worker.messages import Message, Settlement
 from millpond._core.worker.traced import traced
@@ -42,6 +42,21 @@ YIELD_MESSAGES: Final = 500
 """After this many messages, iteration lets other tasks run."""
 
 Handler = Callable[[Message[K, V]], Awaitable[object] | object]
+
+
+class WorkerArguments(TypedDict, total=False):
+    """Options of `client.worker`; `Worker` describes them."""
+
+    concurrency: int
+    order: Literal["none", "key", "strict"]
+    keyless_order: bool
+    dead_letters: bool
+    retries: Retries | None
+    time_limit: Duration | None
+    rate: float | None
+    start: Literal["beginning", "end"]
+    stop: Literal["end"] | None
+    priorities: Priorities | None
 
 
 class Worker(Openable, Generic[K, V]):
@@ -108,11 +123,7 @@ class Worker(Openable, Generic[K, V]):
                 raise InvalidConfig(key=key, reason=f"must be greater than 0, not {number}")
         if dead_letters and (start, stop) != ("beginning", None):
             raise InvalidConfig(key="dead_letters", reason="cannot be combined with start= or stop=")
-        reading = Reading(
-            None if key_deserializer is None else decode_with(key_deserializer, "key_deserializer"),
-            None if value_deserializer is None else decode_with(value_deserializer, "value_deserializer"),
-            deliver_bad=True,
-        )
+        reading = Reading.of(key_deserializer, value_deserializer, deliver_bad=True)
         self._connection = connection
         self._topics, self._group = topics, group
         self._concurrency = concurrency

@@ -7,12 +7,16 @@ work queue "payments". With "in_seconds" it is carried out later.
 import asyncio
 import json
 from functools import partial
+from typing import Any
 
 import millpond
 from millpond import Changes, Record, Table
 
 OPENING_CENTS = 10_000
-JSON = {"value_serializer": lambda value: json.dumps(value).encode(), "value_deserializer": json.loads}
+JSON: dict[str, Any] = {
+    "value_serializer": lambda value: json.dumps(value).encode(),
+    "value_deserializer": json.loads,
+}
 
 
 async def book(balances: Table[bytes, int], record: Record[bytes, bytes], transaction: Changes) -> None:

@@ -1,17 +1,31 @@
 """Serializers and deserializers, which convert keys and values to bytes and back.
 
-Each is a callable with one argument, or a Serde, which also gets a context. None, which means a tombstone or
-a missing key, is never passed to them.
+Each is a callable with one argument; a Serde, which also gets a context; or the class of a model, which
+stands for its JSON. None, which means a tombstone or a missing key, is never passed to them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Literal, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
 
+from millpond._core.typed_json import Json, is_model, takes_bytes
 from millpond.wire.record import NO_HEADERS, Headers
 
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+MaybeNone: TypeAlias = Any
+"""`Order | MaybeNone` is checked as an `Order`, and lets a handler choose whether it expects None too."""
+
+# Keys and values are bytes where no argument says otherwise. `typing` has such defaults from Python 3.13 on.
+if TYPE_CHECKING:
+    import typing_extensions
+
+    Key = typing_extensions.TypeVar("Key", default=bytes)
+    Value = typing_extensions.TypeVar("Value", default=bytes)
+else:
+    Key, Value = TypeVar("Key"), TypeVar("Value")
 
 
 class SerdeContext(NamedTuple):
@@ -32,31 +46,58 @@ class Serde(Protocol[T]):
         """Deserialize a key or value."""
 
 
-Serializer = Callable[[T], bytes | None] | Serde[T]
-Deserializer = Callable[[bytes], T] | Serde[T]
+class _DataclassType(Protocol[T_co]):
+    @property
+    def __dataclass_fields__(self) -> Any: ...
+    def __call__(self, *args: Any, **kwargs: Any) -> T_co: ...
+
+
+class _StructType(Protocol[T_co]):
+    @property
+    def __struct_fields__(self) -> Any: ...
+    def __call__(self, *args: Any, **kwargs: Any) -> T_co: ...
+
+
+class _PydanticType(Protocol[T_co]):
+    @property
+    def __pydantic_validator__(self) -> Any: ...
+    def __call__(self, *args: Any, **kwargs: Any) -> T_co: ...
+
+
+# Not `type[T]`: a class such as `bytes` would then fit in two ways, and leave T undecided.
+Serializer = Callable[[T], bytes | None] | Serde[T] | _DataclassType[T] | _StructType[T] | _PydanticType[T]
+Deserializer = Callable[[bytes], T] | Serde[T] | type[T]
 
 Encode = Callable[[Any, SerdeContext], bytes | None]
 Decode = Callable[[bytes, SerdeContext], Any]
 
 
 def encode_with(serializer: Serializer[Any], what: str) -> Encode:
-    """Turn a callable or a Serde into one function. Raises TypeError, which names `what`, for others."""
-    method: Encode | None = _serde_method(serializer, "encode")
-    if method is not None:
-        return method
-    if not callable(serializer):
-        raise TypeError(f"{what}= takes a callable or a Serde, not {type(serializer).__name__}")
-    return lambda value, _: serializer(value)
+    """Turn a serializer into one function. Raises TypeError, which names `what`, for anything else."""
+    if is_model(serializer):
+        if takes_bytes(serializer):
+            raise TypeError(
+                f"{what}= got a class that is made from bytes, so as a deserializer it would not read JSON; "
+                "pass millpond.Json(the class) for both"
+            )
+        return Json(serializer).encode
+    return _function_of(serializer, "encode", what)
 
 
 def decode_with(deserializer: Deserializer[Any], what: str) -> Decode:
-    """Turn a deserializing callable or a Serde into one function. Raises TypeError as `encode_with` does."""
-    method: Decode | None = _serde_method(deserializer, "decode")
+    """Turn a deserializer into one function. Raises TypeError as `encode_with` does."""
+    if is_model(deserializer) and not takes_bytes(deserializer):
+        return Json(deserializer).decode
+    return _function_of(deserializer, "decode", what)
+
+
+def _function_of(given: object, name: str, what: str) -> Callable[[Any, SerdeContext], Any]:
+    method: Callable[[Any, SerdeContext], Any] | None = _serde_method(given, name)
     if method is not None:
         return method
-    if not callable(deserializer):
-        raise TypeError(f"{what}= takes a callable or a Serde, not {type(deserializer).__name__}")
-    return lambda data, _: deserializer(data)
+    if not callable(given):
+        raise TypeError(f"{what}= takes a callable or a Serde, not {type(given).__name__}")
+    return lambda item, _: given(item)
 
 
 def _serde_method(serde: object, name: str) -> Any:

@@ -9,6 +9,7 @@ from typing import Any
 
 from millpond._core.as_dict import AsDict, dict_of
 from millpond._core.durations import Duration
+from millpond._core.typed_json import Json, is_model
 from millpond._transport.admin.schemas import ask
 from millpond._transport.connection import Connection
 from millpond.wire.errors import Outcome, SchemaProtected, UnknownSchema
@@ -67,7 +68,8 @@ class SchemaSettings(AsDict):
 class SchemaAdmin:
     """Registers and reads schemas. Every call takes a `timeout` in seconds.
 
-    A schema is a `Schema`, or for JSON Schema also its text or the object itself.
+    A schema is a `Schema`, or for JSON Schema also its text, the object itself, or the class of a dataclass,
+    a Pydantic model or a msgspec struct.
     """
 
     _connection: Connection
@@ -75,7 +77,7 @@ class SchemaAdmin:
     async def register_schema(
         self,
         subject: str,
-        schema: Schema | str | Mapping[str, Any],
+        schema: Schema | str | Mapping[str, Any] | type,
         *,
         normalize: bool = False,
         id: int | None = None,  # noqa: A002 - as the registry calls it
@@ -101,7 +103,7 @@ class SchemaAdmin:
     async def find_schema(
         self,
         subject: str,
-        schema: Schema | str | Mapping[str, Any],
+        schema: Schema | str | Mapping[str, Any] | type,
         *,
         normalize: bool = False,
         deleted: bool = False,
@@ -119,7 +121,7 @@ class SchemaAdmin:
     async def check_schema(
         self,
         subject: str,
-        schema: Schema | str | Mapping[str, Any],
+        schema: Schema | str | Mapping[str, Any] | type,
         *,
         version: int | None = None,
         normalize: bool = False,
@@ -226,7 +228,9 @@ class SchemaAdmin:
         return await ask(self._connection, method, request, self._connection.deadline(timeout))
 
 
-def _schema_request_fields(schema: Schema | str | Mapping[str, Any]) -> dict[str, Any]:
+def _schema_request_fields(schema: Schema | str | Mapping[str, Any] | type) -> dict[str, Any]:
+    if is_model(schema):
+        schema = Json(schema).schema()
     if not isinstance(schema, Schema):
         schema = Schema(text=schema if isinstance(schema, str) else json.dumps(schema))
     references = [asdict(reference) for reference in schema.references]

@@ -7,15 +7,17 @@ import os
 import threading
 import time
 import uuid
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from datetime import datetime
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Self
+from typing import Any, Final, Self
 
+from millpond._core.consumer.record_batch import Reading
 from millpond._core.durations import Duration, Retries, in_seconds, waits_of
 from millpond._core.priorities import Priorities, weights_of
+from millpond._core.serdes import Deserializer, Key, Serializer, Value
 from millpond.embedded.backup import Source, back_up
 from millpond.embedded.columns import Pair, check_record, columns_of, results_of
 from millpond.embedded.commits import Commits
@@ -29,7 +31,7 @@ from millpond.embedded.settings import load_settings
 from millpond.embedded.shield import Arrivals, Shield
 from millpond.embedded.spool import POLL_SECONDS, Intake
 from millpond.embedded.stats import GroupStats, QueueStats, lag_records, partition_stats, with_shares
-from millpond.embedded.table import OnChange, Table
+from millpond.embedded.table import Table
 from millpond.embedded.upkeep import Upkeep
 from millpond.embedded.work_queues import PROGRESS, WorkQueues, beside_workers
 from millpond.embedded.worker import Worker, check_options
@@ -428,18 +430,36 @@ class Queue:
         if not 0 <= number < len(self._data):
             raise UnknownPartition(topic=TOPIC, partition=number, partitions=len(self._data))
 
-    def table(self, *, on_change: OnChange | None = None) -> Table:
+    def table(
+        self,
+        *,
+        key_serializer: Serializer[Key] | None = None,
+        value_serializer: Serializer[Value] | None = None,
+        key_deserializer: Deserializer[Key] | None = None,
+        value_deserializer: Deserializer[Value] | None = None,
+        on_change: Callable[[Key, Value | None], object] | None = None,
+    ) -> Table[Key, Value]:
         """Return a dictionary with the latest value of each key, which is kept up to date until it is closed.
 
         on_change: called with key and value for each later change, in a thread of the table; the value is
             None if the key was deleted.
+        key_serializer, value_serializer, key_deserializer, value_deserializer: as in `millpond.Table`.
 
         Raises InvalidConfig unless the queue was opened with `{"cleanup_policy": "compact"}`, since otherwise
         the queue would lose keys over time, or grow for ever.
         """
         if self._config.cleanup_policy == "delete":
             raise InvalidConfig(key="cleanup_policy", reason="must be 'compact' or 'both' for a table")
-        return Table(self._data, self._arrivals, self._take_in_spooled, self.produce, on_change)
+        return Table(
+            self._data,
+            self._arrivals,
+            self._take_in_spooled,
+            self.produce,
+            on_change,
+            reading=Reading.of(key_deserializer, value_deserializer),
+            key_serializer=key_serializer,
+            value_serializer=value_serializer,
+        )
 
     def _take_in_spooled(self) -> bool:
         """Append spooled and due scheduled records. Return whether there were any. Raises ClientClosed."""
@@ -456,7 +476,9 @@ class Queue:
         time_limit: Duration | None = None,
         *,
         priorities: Priorities | None = None,
-    ) -> Worker:
+        key_deserializer: Deserializer[Key] | None = None,
+        value_deserializer: Deserializer[Value] | None = None,
+    ) -> Worker[Key, Value]:
         """Return a worker, which takes and settles messages one by one.
 
         All workers of a group share the records of the queue, from its beginning on.
@@ -467,6 +489,7 @@ class Queue:
             as 3, takes that many of these.
         time_limit: seconds that a handler may take for one message; more is a failure.
         priorities: one name or several take only those; `{"high": 3, "low": 1}` takes them in proportion.
+        key_deserializer, value_deserializer: as in a cluster. `run` rejects a message that they cannot read.
 
         Raises InvalidGroupName, InvalidConfig (also if the queue is compacted), the errors of an append, and
         CorruptBatch if the log of message outcomes is damaged.
@@ -474,11 +497,17 @@ class Queue:
         check_group_name(group)
         waits, limit_s, weights = waits_of(retries), in_seconds(time_limit), weights_of(priorities)
         check_options(concurrency, limit_s)
+        reading = Reading.of(key_deserializer, value_deserializer, deliver_bad=True)
 
-        def make() -> Worker:
+        def make() -> Worker[Any, Any]:
             with self._tracked_call():
                 return self._work.worker(
-                    group, concurrency=concurrency, retries=waits, time_limit=limit_s, weights=weights
+                    group,
+                    concurrency=concurrency,
+                    retries=waits,
+                    time_limit=limit_s,
+                    weights=weights,
+                    reading=reading,
                 )
 
         return self._shield.run(make)

@@ -5,22 +5,32 @@ from __future__ import annotations
 import inspect
 import logging
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence, ValuesView
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import Any, Final, Literal, Self
 
-from millpond.embedded.partition import Partition
+from millpond._core.consumer.record_batch import Reading, deserialize_record
+from millpond._core.serdes import Encode, Key, SerdeContext, Serializer, Value, encode_with
+from millpond.embedded.lanes import TOPIC
+from millpond.embedded.partition import Partition, RawRecord
 from millpond.embedded.shield import Arrivals
 from millpond.embedded.spool import POLL_SECONDS
-from millpond.wire.errors import ClientClosed, InvalidConfig, InvalidRequest, MillpondError, OffsetOutOfRange
+from millpond.wire.errors import (
+    ClientClosed,
+    DeserializationError,
+    InvalidConfig,
+    InvalidRequest,
+    MillpondError,
+    OffsetOutOfRange,
+)
 
-OnChange = Callable[[bytes, bytes | None], None]
+OnChange = Callable[[Any, Any], object]
 
 _READ_BYTES: Final = 1 << 20
 _logger = logging.getLogger("millpond.embedded")
 
 
-class Table(Mapping[bytes, bytes]):
+class Table(Mapping[Key, Value]):
     """The latest value of each key of a queue. Made by `queue.table()`; thread-safe.
 
     Close it, or use it in a `with` block. Lookups never wait, and an iteration shows the table as it was when
@@ -34,6 +44,10 @@ class Table(Mapping[bytes, bytes]):
         look: Callable[[], bool],
         produce: Callable[[bytes, bytes | None], tuple[int, int]],
         on_change: OnChange | None,
+        *,
+        reading: Reading,
+        key_serializer: Serializer[Key] | None,
+        value_serializer: Serializer[Value] | None,
     ) -> None:
         if inspect.iscoroutinefunction(on_change):
             raise InvalidConfig(
@@ -43,7 +57,13 @@ class Table(Mapping[bytes, bytes]):
         self._arrivals = arrivals
         self._look = look
         self._produce = produce
-        self._values: dict[bytes, bytes] = {}
+        self._reading = reading
+        self._encoders: dict[str, Encode] = {
+            field: encode_with(serializer, f"{field}_serializer")
+            for field, serializer in (("key", key_serializer), ("value", value_serializer))
+            if serializer is not None
+        }
+        self._values: dict[Key, Value] = {}
         self._positions = [partition.bounds()[0] for partition in partitions]
         # Guards `_positions` and `_error`, for threads that wait on them.
         self._applied = threading.Condition()
@@ -57,10 +77,10 @@ class Table(Mapping[bytes, bytes]):
 
     # --- reading --------------------------------------------------------------------------------------
 
-    def __getitem__(self, key: bytes) -> bytes:
+    def __getitem__(self, key: Key) -> Value:
         return self._values[key]
 
-    def __iter__(self) -> Iterator[bytes]:
+    def __iter__(self) -> Iterator[Key]:
         return iter(list(self._values))
 
     def __len__(self) -> int:
@@ -69,21 +89,21 @@ class Table(Mapping[bytes, bytes]):
     def __contains__(self, key: object) -> bool:
         return key in self._values
 
-    def copy(self) -> dict[bytes, bytes]:
+    def copy(self) -> dict[Key, Value]:
         """Return a copy of the current contents as a plain dict."""
         return self._values.copy()
 
-    def items(self) -> Any:
+    def items(self) -> ItemsView[Key, Value]:
         """A snapshot of the current (key, value) pairs."""
         return self.copy().items()
 
-    def values(self) -> Any:
+    def values(self) -> ValuesView[Value]:
         """A snapshot of the current values."""
         return self.copy().values()
 
     # --- writing --------------------------------------------------------------------------------------
 
-    def set(self, key: bytes, value: bytes) -> None:
+    def set(self, key: Key, value: Value) -> None:
         """Store a value. When this returns, it is durable as a produced record is, and this table has it. A
         call from `on_change` does not wait for the table. Raises the errors of `Queue.produce`, and
         ClientClosed.
@@ -92,14 +112,18 @@ class Table(Mapping[bytes, bytes]):
             raise TypeError("a table cannot store None; use delete()")
         self._write(key, value)
 
-    def delete(self, key: bytes) -> None:
+    def delete(self, key: Key) -> None:
         """Delete a key, even if it is absent. Waits and raises as `set` does."""
         self._write(key, None)
 
-    def _write(self, key: bytes, value: bytes | None) -> None:
+    def _serialized(self, field: Literal["key", "value"], item: Any) -> Any:
+        encode = self._encoders.get(field)
+        return item if encode is None or item is None else encode(item, SerdeContext(TOPIC, field))
+
+    def _write(self, key: Key, value: Value | None) -> None:
         if self._error is not None:
             raise self._error
-        number, offset = self._produce(key, value)
+        number, offset = self._produce(self._serialized("key", key), self._serialized("value", value))
         if threading.current_thread() is not self._thread:
             self._wait_until_applied(number, offset + 1)
 
@@ -136,7 +160,7 @@ class Table(Mapping[bytes, bytes]):
 
     def _apply_new_records(self) -> bool:
         """Apply some new records of each partition. Return whether there were any."""
-        has_read = False
+        has_read, is_raw = False, self._reading == Reading()
         for number, partition in enumerate(self._partitions):
             end = partition.readable_end
             try:
@@ -145,8 +169,12 @@ class Table(Mapping[bytes, bytes]):
                 self._positions[number] = partition.bounds()[0]
                 continue
             for record in records:
-                if record.key is not None:
-                    self._apply(record.key, record.value)
+                if record.key is None:
+                    continue
+                if is_raw:
+                    self._store(record.key, record.value)
+                else:
+                    self._apply(record)
             has_read |= bool(records)
             with self._applied:  # compaction may have left no records before the end
                 self._positions[number] = (
@@ -155,7 +183,22 @@ class Table(Mapping[bytes, bytes]):
                 self._applied.notify_all()
         return has_read
 
-    def _apply(self, key: bytes, value: bytes | None) -> None:
+    def _apply(self, record: RawRecord) -> None:
+        """Apply a record. A key that cannot be used, or whose value cannot be read, is left out."""
+        try:
+            key = deserialize_record(record, self._reading._replace(decode_value=None)).key
+            hash(key)
+        except (DeserializationError, TypeError) as error:
+            _logger.warning("the table leaves out key %r: %s", record.key, error)
+            return
+        try:
+            value = deserialize_record(record, self._reading._replace(decode_key=None)).value
+        except DeserializationError as error:
+            _logger.warning("the table leaves out key %r: %s", key, error)
+            value = None
+        self._store(key, value)
+
+    def _store(self, key: Any, value: Any) -> None:
         if value is None:
             self._values.pop(key, None)
         else:

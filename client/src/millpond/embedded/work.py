@@ -60,7 +60,7 @@ _READ_BYTES: Final = 1 << 20
 _logger: Final = logging.getLogger("millpond.embedded")
 
 
-class Job(Message[bytes | None, bytes | None]):
+class Job(Message[Any, Any]):
     """A leased message of an embedded queue, with its slot in the `Running` file and its durable outcome."""
 
     slot: int = 0

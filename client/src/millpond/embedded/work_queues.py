@@ -8,8 +8,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
+from millpond._core.consumer.record_batch import Reading
 from millpond.embedded.commits import Commits
 from millpond.embedded.lanes import Lanes
 from millpond.embedded.partition import Partition, RawRecord
@@ -81,7 +82,7 @@ class WorkQueues:
         self._stored: Partition | None = None
         self._log: WorkLog | None = None
         self._groups: dict[str, Group] = {}
-        self._workers: list[Worker] = []
+        self._workers: list[Worker[Any, Any]] = []
         if exists(self._letters_topic):
             self.letters()
         if exists(PROGRESS) and not lanes.partitions[0].waits_for_sync:
@@ -154,7 +155,8 @@ class WorkQueues:
         retries: Sequence[float] | None,
         time_limit: float | None,
         weights: Mapping[str, float],
-    ) -> Worker:
+        reading: Reading,
+    ) -> Worker[Any, Any]:
         """Return a new worker of a group."""
         with self._lock:
             if not self._is_compacted:
@@ -174,8 +176,13 @@ class WorkQueues:
                     self.letters,
                 )
                 group = self._groups[name] = Group(home, name, Terms(concurrency, retries))
-            worker = Worker(
-                group, concurrency=concurrency, retries=retries, time_limit=time_limit, weights=weights
+            worker = Worker[Any, Any](
+                group,
+                concurrency=concurrency,
+                retries=retries,
+                time_limit=time_limit,
+                weights=weights,
+                reading=reading,
             )
             self._workers = [*(each for each in self._workers if not each.has_left), worker]
             return worker

@@ -12,9 +12,11 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Self, Unpack
+from typing import Any, Final, Generic, Self, Unpack
 
+from millpond._core.consumer.record_batch import Reading, deserialize_record
 from millpond._core.durations import Duration, in_seconds
+from millpond._core.serdes import Key, MaybeNone, Value
 from millpond._core.timestamps import seconds
 from millpond._core.worker.messages import Message, reason_of
 from millpond._transport.own_loop import run_to_end
@@ -24,7 +26,7 @@ from millpond.embedded.handling import Handling
 from millpond.embedded.running import Begun
 from millpond.embedded.sending import has_expired
 from millpond.embedded.work import READY_MAX, Group, Job, Taker, wait_for
-from millpond.wire.errors import ClientClosed, InvalidConfig, OperationTimeout
+from millpond.wire.errors import ClientClosed, DeserializationError, InvalidConfig, OperationTimeout
 from millpond_broker.core.queues.leases import Terms
 
 CONCURRENCY_MAX: Final = 1_000
@@ -35,10 +37,10 @@ POLL_SECONDS: Final = 1.0
 """How often the main thread checks whether handlers have ended. Signal handlers can be delayed this long."""
 _logger: Final = logging.getLogger("millpond.embedded")
 
-Handler = Callable[[Message[bytes | None, bytes | None]], object]
+Handler = Callable[[Message[Key | MaybeNone, Value | MaybeNone]], object]
 
 
-class Worker:
+class Worker(Generic[Key, Value]):
     """Takes and settles the messages of an embedded queue one by one. Made by `queue.worker(…)`.
 
     Any thread can use it, and there can be several workers of a group. Close it after use, or use it in a
@@ -53,7 +55,9 @@ class Worker:
         retries: Sequence[float] | None,
         time_limit: float | None,
         weights: Mapping[str, float],
+        reading: Reading,
     ) -> None:
+        self._reading = reading
         self._group = group
         self._concurrency = concurrency
         self._time_limit = time_limit
@@ -65,7 +69,9 @@ class Worker:
 
     # --- messages -------------------------------------------------------------------------------------
 
-    def run(self, handler: Handler, grace: Duration = CLOSE_SECONDS, **options: Unpack[RunOptions]) -> None:
+    def run(
+        self, handler: Handler[Key, Value], grace: Duration = CLOSE_SECONDS, **options: Unpack[RunOptions]
+    ) -> None:
         """Call `handler` with each message, `concurrency` at a time, until the worker is closed or this call
         is interrupted, as by Ctrl-C or SIGTERM. Handlers and options are those of `millpond.Worker.run`. An
         `async` handler runs on an event loop in a thread of its own.
@@ -97,7 +103,7 @@ class Worker:
             raise failures[0]
 
     async def run_async(
-        self, handler: Handler, grace: Duration = CLOSE_SECONDS, **options: Unpack[RunOptions]
+        self, handler: Handler[Key, Value], grace: Duration = CLOSE_SECONDS, **options: Unpack[RunOptions]
     ) -> None:
         """The same as `run`, but on the caller's event loop. Cancelling it ends the worker."""
         _, running = self._prepare_handling(handler, grace, options)
@@ -105,7 +111,7 @@ class Worker:
             await running()
 
     def _prepare_handling(
-        self, handler: Handler, grace: Duration, options: RunOptions
+        self, handler: Handler[Key, Value], grace: Duration, options: RunOptions
     ) -> tuple[Handling, Callable[[], Coroutine[Any, Any, None]]]:
         work = validate_run_arguments(handler, self._concurrency, self._time_limit, None, **options)
         handling = Handling(self._group, self._taker, partial(self._take_message, is_watched=False))
@@ -124,7 +130,7 @@ class Worker:
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> Message[bytes | None, bytes | None]:
+    def __next__(self) -> Message[Key | MaybeNone, Value | MaybeNone]:
         while not self._taker.is_ending:
             seen = self._taker.arrivals.count
             if (job := self._take_message()) is not None:
@@ -136,7 +142,7 @@ class Worker:
 
     def poll(
         self, max_messages: int = 100, timeout: Duration = 1.0
-    ) -> list[Message[bytes | None, bytes | None]]:
+    ) -> list[Message[Key | MaybeNone, Value | MaybeNone]]:
         """Return up to this many messages, at least one unless `timeout` seconds pass without any."""
         if self._taker.is_ending:
             raise ClientClosed(what="worker")
@@ -145,7 +151,7 @@ class Worker:
         if not taker.ready:
             group.look()
         deadline = time.monotonic() + in_seconds(timeout)
-        found: list[Message[bytes | None, bytes | None]] = []
+        found: list[Message[Key | MaybeNone, Value | MaybeNone]] = []
         while True:  # ready messages may turn out to have expired
             left_s = deadline - time.monotonic()
             wait_until(taker, lambda: taker.ready or taker.is_ending or group.failure, left_s)
@@ -162,11 +168,23 @@ class Worker:
                 job.expire()
         except IndexError:
             return None
+        if self._reading.decode_key or self._reading.decode_value:
+            job = self._deserialized(job)
         job.slot = self._group.running.begin(Begun(job.lease.place, job.offset, job.lease.failures))
         self._taker.taken_at = now = time.monotonic()
         self._taker.begun[job.slot] = job, now if is_watched else math.inf, threading.current_thread().name
         if not self._taker.ready:
             self._group.look()
+        return job
+
+    def _deserialized(self, raw: Job) -> Job:
+        """Return the message with its key and value deserialized, or else raw and with its error."""
+        try:
+            job = Job(*deserialize_record(raw, self._reading))
+        except DeserializationError as error:
+            raw.bad = error
+            return raw
+        job.lease = raw.lease
         return job
 
     def _enforce_time_limit(self, now: float) -> None:

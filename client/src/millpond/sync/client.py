@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
 from millpond import client as asyncio_client
@@ -11,7 +11,7 @@ from millpond import producer as asyncio_producer
 from millpond import table as asyncio_table
 from millpond import worker as asyncio_worker
 from millpond._core.durations import Duration
-from millpond._core.serdes import Deserializer, Serializer
+from millpond._core.serdes import Deserializer, Key, MaybeNone, Serializer, Value
 from millpond._transport.loop_thread import LoopThread
 from millpond._transport.signatures import shows_options_of
 from millpond._transport.tls import FilePath
@@ -26,6 +26,7 @@ from millpond.sync.receipts import Receipts
 from millpond.sync.table import Table
 from millpond.sync.worker import Worker
 from millpond.tracing import Tracing
+from millpond.worker import WorkerArguments
 
 if TYPE_CHECKING:
     from millpond.sync.admin import Admin
@@ -171,24 +172,52 @@ class Client(Closing):
         return Consumer(self._thread.call(make), self._thread)
 
     @shows_options_of(asyncio_worker.Worker)
-    def worker(self, *topics: str, **options: Any) -> Worker[Any, Any]:
+    def worker(
+        self,
+        *topics: str,
+        group: str,
+        key_deserializer: Deserializer[Key] | None = None,
+        value_deserializer: Deserializer[Value] | None = None,
+        **options: Unpack[WorkerArguments],
+    ) -> Worker[Key | MaybeNone, Value | MaybeNone]:
         """Open a worker, which takes messages of a work queue. Options: see `millpond.Worker`."""
         self._thread.check()
 
         def make() -> asyncio_worker.Worker[Any, Any]:
-            return self._inner.worker(*topics, **options)
+            return self._inner.worker(
+                *topics,
+                group=group,
+                key_deserializer=key_deserializer,
+                value_deserializer=value_deserializer,
+                **options,
+            )
 
         return Worker(self._thread.call(make), self._thread)
 
-    @shows_options_of(asyncio_table.Table)
-    def table(self, topic: str, **options: Any) -> Table[Any, Any]:
+    def table(
+        self,
+        topic: str,
+        *,
+        key_serializer: Serializer[Key] | None = None,
+        value_serializer: Serializer[Value] | None = None,
+        key_deserializer: Deserializer[Key] | None = None,
+        value_deserializer: Deserializer[Value] | None = None,
+        on_change: Callable[[Key, Value | None], Awaitable[None] | None] | None = None,
+    ) -> Table[Key, Value]:
         """Open a dictionary with the latest value of each key of a compacted topic; it follows all changes
         until it is closed. Options: see `millpond.Table`. `on_change` is called in another thread.
         """
         self._thread.check()
 
         def make() -> asyncio_table.Table[Any, Any]:
-            return self._inner.table(topic, **options)
+            return self._inner.table(
+                topic,
+                key_serializer=key_serializer,
+                value_serializer=value_serializer,
+                key_deserializer=key_deserializer,
+                value_deserializer=value_deserializer,
+                on_change=on_change,
+            )
 
         return Table(self._thread.call(make), self._thread)
 

@@ -13,12 +13,14 @@ from millpond import producer as asyncio_producer
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.producer.accumulator import VALUE_OVERHEAD_BYTES, RoomWaiter
 from millpond._core.producer.batch import Ack, PendingBatch
+from millpond._core.serdes import Deserializer, Value
 from millpond._transport.loop_thread import LoopThread
 from millpond._transport.producer.delivery import SendResult
 from millpond._transport.producer.expiry import expiring, expiring_column
 from millpond._transport.producer.topic import BoundTopic as AsyncioTopic
 from millpond._transport.producer.topic import HeadersLike, Where
 from millpond.processing import RECORDS_TOGETHER, Handler, blocking, process_records, run_here
+from millpond.requests import reply_reader
 from millpond.schedules import Scheduled
 from millpond.sync.closing import Closing
 from millpond.sync.consumer import Consumer
@@ -224,14 +226,16 @@ class Producer(Closing, Generic[K, V]):
         key: K | None = None,
         headers: HeadersLike | None = None,
         timeout: Duration | None = None,
-    ) -> bytes | None:
+        reply_deserializer: Deserializer[Value] | None = None,
+    ) -> Value | None:
         """Send a message that a worker answers, and return its reply; see `millpond.Producer.request`."""
+        read = reply_reader(reply_deserializer)
         requests = self._inner._requests  # noqa: SLF001 - one producer with two surfaces
         request = self._thread.run(lambda: self._inner._begin_request(topic, headers, timeout))  # noqa: SLF001 - as above
         with request.timed():
             left_s = self._inner._connection.left_s(request.deadline)  # noqa: SLF001 - as above
             self.topic(topic).send(value, key=key, headers=request.headers, timeout=left_s)
-        return self._thread.run(lambda: requests.reply(request))
+        return read(self._thread.run(lambda: requests.reply(request)))
 
     def schedule(
         self,

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any, Generic, TypeVar
+from collections.abc import ItemsView, Iterator, Mapping, ValuesView
+from typing import Generic, TypeVar
 
 from millpond import table as asyncio_table
 from millpond._core.durations import Duration
@@ -42,11 +42,11 @@ class Table(Closing, Mapping[K, V], Generic[K, V]):
         """Return a copy of the current contents as a plain dict."""
         return self._inner.copy()
 
-    def items(self) -> Any:
+    def items(self) -> ItemsView[K, V]:
         """The current (key, value) pairs."""
         return self._inner.items()
 
-    def values(self) -> Any:
+    def values(self) -> ValuesView[V]:
         """The current values."""
         return self._inner.values()
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from itertools import repeat
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from millpond._core.consumer.fetch_buffer import FetchedBatch
-from millpond._core.serdes import Decode, decode_column
+from millpond._core.serdes import Decode, Deserializer, SerdeContext, decode_column, decode_with
 from millpond.wire.batch import Batch, DecodedBatch, decode_batch
 from millpond.wire.errors import CorruptBatch, DeserializationError, MillpondError, UnsupportedFormat
 from millpond.wire.header import Attributes
@@ -136,6 +136,35 @@ class Reading(NamedTuple):
     decode_key: Decode | None = None
     decode_value: Decode | None = None
     deliver_bad: bool = False
+
+    @classmethod
+    def of(
+        cls, key: Deserializer[Any] | None, value: Deserializer[Any] | None, *, deliver_bad: bool = False
+    ) -> Reading:
+        """Check the arguments `key_deserializer` and `value_deserializer`. Raises TypeError."""
+        return cls(
+            None if key is None else decode_with(key, "key_deserializer"),
+            None if value is None else decode_with(value, "value_deserializer"),
+            deliver_bad,
+        )
+
+
+def deserialize_record(raw: Record[Any, Any], reading: Reading) -> Record[Any, Any]:
+    """Deserialize the key and value of a single record. Raises DeserializationError."""
+
+    def decoded(field: Literal["key", "value"], decode: Decode | None, data: bytes | None) -> Any:
+        if decode is None or data is None:
+            return data
+        try:
+            return decode(data, SerdeContext(raw.topic, field, raw.headers))
+        except Exception as error:  # the user's function may raise anything
+            raise _deserialization_error(raw, field, error) from error
+
+    key, value = (
+        decoded("key", reading.decode_key, raw.key),
+        decoded("value", reading.decode_value, raw.value),
+    )
+    return Record(raw.topic, raw.partition, raw.offset, raw.timestamp, key, value, raw.headers)
 
 
 def open_batch(item: FetchedBatch, reading: Reading) -> list[RecordBatch[Any, Any] | Refused]:

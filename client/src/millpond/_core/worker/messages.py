@@ -5,16 +5,22 @@ from __future__ import annotations
 from collections.abc import Awaitable, Generator
 from enum import StrEnum
 from types import TracebackType
-from typing import Any, Final, Generic, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar
 
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.receipts import Receipt
 from millpond._core.timestamps import seconds
+from millpond._core.typed_json import Json, is_model
 from millpond.wire.errors import MillpondError
 from millpond.wire.record import Record
 
-K = TypeVar("K")
-V = TypeVar("V")
+if TYPE_CHECKING:  # with defaults, a bare `Message` is a complete annotation
+    import typing_extensions
+
+    K = typing_extensions.TypeVar("K", default=Any)
+    V = typing_extensions.TypeVar("V", default=Any)
+else:
+    K, V = TypeVar("K"), TypeVar("V")
 
 
 class Verdict(StrEnum):
@@ -195,7 +201,12 @@ def reply_of(result: object, error: BaseException | None) -> tuple[bytes | None,
         return None, reason_of(error)[:REASON_CHARACTERS_MAX]
     if result is None or isinstance(result, bytes | bytearray | memoryview):
         return None if result is None else bytes(result), None
-    return None, f"TypeError: the handler returned {type(result).__name__}, not bytes"
+    if not is_model(type(result)):
+        return None, f"TypeError: the handler returned {type(result).__name__}, not bytes"
+    try:
+        return Json(type(result)).encode(result), None
+    except Exception as failure:  # a model's validators may raise anything
+        return reply_of(None, failure)
 
 
 class Settlement:

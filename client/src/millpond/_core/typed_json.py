@@ -1,0 +1,157 @@
+"""Converts values to JSON and back as their annotation describes them.
+
+msgspec does the work, and Pydantic does it for its own models. msgspec is imported when the first converter
+is made, and Pydantic only if the annotation has one of its models.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from functools import lru_cache, partial
+from typing import Any, Final, Generic, TypeVar, overload
+
+from millpond.wire.errors import InvalidRecord
+
+T = TypeVar("T")
+
+_CONTAINER: Final = re.compile(r"\b(?!Optional|Union|InitVar|Annotated)\w+\[.*\]")
+_ALLOWS_BYTES: Final = re.compile(r"\b(bytes|bytearray|memoryview|Buffer|Any|object|_empty)\b")
+
+
+class Json(Generic[T]):
+    """A serializer and deserializer for the values of an annotation, such as `Json(list[Order])`.
+
+    The annotation may be a dataclass, a Pydantic model, a msgspec struct, a TypedDict, an enum, a type of
+    JSON, bytes (as Base64), UUID, Decimal, a date or time, or a container or union of these. Values are
+    checked in both directions. Raises TypeError for an annotation that JSON cannot follow.
+    """
+
+    @overload
+    def __init__(self, annotation: type[T]) -> None: ...
+
+    @overload
+    def __init__(self: Json[Any], annotation: object) -> None: ...
+
+    def __init__(self, annotation: Any) -> None:
+        import msgspec.inspect  # noqa: PLC0415 - most programs never need it
+
+        self._annotation = annotation
+        self._name = annotation.__name__ if isinstance(annotation, type) else str(annotation)
+        self._dump: Callable[[Any], bytes]
+        self._load: Callable[[bytes], T]
+        if _is_pydantic(annotation):
+            self._dump, self._load = partial(_dump_pydantic, annotation), _adapter(annotation).validate_json
+            return
+        self._dump = msgspec.json.Encoder(enc_hook=_encode_nested).encode
+        self._load = msgspec.json.Decoder(annotation, dec_hook=_decode_nested).decode
+        self._check_parts(msgspec.inspect.type_info(annotation), set())
+
+    def _check_parts(self, part: Any, seen: set[int]) -> None:
+        """Refuse a class without a JSON form now. msgspec would do so only at the first value."""
+        import msgspec.inspect  # noqa: PLC0415 - as above
+
+        if id(part) in seen:
+            return
+        seen.add(id(part))
+        if isinstance(part, msgspec.inspect.CustomType) and not (
+            part.cls is object or _is_pydantic(part.cls)
+        ):
+            raise TypeError(f"{self._name} cannot be JSON: {part.cls.__name__} has no JSON form")
+        if isinstance(part, msgspec.inspect.Type | msgspec.inspect.Field):
+            for each in msgspec.structs.astuple(part):
+                for inner in each if isinstance(each, tuple) else (each,):
+                    self._check_parts(inner, seen)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Json, (self._annotation,)
+
+    def encode(self, value: T, _ctx: object = None, /) -> bytes:
+        """Return the JSON of a value. Raises InvalidRecord, which names the field, if it does not fit."""
+        try:
+            data = self._dump(value)
+            self._load(data)  # an instance may hold anything, and a reader must not be the first to notice
+        except (TypeError, ValueError, OverflowError, RecursionError) as error:
+            raise InvalidRecord(reason=f"the value does not fit {self._name}: {error}") from None
+        return data
+
+    def decode(self, data: bytes, _ctx: object = None, /) -> T:
+        """Return the value of some JSON. Raises ValueError, which names the field, if it does not fit."""
+        return self._load(data)
+
+    def schema(self) -> dict[str, Any]:
+        """Return the JSON Schema of the values."""
+        import msgspec  # noqa: PLC0415 - as above
+
+        definitions: dict[str, Any] = {}
+
+        def of_nested(kind: type) -> dict[str, Any]:
+            if kind is object:
+                return {"description": "any value"}  # msgspec refuses an empty schema
+            found: dict[str, Any] = _adapter(kind).json_schema()
+            definitions.update(found.pop("$defs", {}))  # references start at the root of the document
+            return found
+
+        if _is_pydantic(self._annotation):
+            schema = of_nested(self._annotation)
+        else:
+            schema = msgspec.json.schema(self._annotation, schema_hook=of_nested)
+        return schema | {"$defs": schema.get("$defs", {}) | definitions} if definitions else schema
+
+
+def is_model(kind: object) -> bool:
+    """Whether this is the class of a dataclass, a Pydantic model or a msgspec struct."""
+    kind = getattr(kind, "__origin__", kind)  # `Page[Order]`
+    marks = ("__dataclass_fields__", "__struct_fields__", "__pydantic_validator__")
+    return isinstance(kind, type) and any(hasattr(kind, mark) for mark in marks)
+
+
+def takes_bytes(model: Any) -> bool:
+    """Whether a model's constructor takes bytes as its only argument, which makes it a deserializer."""
+    model = getattr(model, "__origin__", model)
+    try:
+        signature = inspect.signature(model)
+        (name,) = signature.bind(b"").arguments
+    except (TypeError, ValueError):
+        return False
+    with suppress(NameError):  # the annotation then stays text
+        signature = inspect.signature(model, eval_str=True)
+    annotation = signature.parameters[name].annotation
+    if name == "root" and getattr(model, "__pydantic_root_model__", False):
+        annotation = model.model_fields[name].annotation
+        if annotation is str:
+            return True  # Pydantic decodes bytes that are given for a str
+    return _ALLOWS_BYTES.search(_CONTAINER.sub("", str(annotation))) is not None
+
+
+def _is_pydantic(kind: object) -> bool:
+    return isinstance(kind, type) and hasattr(kind, "__pydantic_validator__")
+
+
+@lru_cache(maxsize=1024)
+def _adapter(model: type) -> Any:
+    from pydantic import TypeAdapter  # noqa: PLC0415 - the program has imported it for its model
+
+    return TypeAdapter(model)
+
+
+def _dump_pydantic(model: type, value: object) -> bytes:
+    data: bytes = _adapter(model).dump_json(value, by_alias=True, round_trip=True, warnings="error")
+    return data
+
+
+def _encode_nested(value: object) -> object:
+    import msgspec  # noqa: PLC0415 - as above
+
+    if not _is_pydantic(type(value)):
+        raise TypeError(f"{type(value).__name__} has no JSON form")
+    return msgspec.Raw(_dump_pydantic(type(value), value))
+
+
+def _decode_nested(kind: type, parsed: object) -> object:
+    import msgspec  # noqa: PLC0415 - as above
+
+    # A strict model takes a text for a time only from JSON, not from parsed values.
+    return parsed if kind is object else _adapter(kind).validate_json(msgspec.json.encode(parsed))

@@ -1,0 +1,79 @@
+"""Dataclasses, Pydantic models and msgspec structs as serializers, deserializers and schemas."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from millpond import Json, embedded
+from millpond.errors import DeserializationError, InvalidRecord
+from millpond.serde import JsonSchema
+from tests.integration.client.models import Item, Order, Price, price_of
+from tests.support.waiting import block_until
+
+TEA = Order(item="tea", count=2)
+TABLE = {
+    "key_serializer": Item,
+    "key_deserializer": Item,
+    "value_serializer": Price,
+    "value_deserializer": Price,
+}
+
+
+@pytest.mark.parametrize("run_in", [None, "process"])
+async def test_a_request_and_its_reply_are_models(client, name, run_in):
+    await client.admin.create_topic(name, partitions=1)
+    async with client.producer(value_serializer=Order) as producer:
+        async with client.worker(name, group="g", value_deserializer=Order) as worker:
+            serving = asyncio.create_task(worker.run(price_of, run_in=run_in))
+            assert await producer.request(name, TEA, reply_deserializer=Price) == Price(500)
+            assert await producer.request(name, TEA) == b'{"cents":500}'
+            with pytest.raises(DeserializationError, match="name"):
+                await producer.request(name, TEA, reply_deserializer=Item)
+        await serving
+
+
+async def test_a_table_holds_models(client, name):
+    await client.admin.create_topic(name, partitions=1, config={"cleanup_policy": "compact"})
+    async with client.table(name, **TABLE) as table:
+        await table.set(Item("tea"), Price(250))
+        with pytest.raises(InvalidRecord, match="cents"):
+            await table.set(Item("tea"), Price("free"))
+        assert table.copy() == {Item("tea"): Price(250)}
+
+
+@pytest.mark.parametrize("value", [TEA, Item("tea"), Price(1)])
+async def test_a_model_is_a_schema(client, name, value):
+    await client.admin.create_topic(name, partitions=1)
+    version = await client.admin.register_schema(f"{name}-value", type(value))
+    serde = JsonSchema(client, type(value))
+    await serde.prepare(name)
+    async with client.producer(value_serializer=serde) as producer:
+        await producer.send(name, value)
+    async with client.consumer(name, value_deserializer=serde, stop="end") as consumer:
+        assert [record.value async for record in consumer] == [value]
+    assert await client.admin.find_schema(f"{name}-value", type(value)) == version
+
+
+def test_an_embedded_worker_gets_models_and_rejects_what_is_none(tmp_path):
+    seen = []
+    with embedded.open(tmp_path, partitions=1) as queue:
+        queue.produce_many([(None, b"{}"), (b"k", Json(Order).encode(TEA))])
+        with queue.worker("g", key_deserializer=bytes.decode, value_deserializer=Order) as worker:
+            worker.run(lambda message: (seen.append((message.key, message.value)), worker.close()))
+        assert seen == [("k", TEA)]
+        block_until(lambda: [record.value for record in queue.dead_letters()] == [b"{}"])
+
+
+def test_an_embedded_table_holds_models_and_leaves_out_what_is_none(tmp_path):
+    with (
+        embedded.open(tmp_path, config={"cleanup_policy": "compact"}) as queue,
+        queue.table(**TABLE) as table,
+    ):
+        for item in ("tea", "rum", "gin"):
+            table.set(Item(item), Price(250))
+        table.delete(Item("gin"))
+        queue.produce_many([(b"no json", b"{}"), (b'{"name":"rum"}', b"{}")])
+        table.catch_up()
+        assert table.copy() == {Item("tea"): Price(250)}
