@@ -36,6 +36,10 @@ PYTEST = $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadgroup --no
 BIN := $(VENV)/bin
 # --no-compile, because few of the installed modules are ever imported.
 PIP_INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
+# uv sets up the further environments, in a tenth of pip's time. Like pip, it trusts the system's certificates.
+UV_HOME := $(CURDIR)/.tools/uv
+UV := UV_SYSTEM_CERTS=1 '$(UV_HOME)/bin/uv' --quiet
+MAIN_JOB := '$(CURDIR)/tests/integration/systems/main_job.py'
 
 # The stubs are made by a generator of its own, pinned, because older generators make stubs that load on a
 # wider range of protobuf releases. PROTOBUF_OLDEST is the lower bound in pyproject.toml.
@@ -49,7 +53,7 @@ GRPCIO_NEWEST := grpcio<2
 STUBS := client/src/millpond/v1 broker/src/millpond_broker/v1
 
 .DELETE_ON_ERROR:
-.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check mqtt-check clean
+.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check mqtt-check clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "%-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -98,6 +102,20 @@ pytest: $(VENV)/.installed-dev ## all tests and nothing else, for a second inter
 
 test-python: $(VENV)/.installed-test ## what another Python can change: PYTHON=python3.13 VENV=.venv-3.13
 	$(PYTEST) -m 'interpreter and not portable and not simulated and not real' $(PYTEST_ARGS)
+
+install-check: .tools/uv/.installed ## the main job outside the checkout: from a wheel with pip, on the lowest dependencies with uv, from git with uvx
+	@set -e; where=$$(mktemp -d); trap 'rm -rf "$$where"' EXIT; \
+	python=$$('$(PYTHON)' -c 'import sys; print(sys.executable)'); \
+	try() { echo "== $$1"; mkdir "$$where/$$1"; cd "$$where/$$1"; }; \
+	$(UV) build --python "$$python" --wheel --out-dir "$$where"; wheel=$$(echo "$$where"/*.whl); \
+	try pip; "$$python" -m venv venv; \
+	venv/bin/python $(PIP_INSTALL) --only-binary :all: --no-binary pysyncobj "$$wheel[all]"; \
+	venv/bin/python $(MAIN_JOB); \
+	try lowest; $(UV) venv --python "$$python" venv; \
+	$(UV) pip install --python venv --resolution lowest-direct --requirements '$(CURDIR)/pyproject.toml' --extra all; \
+	$(UV) pip install --python venv --no-deps "$$wheel"; \
+	venv/bin/python $(MAIN_JOB); \
+	try uvx; $(UV) tool run --python "$$python" --from 'millpond[all] @ git+file://$(CURDIR)' python $(MAIN_JOB)
 
 check: check-style ## lint, types, architecture: within a minute
 	@$(MAKE) --no-print-directory --jobs=2 check-types check-architecture
@@ -228,12 +246,22 @@ $(VENV)/.installed: $(VENV)/.created pyproject.toml
 	@touch $@
 
 $(VENV)/.installed-dev: $(VENV)/.created pyproject.toml
-	$(BIN)/python $(PIP_INSTALL) --editable '.[broker,cli,http,mqtt,kafka,schemas,dev]'
+	$(BIN)/python $(PIP_INSTALL) --editable '.[all,dev]'
 	@touch $@ $(VENV)/.installed $(VENV)/.installed-test
 
-$(VENV)/.installed-test: $(VENV)/.created pyproject.toml
-	$(BIN)/python $(PIP_INSTALL) --editable '.[broker,cli,http,mqtt,kafka,schemas,test]'
+$(VENV)/.installed-test: $(VENV)/.created pyproject.toml | .tools/uv/.installed
+	$(UV) pip install --python $(BIN)/python --editable '.[all,test]'
 	@touch $@ $(VENV)/.installed
+
+.tools/uv/.installed:
+	'$(PYTHON)' -m venv --clear $(@D)
+	$(@D)/bin/python $(PIP_INSTALL) 'uv>=0.13,<1'
+	@touch $@
+
+# A Python that this machine lacks, from conda-forge: make .tools/python-3.15/.installed
+.tools/python-%/.installed:
+	micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge 'python=$*'
+	@touch $@
 
 # helm and promtool: this machine's own, or else those of conda-forge and Debian, which are only unpacked.
 .tools/.installed:
