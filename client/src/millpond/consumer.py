@@ -21,15 +21,21 @@ from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.cursor import Cursor
 from millpond._core.consumer.fetch_buffer import FetchedDivergence, FetchedGap
 from millpond._core.consumer.fetcher import Fetcher
-from millpond._core.consumer.options import check_choice, check_limits, checked_start, subscription_of
+from millpond._core.consumer.options import (
+    check_choice,
+    check_limits,
+    checked_start,
+    checked_stop,
+    subscription_of,
+)
 from millpond._core.consumer.reader import RecordReader
 from millpond._core.consumer.record_batch import Reading, RecordBatch
-from millpond._core.consumer.subscription import Start, assign
+from millpond._core.consumer.subscription import Start, Stop, assign
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Deserializer
 from millpond._core.timestamps import milliseconds
-from millpond._transport.admin.ends import find_ends
+from millpond._transport.admin.ends import find_ends, stop_offsets
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, check_partition, list_offsets
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.beginnings import start_offset
@@ -79,7 +85,7 @@ class ConsumerOptions(TypedDict, total=False):
     pattern: str | re.Pattern[str] | None
     partitions: Sequence[int] | None
     start: Start
-    stop: Literal["end"] | None
+    stop: Stop | None
     commit: Literal["auto", "manual"]
     on_bad_record: Literal["raise", "deliver"]
     on_gap: Literal["warn", "raise"]
@@ -99,7 +105,8 @@ class Consumer(Openable, Generic[K, V]):
         datetime). Partitions created later are read from their beginning.
     stop: with "end", iteration ends after everything that was committed when the consumer was opened. Opening
         waits for open transactions, and raises OperationTimeout if one holds up other records for longer than
-        the client's timeout.
+        the client's timeout. With an offset or a time, each partition ends earlier: before that offset, or
+        before its first record from that time on.
     on_bad_record: what happens if a deserializer fails. "raise": DeserializationError is raised, and the
         position is past the record. "deliver": the record is returned with its raw bytes, and with `error`
         set.
@@ -126,7 +133,7 @@ class Consumer(Openable, Generic[K, V]):
         pattern: str | re.Pattern[str] | None = None,
         partitions: Sequence[int] | None = None,
         start: Start = "beginning",
-        stop: Literal["end"] | None = None,
+        stop: Stop | None = None,
         commit: Literal["auto", "manual"] = "auto",
         on_bad_record: Literal["raise", "deliver"] = "raise",
         on_gap: Literal["warn", "raise"] = "warn",
@@ -143,21 +150,24 @@ class Consumer(Openable, Generic[K, V]):
         check_choice("commit", commit, ("auto", "manual"))
         if commit == "manual":
             _log.warning("commit='manual' has no effect without group=: this consumer keeps no position")
-        check_choice("stop", stop, (None, "end"))
         check_choice("on_bad_record", on_bad_record, ("raise", "deliver"))
         check_choice("on_gap", on_gap, ("warn", "raise"))
         check_choice("isolation", isolation, ("committed", "uncommitted"))
         check_limits(buffer_bytes, trouble_timeout)
         self._subscription = subscription_of(topics, pattern, partitions)
         self._start = checked_start(start)
-        self._stop = stop
+        self._stop = checked_stop(stop)
         self._is_uncommitted = isolation == "uncommitted"
         self._connection = connection
         self._trouble_timeout = trouble_timeout
         self._is_trouble_told = False
         rack = _preferred_rack(read_from, rack)
         self._fetcher = Fetcher(
-            buffer_bytes=buffer_bytes, raise_on_gap=on_gap == "raise", jitter=random.random, rack=rack
+            buffer_bytes=buffer_bytes,
+            raise_on_gap=on_gap == "raise",
+            jitter=random.random,
+            rack=rack,
+            is_stop_exact=stop != "end",
         )
         reading = Reading.of(key_deserializer, value_deserializer, deliver_bad=on_bad_record == "deliver")
         self._has_group = False
@@ -209,6 +219,7 @@ class Consumer(Openable, Generic[K, V]):
         """Add a cursor for each partition, as `start` and `stop` require."""
         start = self._start
         answers: dict[TopicPartition, OffsetAnswer] = {}
+        stops: dict[TopicPartition, int] = {}
         if self._stop is not None or start == "end" or isinstance(start, datetime):
             timestamp = milliseconds(start) if isinstance(start, datetime) else None
             questions = [
@@ -219,6 +230,8 @@ class Consumer(Openable, Generic[K, V]):
             ]
             ask = list_offsets if self._stop is None else find_ends
             answers = await ask(self._connection, questions, deadline)
+            if self._stop is not None:
+                stops = await stop_offsets(self._connection, questions, answers, self._stop, deadline)
         for key in wanted:
             answer = answers.get(key)
             offset = start_offset(start, answer)
@@ -237,7 +250,7 @@ class Consumer(Openable, Generic[K, V]):
                 offset,
                 floating=start == "beginning",
                 holes=view.topics[key.topic].compacted,
-                stop_at=None if self._stop is None or answer is None else answer.high_watermark,
+                stop_at=stops.get(key),
             )
 
     def _go_on(self) -> None:
@@ -359,7 +372,7 @@ class Consumer(Openable, Generic[K, V]):
 
     @property
     def finished(self) -> bool:
-        """Whether, with `stop="end"`, all records of all partitions were returned."""
+        """Whether, with `stop`, all records up to there were returned."""
         return self._stop is not None and self._hand.finished and not self._cut_short
 
     async def commit(

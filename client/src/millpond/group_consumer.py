@@ -206,7 +206,7 @@ class GroupConsumer(Consumer[K, V]):
             topic_id: len(view.topics[key.topic].partitions) for key, topic_id in wanted.items()
         }
         if self._stop is not None:
-            await self._group_end.find(wanted, deadline, is_uncommitted=self._is_uncommitted)
+            await self._group_end.find(wanted, self._stop, deadline, is_uncommitted=self._is_uncommitted)
         if self._closed:  # another task closed the consumer meanwhile
             raise ClientClosed(what="consumer")
         if self._transactional is not None:
@@ -457,7 +457,7 @@ class GroupConsumer(Consumer[K, V]):
 
     @property
     def finished(self) -> bool:
-        """Whether the group has read up to `stop="end"`, and this consumer has no unfinished records."""
+        """Whether the group has read up to `stop`, and this consumer has no unfinished records."""
         return self._group_end.is_reached and self._hand.finished and not self._cut_short
 
     async def _fetch_for_program(

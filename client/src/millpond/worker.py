@@ -117,7 +117,9 @@ class Worker(Openable, Generic[K, V]):
             raise InvalidConfig(key="concurrency", reason=reason)
         _check_choice("order", order, ("none", "key", "strict"))
         _check_choice("start", start, ("beginning", "end"))
-        _check_choice("stop", stop, (None, "end"))
+        if stop not in (None, "end"):
+            reason = f"{stop!r} is not None or 'end'; only a consumer stops at an offset or a time"
+            raise InvalidConfig(key="stop", reason=reason)
         for key, number in (("time_limit", time_limit), ("rate", rate)):
             if number is not None and not number > 0:
                 raise InvalidConfig(key=key, reason=f"must be greater than 0, not {number}")

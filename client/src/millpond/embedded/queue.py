@@ -14,7 +14,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
+from millpond._core.consumer.options import checked_stop
 from millpond._core.consumer.record_batch import Reading
+from millpond._core.consumer.subscription import Stop
 from millpond._core.durations import Duration, Retries, in_seconds, waits_of
 from millpond._core.priorities import Priorities, weights_of
 from millpond._core.serdes import Deserializer, Key, Serializer, Value
@@ -31,6 +33,7 @@ from millpond.embedded.settings import load_settings
 from millpond.embedded.shield import Arrivals, Shield
 from millpond.embedded.spool import POLL_SECONDS, Intake
 from millpond.embedded.stats import GroupStats, QueueStats, lag_records, partition_stats, with_shares
+from millpond.embedded.stopping import Stops
 from millpond.embedded.table import Table
 from millpond.embedded.upkeep import Upkeep
 from millpond.embedded.work_queues import PROGRESS, WorkQueues, beside_workers
@@ -311,7 +314,12 @@ class Queue:
     # --- consuming ------------------------------------------------------------------------------------
 
     def consume(
-        self, group: str, *, partitions: Sequence[int] | None = None, timeout: Duration | None = None
+        self,
+        group: str,
+        *,
+        partitions: Sequence[int] | None = None,
+        timeout: Duration | None = None,
+        stop: Stop | None = None,
     ) -> Iterator[RawRecord]:
         """Iterate over records from the last committed offset of `group`, in order within each partition.
 
@@ -319,6 +327,9 @@ class Queue:
         waits for more records. It ends after `timeout` seconds without one, or when the queue is closed.
         Workers of the same group must use different `partitions`. Records that retention deleted before the
         group read them are skipped, with a warning in the log.
+
+        stop: "end" ends the iteration after the records that are there now. With an offset or a time, each
+            partition ends earlier: before that offset, or before its first record from that time on.
 
         Raises InvalidGroupName and UnknownPartition. While iterating, it raises StorageFailed if the disk
         cannot be read. A damaged partition is logged at once, and its CorruptBatch is raised when the other
@@ -332,14 +343,21 @@ class Queue:
         if timeout is not None and not timeout >= 0:
             raise ValueError(f"timeout must be at least 0, not {timeout}")
         positions = self._shield.run(self._start_offsets, group, numbers)
-        return self._iterate_records(group, positions, timeout)
+        stop = checked_stop(stop)
+        stops = None if stop is None else Stops(stop, self._shield.run(self._end_offsets))
+        return self._iterate_records(group, positions, timeout, stops)
+
+    def _end_offsets(self) -> list[int]:
+        with self._tracked_call():
+            self._intake.take_in()
+            return [partition.readable_end for partition in self._data]
 
     def _start_offsets(self, group: str, numbers: Sequence[int]) -> dict[int, int]:
         with self._tracked_call():
             return {number: self._committed_or_log_start(group, number) for number in numbers}
 
     def _iterate_records(
-        self, group: str, positions: dict[int, int], timeout: float | None
+        self, group: str, positions: dict[int, int], timeout: float | None, stops: Stops | None
     ) -> Iterator[RawRecord]:
         damage: CorruptBatch | None = None
         idle_since = time.monotonic()
@@ -361,17 +379,22 @@ class Queue:
                     del positions[number]
                     continue
                 positions[number] = position
+                is_last = False
+                if stops is not None:
+                    records, is_last = stops.cut(number, records)
                 for record in records:
                     if self._closing or self._is_forked():
                         break  # the next read ends the iteration or raises ForkedClient
                     yield record
                     positions[number] = record.offset + 1
                     handed_out += 1
+                if is_last and not self._is_forked():
+                    del positions[number]
             if handed_out:
                 idle_since = time.monotonic()
             elif damage is not None:
                 raise damage
-            elif not self._await_arrival(arrivals, idle_since, timeout):
+            elif stops is None and not self._await_arrival(arrivals, idle_since, timeout):
                 return
 
     def _read(self, group: str, number: int, position: int) -> tuple[int, list[RawRecord]]:

@@ -121,7 +121,7 @@ class Consumer(Closing, Generic[K, V]):
 
     @property
     def finished(self) -> bool:
-        """Whether, with `stop="end"`, all records of all partitions were returned."""
+        """Whether, with `stop`, all records up to there were returned."""
         self._check()
         return self._thread.call(lambda: self._inner.finished)
 

@@ -70,9 +70,18 @@ class Fetcher:
     """The cursors, sessions and buffer of one consumer. `jitter` returns random fractions for the backoff."""
 
     def __init__(
-        self, *, buffer_bytes: int, raise_on_gap: bool, jitter: Callable[[], float], rack: str = ""
+        self,
+        *,
+        buffer_bytes: int,
+        raise_on_gap: bool,
+        jitter: Callable[[], float],
+        rack: str = "",
+        is_stop_exact: bool = False,
     ) -> None:
-        """`rack`: prefer replicas in this rack. Empty: read only from leaders."""
+        """`rack`: prefer replicas in this rack. Empty: read only from leaders. `is_stop_exact`: the user
+        has chosen where to stop, so compaction does not move `stop_at`.
+        """
+        self._is_stop_exact = is_stop_exact
         assert buffer_bytes > 0, "the buffer has room"
         self._rack = rack
         self.cursors: dict[TopicPartition, Cursor] = {}
@@ -356,7 +365,7 @@ class Fetcher:
     def _update_log_bounds(self, cursor: Cursor, part: FetchedPart) -> None:
         """Note where the log begins and ends. A follower may know less than another one did."""
         cursor.compacted_to = max(cursor.compacted_to, part.compacted_to)
-        if cursor.stop_at is not None and part.compacted_to > cursor.stop_at:
+        if cursor.stop_at is not None and part.compacted_to > cursor.stop_at and not self._is_stop_exact:
             cursor.stop_at = part.high_watermark  # rule 24
         if cursor.follows:
             cursor.high_watermark = max(cursor.high_watermark, part.high_watermark)

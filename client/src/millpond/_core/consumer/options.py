@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import Final
 
-from millpond._core.consumer.subscription import Start, Subscription
+from millpond._core.consumer.subscription import Start, Stop, Subscription
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.timestamps import check_number, milliseconds
 from millpond.wire.errors import InvalidConfig
@@ -70,14 +70,25 @@ def subscription_of(
 
 def checked_start(start: Start) -> Start:
     """Check the `start` argument and return it. Raises ValueError."""
-    if isinstance(start, datetime):
-        milliseconds(start, "start")
-    elif isinstance(start, int) and not isinstance(start, bool):
-        if start < 0:
-            raise ValueError(f"start={start} is negative")
-    else:
-        check_choice("start", start, ("beginning", "end"))
+    _check_position("start", start, ("beginning", "end"))
     return start
+
+
+def checked_stop(stop: Stop | None) -> Stop | None:
+    """Check the `stop` argument and return it. Raises ValueError."""
+    _check_position("stop", stop, (None, "end"))
+    return stop
+
+
+def _check_position(name: str, position: object, words: tuple[object, ...]) -> None:
+    if isinstance(position, datetime):
+        milliseconds(position, name)
+    elif isinstance(position, int) and not isinstance(position, bool):
+        if position < 0:
+            raise ValueError(f"{name}={position} is negative")
+    elif position not in words:
+        choices = " or ".join(map(repr, words))
+        raise ValueError(f"{name}={position!r}; it takes {choices}, an offset, or an aware datetime")
 
 
 def check_limits(buffer_bytes: int, trouble_timeout: float) -> None:

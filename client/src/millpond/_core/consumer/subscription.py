@@ -13,6 +13,7 @@ from millpond.wire.errors import UnknownPartition
 from millpond.wire.record import TopicPartition
 
 Start = int | datetime | Literal["beginning", "end"]
+Stop = int | datetime | Literal["end"]
 """Where a consumer begins in each partition."""
 FLAGS: Final = {"a": re.ASCII, "i": re.IGNORECASE, "m": re.MULTILINE, "s": re.DOTALL, "x": re.VERBOSE}
 """The regex flags that change what a pattern matches, by their inline letters."""

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
 from typing import Final
 
+from millpond._core.consumer.subscription import Stop
 from millpond._core.retry import Deadline
+from millpond._core.timestamps import milliseconds
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, list_offsets
 from millpond._transport.connection import Connection
 from millpond._transport.retry import ATTEMPT_SECONDS
@@ -55,6 +58,19 @@ async def find_ends(connection: Connection, questions: Iterable[OffsetQuestion],
         return written
     until = min(deadline.at, connection.loop.time() + OPEN_SECONDS)
     return await _wait_for_open_transactions(connection, asked, written, deadline, until=until)
+
+
+async def stop_offsets(
+    connection: Connection, questions: Iterable[OffsetQuestion], ends: Logs, stop: Stop, deadline: Deadline
+) -> dict[TopicPartition, int]:
+    """Resolve the option `stop` to the first offset that is not read, which is at most the one in `ends`."""
+    if isinstance(stop, datetime):
+        timed = [question._replace(timestamp=milliseconds(stop)) for question in questions]
+        found = await list_offsets(connection, timed, _with_time_for_one_attempt(connection, deadline))
+        return {key: min(found[key].of_time, end.high_watermark) for key, end in ends.items()}
+    if isinstance(stop, int):
+        return {key: min(stop, end.high_watermark) for key, end in ends.items()}
+    return {key: end.high_watermark for key, end in ends.items()}
 
 
 async def _wait_for_open_transactions(

@@ -1,4 +1,4 @@
-"""Detects when a group has read up to the end offsets of a member with `stop="end"` (rule 24)."""
+"""Detects when a group has read up to the end offsets of a member with `stop` (rule 24)."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from typing import Any, Final
 from millpond._core.consumer.member import Member, Partition, Position
 from millpond._core.consumer.reader import RecordReader
 from millpond._core.consumer.share import Share
+from millpond._core.consumer.subscription import Stop
 from millpond._core.retry import Deadline
-from millpond._transport.admin.ends import find_ends
+from millpond._transport.admin.ends import find_ends, stop_offsets
 from millpond._transport.admin.offsets import OffsetQuestion, ask_leaders
 from millpond._transport.connection import Connection
 from millpond._transport.retry import ATTEMPT_SECONDS
@@ -48,16 +49,20 @@ class GroupEnd:
         self._empty: dict[Partition, tuple[int, int]] = {}
         """A committed offset, and up to where no record follows it."""
 
-    async def find(self, keys: Iterable[TopicPartition], deadline: Deadline, *, is_uncommitted: bool) -> None:
-        """Find the end of each partition. Raises as `find_ends`."""
+    async def find(
+        self, keys: Iterable[TopicPartition], stop: Stop, deadline: Deadline, *, is_uncommitted: bool
+    ) -> None:
+        """Find where each partition stops. Raises as `find_ends`."""
         topics = self._connection.view.topics
         questions = {
             key: OffsetQuestion(topics[key.topic], key.partition, uncommitted=is_uncommitted) for key in keys
         }
-        for key, log in (await find_ends(self._connection, questions.values(), deadline)).items():
-            if log.high_watermark > log.log_start:
+        ends = await find_ends(self._connection, questions.values(), deadline)
+        stops = await stop_offsets(self._connection, questions.values(), ends, stop, deadline)
+        for key, offset in stops.items():
+            if offset > ends[key].log_start:
                 partition = questions[key].topic.topic_id, key.partition
-                self.stops[partition], self._questions[partition] = log.high_watermark, questions[key]
+                self.stops[partition], self._questions[partition] = offset, questions[key]
 
     async def look(self) -> None:
         """Keep `is_reached` up to date."""

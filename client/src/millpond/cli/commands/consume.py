@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 import sys
-from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, Literal
@@ -145,23 +144,21 @@ def command(
         "buffer_bytes": BUFFER_BYTES,
         "trouble_timeout": patience_s(common, follow=follow),
         "isolation": isolation,
-        "stop": None if follow else "end",
+        "stop": until if until is not None else None if follow else "end",
         "partitions": partitions or None,
         "group": group,
     }
 
     async def work(client: Client) -> None:
         lines = _with_decoding(client, formatter, decodes=not exact and "value" in (fields or FIELDS))
-        ends: dict[int, int] | None = None
-        if until is not None:
-            ends = await _stop_offsets(client, topic, start, until, partitions, isolation=isolation)
-            if not ends:
-                return
-            options["partitions"] = tuple(ends)
+        if isinstance(until, int) and (time := as_time(until)):
+            ends = await client.admin.list_offsets(topic, at="end", partitions=partitions or None)
+            if until > max(ends.values(), default=0):
+                say(f"millpond: {topic} ends before offset {until}; if you mean a time, write --until {time}")
         async with asyncio.TaskGroup() as tasks:
             watching = tasks.create_task(sink.closed(), name="watching standard output")
             async with client.consumer(topic, **options) as consumer:
-                await _print_records(consumer, max_records, ends, lines, sink, commits=group is not None)
+                await _print_records(consumer, max_records, lines, sink, commits=group is not None)
             watching.cancel()
 
     with_client(common, work)
@@ -170,8 +167,8 @@ def command(
 def _check_exclusions(
     group: str | None, partitions: tuple[int, ...], until: Until | None, *, follow: bool | None
 ) -> None:
-    if group is not None and (partitions or until is not None):
-        raise click.UsageError("--group excludes --partition and --until: the group decides who reads what")
+    if group is not None and partitions:
+        raise click.UsageError("--group excludes --partition: the group decides who reads what")
     if follow and until is not None:
         raise click.UsageError("--until and --follow exclude each other")
 
@@ -183,40 +180,6 @@ def patience_s(common: CommonOptions, *, follow: bool) -> float:
     if common.timeout is not None:
         return common.timeout
     return math.inf if follow else TIMEOUT_SECONDS
-
-
-async def _stop_offsets(
-    client: Client, topic: str, start: Start, until: Until, partitions: tuple[int, ...], *, isolation: Any
-) -> dict[int, int]:
-    """Return the first offset that is not printed for each partition that has something to print."""
-
-    async def offsets(at: Start) -> dict[int, int]:
-        if at == "end":
-            return ends
-        found = await client.admin.list_offsets(topic, at=at, partitions=partitions or None)
-        return {
-            each.partition: min(offset, ends[each.partition])
-            for each, offset in found.items()
-            if each.partition in ends
-        }
-
-    async with client.consumer(
-        topic, partitions=partitions or None, start="end", stop="end", isolation=isolation
-    ) as at_end:
-        ends = {each.partition: at_end.position(*each) for each in at_end.assignment}
-    if isinstance(until, int):
-        if until > max(ends.values(), default=0) and (time := as_time(until)):
-            say(f"millpond: {topic} ends before offset {until}; if you mean a time, write --until {time}")
-        stops = {partition: min(until, end) for partition, end in ends.items()}
-    else:
-        stops = await offsets(until)
-    # An offset past the end stays in, so that it raises its error.
-    starts = dict.fromkeys(ends, start) if isinstance(start, int) else await offsets(start)
-    return {
-        partition: stop
-        for partition, stop in stops.items()
-        if not stop <= starts[partition] <= ends[partition]
-    }
 
 
 def _exact_formatter(common: CommonOptions, fields: Sequence[str] | None) -> Formatter:
@@ -253,28 +216,22 @@ def _with_decoding(
 async def _print_records(
     consumer: Consumer[bytes | None, bytes | None],
     records_max: int | None,
-    ends: dict[int, int] | None,
     lines: Callable[[Any], Awaitable[bytes]],
     sink: Sink,
     *,
     commits: bool,
 ) -> None:
-    """Print up to `records_max` records, before the offsets in `ends`. Finished partitions leave `ends`."""
+    """Print up to `records_max` records."""
     left = sys.maxsize if records_max is None else records_max
     if not left:
         return
     async for batch in consumer.batches():
         count = min(left, len(batch))
-        if ends is not None:
-            end = ends.get(batch.partition, 0)
-            count = min(count, bisect_left(batch.offsets, end))
-            if batch.next_offset >= end:
-                ends.pop(batch.partition, None)
         if count:
             await sink.write(await lines(batch if count == len(batch) else batch.slice(0, count)))
             left -= count
             if commits and count < len(batch):
                 # The group continues after the printed records, not after the batch.
                 await consumer.seek(batch.topic, batch.partition, offset=batch.offsets[count])
-        if not left or ends == {}:
+        if not left:
             return
