@@ -1,0 +1,130 @@
+"""Programs of a user on Windows: `python programs.py FUNCTION TOPIC ARGUMENT…`."""
+
+import asyncio
+import importlib
+import os
+import pkgutil
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from types import SimpleNamespace
+
+import millpond
+import millpond.sync
+from millpond._transport.span_file import SpanFile
+
+VALUES = [b"a", b"line\r\n\x1a", b"x" * 300_000]
+HOLD = "import socket, sys; socket.create_connection(('127.0.0.1', int(sys.argv[1]))).recv(1)"
+
+
+def show(message):
+    print(len(message.value), flush=True)
+
+
+async def show_in_loop(message):
+    show(message)
+
+
+def hang(message):
+    """Start a process, and never end. Both stay connected to the port in the message while they live."""
+    with socket.create_connection(("127.0.0.1", int(message.value))) as connection:
+        subprocess.Popen([sys.executable, "-c", HOLD, message.value.decode()])
+        connection.recv(1)
+
+
+def crash_once(message):
+    if message.attempt == 1:
+        os._exit(3)
+    show(message)
+
+
+def show_pid(_message):
+    print(os.getpid(), flush=True)
+
+
+def interrupt(message):
+    """Signal this process, as a console does, and finish the job."""
+    signal.raise_signal(getattr(signal, message.value.decode()))
+    print("finished", flush=True)
+
+
+def ways(run_in):
+    if run_in == "loop":
+        return {"handler": show_in_loop}
+    return {"handler": show} | ({"run_in": run_in, "processes": 1} if run_in == "process" else {})
+
+
+async def with_asyncio(topic):
+    async with millpond.connect() as client:
+        async with client.producer() as producer:
+            for value in VALUES:
+                await producer.send(topic, value)
+        async with client.consumer(topic, start="beginning", stop="end") as consumer:
+            assert [record.value async for record in consumer] == VALUES
+        for run_in in ("loop", "thread", "process"):
+            async with client.worker(topic, group=f"{topic}-{run_in}", stop="end") as worker:
+                await worker.run(**ways(run_in))
+
+
+def without_asyncio(topic):
+    with millpond.sync.connect() as client:
+        with client.producer() as producer:
+            for value in VALUES:
+                producer.send(topic, value)
+        with client.consumer(topic, start="beginning", stop="end") as consumer:
+            assert [record.value for record in consumer] == VALUES
+        for run_in in ("loop", "thread", "process"):
+            with client.worker(topic, group=f"{topic}-{run_in}", stop="end") as worker:
+                worker.run(**ways(run_in))
+
+
+def die_when_told(topic):
+    """Run a job that hangs, and die without any clean-up at the end of the input."""
+    threading.Thread(target=lambda: (os.read(0, 1), os._exit(9)), daemon=True).start()
+    with millpond.sync.connect() as client, client.worker(topic, group=topic) as worker:
+        worker.run(hang, run_in="process", processes=1)
+
+
+def interrupted_without_asyncio(topic):
+    try:
+        with millpond.sync.connect() as client, client.worker(topic, group=topic) as worker:
+            worker.run(interrupt)
+    except KeyboardInterrupt:
+        print("interrupted")
+
+
+def read_one_byte(topic):
+    """As `millpond consume TOPIC | head -c 1`, with a pipe of this system."""
+    with subprocess.Popen(
+        [sys.executable, "-m", "millpond", "consume", topic], stdout=subprocess.PIPE
+    ) as process:
+        first = process.stdout.read(1).decode()
+    print(first, process.returncode)
+
+
+def import_everything(_topic):
+    for found in pkgutil.walk_packages(millpond.__path__, "millpond.", onerror=lambda _name: None):
+        try:
+            importlib.import_module(found.name)
+        except ModuleNotFoundError as error:
+            if error.name in sys.stdlib_module_names:  # and not the package of an extra
+                raise
+        except millpond.errors.InvalidRequest as error:
+            print(found.name, error.reason)
+    try:
+        millpond.testing.LocalCluster()
+    except millpond.errors.InvalidRequest as error:
+        print(error.reason)
+
+
+def write_spans(_topic):
+    for number in range(5):
+        SpanFile("spans", bytes_max=4, files=2).write([SimpleNamespace(as_dict=lambda number=number: number)])
+
+
+if __name__ == "__main__":
+    result = globals()[sys.argv[1]](*sys.argv[2:])
+    if result is not None:
+        asyncio.run(result)
