@@ -53,7 +53,7 @@ GRPCIO_NEWEST := grpcio<2
 STUBS := client/src/millpond/v1 broker/src/millpond_broker/v1
 
 .DELETE_ON_ERROR:
-.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check mqtt-check clean
+.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check mqtt-check check-systems wine-check clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "%-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -127,6 +127,10 @@ check-style: $(VENV)/.installed-dev
 check-types: $(VENV)/.installed-dev
 	$(BIN)/mypy
 
+check-systems: $(VENV)/.installed-dev ## types as on macOS, and the client's as on Windows: a name that a system lacks is an error
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin client/src broker/src
+	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent client/src
+
 check-architecture: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest --quiet tests/architecture
 
@@ -164,6 +168,9 @@ mqtt-check: $(VENV)/.installed-dev .mqtt/mosquitto/.installed ## the MQTT gatewa
 		else echo "NOT TESTED with MQTT.js, which cannot be had here"; fi; \
 	PATH="$$PATH:$(CURDIR)/.mqtt/mosquitto/bin:$(CURDIR)/.mqtt/mosquitto/sbin" $(BIN)/python -m pytest --quiet \
 		tests/integration/gateway/mqtt_peers tests/integration/gateway/test_mqtt_libraries.py $(PYTEST_ARGS)
+
+wine-check: $(VENV)/.installed-dev .wine/.installed ## the SDK and the commands in a Python for Windows, against a broker here: needs Wine and micromamba
+	$(WINE) WINDOWS_PYTHON='$(CURDIR)/.wine/python/python.exe' $(BIN)/python -m pytest --quiet tests/integration/systems/test_windows.py $(PYTEST_ARGS)
 
 upgrade: $(VENV)/.installed-dev ## three brokers of an earlier version, FROM=commit, get today's one by one under load, with an account of every record
 	$(BIN)/python -m tests.upgrade $(if $(FROM),--commit $(FROM))
@@ -227,7 +234,7 @@ grpc-check: $(VENV)/.installed-dev ## both ends of the supported range of grpcio
 	done
 
 clean: ## remove what the other targets made
-	rm -rf $(VENV) .venv-* .kafka .mqtt .tools .peers build dist site bench.json compare.json compare.svg targets.json .coverage .hypothesis .mypy_cache .pytest_cache .ruff_cache
+	rm -rf $(VENV) .venv-* .kafka .mqtt .wine .tools .peers build dist site bench.json compare.json compare.svg targets.json .coverage .hypothesis .mypy_cache .pytest_cache .ruff_cache
 	find bench client broker tests deploy docs -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # A stamp for each set of packages; an installation that broke off leaves none and is done again.
@@ -329,6 +336,20 @@ PROGRAMS := tests/integration/kafka/programs
 	@touch $@
 
 # Mosquitto with its clients: this machine's own, or else that of conda-forge.
+# Without these two libraries, Wine does not offer to download Mono and Gecko.
+WINE := WINEPREFIX='$(CURDIR)/.wine/prefix' WINEDLLOVERRIDES='mscoree,mshtml=' WINEDEBUG=-all
+# pip reads markers for this system, so colorama, which click needs only on Windows, is named here.
+.wine/.installed: pyproject.toml | $(VENV)/.created
+	@command -v wine >/dev/null || { echo "wine was not found (Debian, Ubuntu: apt install wine wine64)" >&2; exit 1; }
+	rm -rf .wine
+	CONDA_OVERRIDE_WIN=10 micromamba create --yes --quiet --prefix '$(CURDIR)/.wine/python' --platform win-64 --channel conda-forge python=3.12
+	$(BIN)/python -c 'import tomllib; p = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
+		print(*(each.partition(";")[0] for each in p["dependencies"] + p["optional-dependencies"]["cli"]), sep="\n")' > .wine/requirements.txt
+	$(BIN)/python $(PIP_INSTALL) --target .wine/python/Lib/site-packages --platform win_amd64 --python-version 3.12 \
+		--only-binary :all: --requirement .wine/requirements.txt colorama pytest
+	$(WINE) wine winecfg -v win10
+	@touch $@
+
 .mqtt/mosquitto/.installed:
 	@{ command -v mosquitto && command -v mosquitto_pub; } >/dev/null || \
 		micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge mosquitto

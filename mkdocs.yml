@@ -34,6 +34,7 @@ nav:
       - start/quickstart.md
       - start/concepts.md
       - start/guarantees.md
+      - start/systems.md
   - Use:
       - use/producing.md
       - use/consuming.md
