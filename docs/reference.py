@@ -84,6 +84,7 @@ PAGES: Final = (
             Part("consumer.Consumer", "consumer", made="client.consumer"),
             Part("group_consumer.GroupConsumer", "consumer", made="client.consumer", own=True),
             Part("_core.consumer.record_batch.RecordBatch", "batch"),
+            Part("_core.consumer.arrow.ArrowRecords"),
             Part("wire.record.Record"),
             Part("wire.record.Headers", "headers", shows=("multi_items",)),
             Part("wire.record.TopicPartition"),

@@ -253,6 +253,7 @@ FENCES: Final = (
     Fence("jsonschema_rs", ("millpond_broker.schemas.checker", "millpond.wire.json_schema")),
     Fence("click", ("millpond.cli",)),
     Fence("rich", ("millpond.cli",)),
+    Fence("nanoarrow", ("millpond._core.consumer.arrow",)),
     Fence("pydantic", ("millpond._core.typed_json",)),
     Fence("msgspec", ("millpond._core.typed_json", "millpond_gateway.http", "millpond_gateway.mqtt.queues")),
     Fence("starlette", ("millpond_gateway.http",)),

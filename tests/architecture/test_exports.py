@@ -15,6 +15,7 @@ from tests.architecture.rules import EARLIER_NAMES
 
 PUBLIC = [
     "Ack",
+    "ArrowRecords",
     "Backoff",
     "Changes",
     "Client",

@@ -12,6 +12,7 @@ from millpond.wire.record import Headers, Record, TopicPartition
 if TYPE_CHECKING:
     from millpond import errors as errors
     from millpond import sync as sync
+    from millpond._core.consumer.arrow import ArrowRecords
     from millpond._core.consumer.record_batch import RecordBatch
     from millpond._core.durations import Duration
     from millpond._core.serdes import Serde, SerdeContext
@@ -30,6 +31,7 @@ __version__ = "0.1.0.dev0"
 
 __all__ = [
     "Ack",
+    "ArrowRecords",
     "Backoff",
     "Changes",
     "Client",
@@ -56,6 +58,7 @@ __all__ = [
 
 _AT_FIRST_USE = {
     "Ack": "millpond.producer",
+    "ArrowRecords": "millpond._core.consumer.arrow",
     "Backoff": "millpond.admin.queues",
     "Changes": "millpond.changes",
     "Client": "millpond.client",

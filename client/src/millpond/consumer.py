@@ -18,6 +18,7 @@ from datetime import datetime
 from typing import Any, Final, Generic, Literal, TypedDict, TypeVar
 
 from millpond._core.cluster_view import ClusterView
+from millpond._core.consumer.arrow import ArrowRecords
 from millpond._core.consumer.cursor import Cursor
 from millpond._core.consumer.fetch_buffer import FetchedDivergence, FetchedGap
 from millpond._core.consumer.fetcher import Fetcher
@@ -170,6 +171,9 @@ class Consumer(Openable, Generic[K, V]):
             is_stop_exact=stop != "end",
         )
         reading = Reading.of(key_deserializer, value_deserializer, deliver_bad=on_bad_record == "deliver")
+        self._has_deserializers = key_deserializer is not None or value_deserializer is not None
+        self._collected: ArrowRecords | None = None
+        """What a call of `read_all` had read when it failed."""
         self._has_group = False
         self._hand: RecordReader[K, V] = RecordReader(
             self._fetcher, reading, self._on_records_skipped, self._on_divergence
@@ -341,6 +345,26 @@ class Consumer(Openable, Generic[K, V]):
     def batches(self) -> Batches[K, V]:
         """Iterate over columns, the fastest way to read: `async for batch in consumer.batches()`."""
         return Batches(self)
+
+    async def read_all(self) -> ArrowRecords:
+        """Read the remaining records up to `stop` into memory: `polars.DataFrame(await consumer.read_all())`.
+
+        Raises InvalidConfig without `stop`, and with a group or a deserializer. After another error, the next
+        call continues, and returns the earlier records too. Needs the extra `arrow`.
+        """
+        if self._stop is None:
+            raise InvalidConfig(key="stop", reason="read_all() needs one, such as stop='end'")
+        if self._has_group:
+            raise InvalidConfig(key="group", reason="would commit records before read_all() returns them")
+        if self._has_deserializers:
+            raise InvalidConfig(key="deserializer", reason="read_all() returns keys and values as bytes")
+        if self._collected is None:
+            self._collected = ArrowRecords()
+        records = self._collected
+        while (batch := await self._next_batch()) is not None:
+            records._add(batch._arrow_source())  # noqa: SLF001 - both are made for this consumer
+        self._collected = None
+        return records
 
     async def poll(self, max_records: int = 500, timeout: Duration | None = 1.0) -> list[Record[K, V]]:
         """Return up to `max_records` records: those that are ready, or the first ones within `timeout`

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Generic, Literal, Self, TypeVar
 
 from millpond import consumer as asyncio_consumer
+from millpond._core.consumer.arrow import ArrowRecords
 from millpond._core.consumer.record_batch import RecordBatch
 from millpond._core.durations import Duration
 from millpond._transport.consumer.callbacks import CallbacksDue
@@ -111,6 +112,11 @@ class Consumer(Closing, Generic[K, V]):
             if batch is None:
                 return
             yield batch
+
+    def read_all(self) -> ArrowRecords:
+        """Read the remaining records up to `stop` for a data frame; see `millpond.Consumer.read_all`."""
+        self._check()
+        return self._thread.run(self._inner.read_all)
 
     def poll(self, max_records: int = 500, timeout: Duration | None = 1.0) -> list[Record[K, V]]:
         """Return up to `max_records` records: those that are ready, or the first ones within `timeout`

@@ -187,7 +187,7 @@ def decode_batch(batch: Batch) -> DecodedBatch:
         columns.values,
         columns.keys,
         columns.headers,
-        _timestamps(header, columns.timestamp_deltas),
+        timestamps_of(header, columns.timestamp_deltas),
         offsets_of(header, columns.offset_deltas),
     )
 
@@ -208,7 +208,7 @@ def decode_batch_parts(batch: Batch) -> Iterator[DecodedBatch]:
         if offsets[0] <= last_offset:
             raise CorruptBatch(reason="offsets that do not increase")
         last_offset = offsets[-1]
-        timestamps = _timestamps(header._replace(record_count=len(offsets)), part.timestamp_deltas)
+        timestamps = timestamps_of(header._replace(record_count=len(offsets)), part.timestamp_deltas)
         yield DecodedBatch(part.values, part.keys, part.headers, timestamps, offsets)
 
 
@@ -228,7 +228,7 @@ def decode_times(batch: Batch) -> tuple[Sequence[int], Sequence[int]]:
     deltas: tuple[Sequence[int] | None, Sequence[int] | None] = (None, None)
     if header.attributes & (Attributes.TIMESTAMP_DELTAS | Attributes.OFFSET_DELTAS):
         deltas = decode_time_columns(header.attributes, header.record_count, unpacked_body(batch))
-    return _timestamps(header, deltas[0]), offsets_of(header, deltas[1])
+    return timestamps_of(header, deltas[0]), offsets_of(header, deltas[1])
 
 
 def unpacked_body(batch: Batch) -> bytes:
@@ -240,7 +240,8 @@ def unpacked_body(batch: Batch) -> bytes:
     return decompress(batch.header.codec, block, size)
 
 
-def _timestamps(header: BatchHeader, deltas: Sequence[int] | None) -> Sequence[int]:
+def timestamps_of(header: BatchHeader, deltas: Sequence[int] | None) -> Sequence[int]:
+    """Return the timestamps of the records, in milliseconds UTC."""
     if header.attributes & Attributes.LOG_APPEND_TIME:
         return [header.max_timestamp] * header.record_count
     if deltas is None:

@@ -62,6 +62,36 @@ ColumnTuple = tuple[
 """`Columns`, or its fields as a plain tuple, which is cheaper to make."""
 
 
+class Blobs(NamedTuple):
+    """A column of bytes that is not split into items: their lengths, the indexes of None, and all bytes."""
+
+    lengths: Sequence[int] = ()
+    nulls: Sequence[int] = ()
+    data: bytes = b""
+
+    def split(self) -> list[Any]:
+        """Return the items."""
+        return _with_nulls(list(map(BytesIO(self.data).read, self.lengths)), self.nulls, "item")
+
+
+class PackedColumns(NamedTuple):
+    """`Columns` without an object for each record. `header_counts` is None if no record has headers."""
+
+    values: Blobs
+    keys: Blobs | None
+    header_counts: array[int] | None
+    header_names: Blobs
+    header_values: Blobs
+    timestamp_deltas: Sequence[int] | None
+    offset_deltas: Sequence[int] | None
+
+    def headers(self) -> list[Headers] | None:
+        """Return the headers of each record. Raises CorruptBatch."""
+        if self.header_counts is None:
+            return None
+        return _build_headers(self.header_counts, self.header_names.split(), self.header_values.split())
+
+
 def encode_columns(columns: ColumnTuple) -> tuple[int, bytes]:
     """Encode columns. Returns the attribute bits that describe the body, and the uncompressed body.
 
@@ -132,6 +162,37 @@ def decode_columns(flags: int, count: int, body: bytes) -> Columns:
         headers = _build_headers(header_counts, names, contents)
     reader.finish()
     return Columns(values, keys, headers, timestamp_deltas, offset_deltas)
+
+
+def packed_columns(flags: int, count: int, body: bytes) -> PackedColumns:
+    """Find the columns of `count` records without splitting them. Raises CorruptBatch as `decode_columns`."""
+    reader = _Reader(body)
+    value_lengths = reader.column(_U32, count)
+    key_lengths = reader.column(_U32, count if flags & Attributes.KEYS else 0)
+    null_keys = reader.bitmap(count) if flags & Attributes.NULL_KEYS else ()
+    null_values = reader.bitmap(count) if flags & Attributes.NULL_VALUES else ()
+    header_counts = reader.column(_U32, count if flags & Attributes.HEADERS else 0)
+    pairs = sum(header_counts)
+    name_lengths, content_lengths = reader.column(_U32, pairs), reader.column(_U32, pairs)
+    timestamp_deltas = reader.column(_I64, count) if flags & Attributes.TIMESTAMP_DELTAS else None
+    offset_deltas = reader.column(_U32, count) if flags & Attributes.OFFSET_DELTAS else None
+    if null_keys and not key_lengths:
+        raise CorruptBatch(reason="null keys without keys")
+    keys, values = reader.packed(key_lengths, null_keys), reader.packed(value_lengths, null_values)
+    names, contents = reader.packed(name_lengths, ()), reader.packed(content_lengths, ())
+    reader.finish()
+    columns = PackedColumns(
+        values,
+        keys if key_lengths else None,
+        header_counts or None,
+        names,
+        contents,
+        timestamp_deltas,
+        offset_deltas,
+    )
+    if not names.data.isascii():
+        columns.headers()  # checks that each name is UTF-8
+    return columns
 
 
 def decode_column_parts(flags: int, count: int, body: bytes) -> Iterator[Columns]:
@@ -317,6 +378,11 @@ class _Reader:
 
     def blobs(self, lengths: array[int]) -> list[bytes]:
         return list(map(self.section(lengths).read, lengths))
+
+    def packed(self, lengths: array[int], nulls: Sequence[int]) -> Blobs:
+        if any(map(lengths.__getitem__, nulls)):
+            raise CorruptBatch(reason="a null key or value with bytes")
+        return Blobs(lengths, nulls, self._take(sum(lengths)))
 
     def section(self, lengths: array[int]) -> BytesIO:
         """Skip blobs of these lengths, and return a stream that stands at the first."""

@@ -75,16 +75,17 @@ class RecordReader(Generic[K, V]):
         """Set `records` to those of the next batch. Returns False if there is none. Raises the errors of
         `take`.
         """
-        batch = self.take(now)
+        batch = self.take(now, is_lazy=False)
         if batch is None:
             return False
         self.records = batch.records()
         return True
 
-    def take(self, now: float) -> RecordBatch[K, V] | None:
+    def take(self, now: float, *, is_lazy: bool = True) -> RecordBatch[K, V] | None:
         """Return the next batch, or the rest of the current one. None if no batch is ready.
 
-        Errors are raised in order with the records, and the position is past them then.
+        Errors are raised in order with the records, and the position is past them then. `is_lazy`: see
+        `open_batch`.
         """
         if self._deferred is not None:
             error, self._deferred, self._deferred_of = self._deferred, None, None
@@ -95,7 +96,7 @@ class RecordReader(Generic[K, V]):
             return self._batch
         self._finish_batch()
         while not self._parts:
-            if not self._unpack_next(now):
+            if not self._unpack_next(now, is_lazy=is_lazy):
                 return None
         part = self._parts.popleft()
         assert self._cursor is not None, "every part belongs to a partition"
@@ -142,7 +143,7 @@ class RecordReader(Generic[K, V]):
         self._batch = None
         self.records, self.at = [], 0
 
-    def _unpack_next(self, now: float) -> bool:
+    def _unpack_next(self, now: float, *, is_lazy: bool) -> bool:
         item: Any = self._fetcher.pop(now)
         if item is None:
             return False
@@ -162,7 +163,7 @@ class RecordReader(Generic[K, V]):
         assert isinstance(item, FetchedBatch), "there are four kinds of items"
         self._cursor = item.cursor
         item.cursor.read_epoch = item.leader_epoch
-        self._parts.extend(open_batch(item, self._reading))
+        self._parts.extend(open_batch(item, self._reading, is_lazy=is_lazy))
         if item.cursor.times is not None:
             item.cursor.times = _widen_time_range(item.cursor.times, self._parts)
         if self.on_batch is not None:

@@ -11,9 +11,11 @@ from collections.abc import Mapping, Sequence
 from itertools import repeat
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
+from millpond._core.consumer.arrow import ArrowSource, stream_capsule, struct_array
 from millpond._core.consumer.fetch_buffer import FetchedBatch
 from millpond._core.serdes import Decode, Deserializer, SerdeContext, decode_column, decode_with
-from millpond.wire.batch import Batch, DecodedBatch, decode_batch
+from millpond.wire.batch import Batch, DecodedBatch, decode_batch, offsets_of, timestamps_of, unpacked_body
+from millpond.wire.columns import encode_columns, packed_columns
 from millpond.wire.errors import CorruptBatch, DeserializationError, MillpondError, UnsupportedFormat
 from millpond.wire.header import Attributes
 from millpond.wire.record import NO_HEADERS, BadRecord, Headers, Record, TopicPartition
@@ -27,6 +29,9 @@ class RecordBatch(Generic[K, V]):
 
     `timestamps` are milliseconds UTC. With on_bad_record="deliver", `errors` has the errors of records that
     could not be deserialized, by index; their keys and values are the raw bytes.
+
+    Without deserializers, a batch can be passed to `polars.DataFrame`, `pyarrow.record_batch` and others that
+    read Arrow's format; see `ArrowRecords`.
     """
 
     __slots__ = (
@@ -122,6 +127,65 @@ class RecordBatch(Generic[K, V]):
             next_offset=self.next_offset if next_offset is None else next_offset,
         )
 
+    def __arrow_c_array__(self, requested_schema: object = None) -> tuple[object, object]:
+        del requested_schema  # the interface makes it a wish: the caller converts what it gets
+        capsules: tuple[object, object] = struct_array(self._arrow_source()).__arrow_c_array__()
+        return capsules
+
+    def __arrow_c_stream__(self, requested_schema: object = None) -> object:
+        del requested_schema  # as above
+        return stream_capsule([struct_array(self._arrow_source())])
+
+    def _arrow_source(self) -> ArrowSource:
+        for error in self.errors.values():
+            raise error  # a frame could not tell such a record from the others
+        columns: Any = (self.values, self._keys, self._headers, None, None)
+        try:
+            flags, body = encode_columns(columns)
+        except TypeError as error:
+            raise TypeError(f"for Arrow's format, read without deserializers: {error}") from None
+        packed = packed_columns(flags, len(self), body)
+        return ArrowSource(self.topic, self.partition, self.offsets, self.timestamps, packed)
+
+
+class _PackedBatch(RecordBatch[Any, Any]):
+    """A whole batch that makes the objects of a column only when the column is first used."""
+
+    __slots__ = ("_columns", "_header")
+
+    def __init__(self, item: FetchedBatch) -> None:
+        """Check the batch as `decode_batch` does, so that nothing fails later. Raises what that raises."""
+        self._header = header = item.batch.header
+        self._columns = packed_columns(header.attributes, header.record_count, unpacked_body(item.batch))
+        self.topic, self.partition = item.cursor.key
+        self.offsets = offsets_of(header, self._columns.offset_deltas)
+        self.errors = {}
+        self.next_offset = item.next_offset
+
+    def __getattr__(self, name: str) -> Any:
+        """Fill a slot that is still empty. Python calls this only for those."""
+        column: Any
+        match name:
+            case "values":
+                column = self._columns.values.split()
+            case "_keys":
+                column = None if self._columns.keys is None else self._columns.keys.split()
+            case "_headers":
+                column = self._columns.headers()
+            case "timestamps":
+                column = timestamps_of(self._header, self._columns.timestamp_deltas)
+            case _:
+                raise AttributeError(f"'RecordBatch' object has no attribute {name!r}")
+        setattr(self, name, column)
+        return column
+
+    def __len__(self) -> int:
+        return len(self.offsets)
+
+    def _arrow_source(self) -> ArrowSource:
+        timestamps = timestamps_of(self._header, self._columns.timestamp_deltas)
+        return ArrowSource(self.topic, self.partition, self.offsets, timestamps, self._columns)
+
 
 class Refused(NamedTuple):
     """An error to raise in place of a record or a batch, and the offset after it."""
@@ -167,13 +231,21 @@ def deserialize_record(raw: Record[Any, Any], reading: Reading) -> Record[Any, A
     return Record(raw.topic, raw.partition, raw.offset, raw.timestamp, key, value, raw.headers)
 
 
-def open_batch(item: FetchedBatch, reading: Reading) -> list[RecordBatch[Any, Any] | Refused]:
-    """Decode a fetched batch. The result is empty if none of its records is for the user."""
+def open_batch(
+    item: FetchedBatch, reading: Reading, *, is_lazy: bool = False
+) -> list[RecordBatch[Any, Any] | Refused]:
+    """Decode a fetched batch. The result is empty if none of its records is for the user.
+
+    `is_lazy`: the batch is handed out as a whole, so the user may never need the objects of its records.
+    """
     if item.batch.header.attributes & Attributes.CONTROL:
         return []  # control batches are internal
     try:
         if item.unreadable is not None:
             raise item.unreadable
+        if is_lazy and not (reading.decode_key or reading.decode_value) and _is_read_whole(item):
+            packed = _PackedBatch(item)
+            return [packed] if packed else []
         decoded = decode_batch(item.batch)
     except (CorruptBatch, UnsupportedFormat) as error:
         return [_undecodable_batch_result(item, error, reading)]
@@ -220,6 +292,11 @@ def _undecodable_batch_result(
     return Refused(refusal, item.next_offset)
 
 
+def _is_read_whole(item: FetchedBatch) -> bool:
+    header = item.batch.header
+    return item.start <= header.base_offset and item.next_offset == header.next_offset
+
+
 def _trim_to_read_range(item: FetchedBatch, decoded: DecodedBatch) -> RecordBatch[Any, Any]:
     """Remove the records before the position and after the end of reading."""
     whole: RecordBatch[Any, Any] = RecordBatch(
@@ -231,7 +308,7 @@ def _trim_to_read_range(item: FetchedBatch, decoded: DecodedBatch) -> RecordBatc
         headers=decoded.headers,
         next_offset=item.next_offset,
     )
-    if item.stop is None and item.start <= item.batch.header.base_offset:
+    if _is_read_whole(item):
         return whole
     start = bisect_left(decoded.offsets, item.start)
     stop = len(whole) if item.stop is None else bisect_left(decoded.offsets, item.stop)
