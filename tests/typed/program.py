@@ -14,7 +14,7 @@ import pydantic
 
 import millpond
 from millpond import Json, Message, embedded, sync
-from millpond.serde import JsonSchema
+from millpond.serde import Avro, JsonSchema
 
 
 @dataclass(frozen=True)
@@ -42,6 +42,7 @@ async def with_asyncio(client: millpond.Client) -> None:
     assert_type(client.producer(value_serializer=Json(list[Price])), millpond.Producer[bytes, list[Price]])
     assert_type(client.producer(value_serializer=JsonSchema(client, Order)), millpond.Producer[bytes, Order])
     assert_type(client.producer(value_serializer=JsonSchema(client, "{}")), millpond.Producer[bytes, Any])
+    assert_type(client.producer(value_serializer=Avro(client, Item)), millpond.Producer[bytes, Item])
     assert_type(client.producer(value_serializer=str.encode), millpond.Producer[bytes, str])
     await client.producer(value_serializer=bytes).send("t", b"")
     assert_type(client.consumer("t", value_deserializer=Price), millpond.Consumer[bytes | None, Price | None])

@@ -20,6 +20,7 @@ from millpond._transport.admin.schemas import ask_now
 from millpond._transport.connection import Connection
 from millpond.admin.schemas import Schema, SchemaAdmin, SchemaReference, SchemaVersion
 from millpond.client import Client
+from millpond.wire.avro.from_json_schema import avro_schema_of
 from millpond.wire.avro.reading import Reader
 from millpond.wire.avro.schema import Type, document_of, parse
 from millpond.wire.companions import PRIORITIES, companion_id
@@ -180,50 +181,56 @@ class JsonSchema(_SchemaSerde[T]):
         self._validators[version.id] = self._library.validator(documents)
 
 
-class Avro(_SchemaSerde[Any]):
+class Avro(_SchemaSerde[T]):
     """Serializes values as Avro. The arguments are those of `JsonSchema`.
 
     With a `schema`, values that were written with another version are converted to that schema when read.
-    A time that `datetime` cannot hold is read as its number, and can be written as one.
+    A time that `datetime` cannot hold is read as its number, and can be written as one. The schema of
+    a model follows its JSON, so its times, enums and bytes are strings.
     """
 
     def __init__(
         self,
         client: Client | SyncClient,
-        schema: str | Mapping[str, Any] | None = None,
+        schema: type[T] | str | Mapping[str, Any] | None = None,
         *,
         subject: str | None = None,
         register: bool = False,
     ) -> None:
         import fastavro  # noqa: PLC0415 - needs the extra
 
-        super().__init__(client, _schema_of(schema, "AVRO"), subject=subject, register=register)
+        self._model: Json[Any] | None = Json(schema) if is_model(schema) else None
+        document = schema if self._model is None else json.dumps(avro_schema_of(self._model.schema()))
+        super().__init__(client, _schema_of(document, "AVRO"), subject=subject, register=register)
         self._library = fastavro
         self._parsed: dict[int, Any] = {}
         """The schemas to write with, by their ids."""
         self._readers: dict[int, Reader] = {}
         """By the id of the writer's schema."""
 
-    def encode(self, value: Any, ctx: SerdeContext) -> bytes:
+    def encode(self, value: T, ctx: SerdeContext) -> bytes:
         """Return the bytes of a value. Raises InvalidRecord."""
         version = self._writer_schema(ctx)
         schema, output = self._parsed[version.id], io.BytesIO()
+        plain = value if self._model is None else json.loads(self._model.encode(value))
         try:
             # The writer alone would turn 1.5 into 1 and "no" into true, and does not name the field.
-            self._library.validate(value, schema, raise_errors=True)
-            self._library.schemaless_writer(output, schema, value)
+            self._library.validate(plain, schema, raise_errors=True)
+            self._library.schemaless_writer(output, schema, plain)
         except self._library.validation.ValidationError as error:
             raise InvalidRecord(reason=f"{version.subject}: {error.errors[0]}") from None
         except Exception as error:  # whatever the library raises for a value that does not fit
             raise InvalidRecord(reason=f"{version.subject}: the value does not fit: {error}") from None
         return framed(version.id, output.getvalue())
 
-    def decode(self, data: bytes, _ctx: SerdeContext) -> Any:
+    def decode(self, data: bytes, _ctx: SerdeContext) -> T:
         """Return the value of the bytes. Raises ValueError, which names the field."""
         schema_id, start = _parse_schema_prefix(data)
         if schema_id not in self._readers:
             self._readers[schema_id] = _run_without_loop(self._fetch_reader(schema_id, self._blocking_admin))
-        return self._readers[schema_id].read(data, start, allow_rest=True)
+        plain = self._readers[schema_id].read(data, start, allow_rest=True)
+        value: T = plain if self._model is None else self._model.decode(json.dumps(plain).encode())
+        return value
 
     async def _compile_schema(self, version: SchemaVersion, admin: SchemaAdmin) -> None:
         assert version.schema is not None, "this is not a list"

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import field, make_dataclass
+from datetime import UTC, datetime
+from typing import Any, Literal
 
+import pydantic
 import pytest
 
 from millpond import Json, embedded
 from millpond.errors import DeserializationError, InvalidRecord
-from millpond.serde import JsonSchema
+from millpond.serde import Avro, JsonSchema
 from tests.integration.client.models import Item, Order, Price, price_of
 from tests.support.waiting import block_until
 
@@ -54,6 +58,44 @@ async def test_a_model_is_a_schema(client, name, value):
     async with client.consumer(name, value_deserializer=serde, stop="end") as consumer:
         assert [record.value async for record in consumer] == [value]
     assert await client.admin.find_schema(f"{name}-value", type(value)) == version
+
+
+class Basket(pydantic.BaseModel):
+    at: datetime
+    orders: list[Order]
+    prices: dict[str, float]
+    state: Literal["open", "paid"] = "open"
+    last: Order | None = None
+    before: Basket | None = None
+
+
+BASKET = Basket(at=datetime(2026, 1, 2, tzinfo=UTC), orders=[TEA], prices={"tea": 2.5}, last=TEA)
+
+
+@pytest.mark.parametrize("value", [BASKET.model_copy(update={"before": BASKET}), Item("tea"), Price(1)])
+async def test_a_model_is_an_avro_schema(client, name, value):
+    await client.admin.create_topic(name, partitions=1)
+    serde = Avro(client, type(value), register=True)
+    async with client.producer(value_serializer=serde) as producer:
+        await producer.send(name, value)
+    async with client.consumer(name, value_deserializer=serde, stop="end") as consumer:
+        assert [record.value async for record in consumer] == [value]
+
+
+@pytest.mark.parametrize("kind", [Avro, JsonSchema])
+async def test_a_model_with_a_new_field_reads_what_the_old_one_wrote(client, name, kind):
+    newer = make_dataclass("Item", [("name", str), ("note", str | None, field(default=None))])
+    await client.admin.create_topic(name, partitions=1)
+    async with client.producer(value_serializer=kind(client, Item, register=True)) as producer:
+        await producer.send(name, Item("tea"))
+    async with client.consumer(name, value_deserializer=kind(client, newer), stop="end") as consumer:
+        assert [record.value async for record in consumer] == [newer("tea", None)]
+
+
+@pytest.mark.parametrize("annotation", [Any, dict[str, Any], tuple[int, str]])
+async def test_avro_refuses_a_field_without_one_type(client, annotation):
+    with pytest.raises(TypeError, match=r"Loose\.part"):
+        Avro(client, make_dataclass("Loose", [("part", annotation)]))
 
 
 def test_an_embedded_worker_gets_models_and_rejects_what_is_none(tmp_path):
