@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 
 import millpond.sync
-from millpond import Headers, TopicPartition
+from millpond import Headers, TopicPartition, embedded
 from millpond._core.consumer.cursor import Cursor
 from millpond._core.consumer.fetch_buffer import FetchedBatch
 from millpond._core.consumer.record_batch import Reading, RecordBatch, open_batch
@@ -135,3 +135,16 @@ async def test_what_cannot_be_a_frame_is_refused(client, name):
     async with client.consumer(name, value_deserializer=int) as consumer:
         with pytest.raises(TypeError, match="without deserializers"):
             pyarrow.record_batch(await anext(consumer.batches()))
+
+
+def test_an_embedded_queue_is_read_whole_or_up_to_a_stop(tmp_path):
+    with embedded.open(tmp_path, partitions=2) as queue:
+        assert len(queue.read_all()) == 0
+        for _ in range(2):
+            queue.produce_many(zip(KEYS, VALUES, strict=True))
+        records = sorted(queue.consume("g", stop="end"), key=lambda each: (each.partition, each.offset))
+        assert len(records) == 2 * len(VALUES)
+        assert_all_read(queue.read_all(), records)
+        assert_all_read(queue.read_all(stop=3), [each for each in records if each.offset < 3])
+        last = max(each.datetime for each in records)
+        assert_all_read(queue.read_all(stop=last), [each for each in records if each.datetime < last])

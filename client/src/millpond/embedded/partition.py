@@ -6,6 +6,7 @@ import threading
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from millpond._core.consumer.record_batch import PackedBatch
 from millpond.wire.batch import Batch, decode_batch
 from millpond.wire.errors import CorruptBatch, Outcome, OutOfOrderSequence, StorageFailed
 from millpond.wire.record import Record
@@ -108,6 +109,12 @@ class Partition:
             if records and records[0].offset < offset:
                 records = [record for record in records if record.offset >= offset]
         return records
+
+    def read_packed(self, offset: int, bytes_max: int) -> list[PackedBatch]:
+        """Read a few whole batches from `offset`, or from a later log start. Raises as `read`."""
+        with self.lock:
+            stored = self.log.read(max(offset, self.log.log_start), bytes_max, self.readable_end)
+        return [PackedBatch(self.log.partition, item.batch) for item in stored]
 
     def _decode_records(self, stored: Sequence[StoredBatch]) -> list[RawRecord]:
         topic, number = self.log.partition

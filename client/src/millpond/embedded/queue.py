@@ -14,8 +14,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
+from millpond._core.consumer.arrow import ArrowRecords
 from millpond._core.consumer.options import checked_stop
-from millpond._core.consumer.record_batch import Reading
+from millpond._core.consumer.record_batch import PackedBatch, Reading
 from millpond._core.consumer.subscription import Stop
 from millpond._core.durations import Duration, Retries, in_seconds, waits_of
 from millpond._core.priorities import Priorities, weights_of
@@ -33,7 +34,7 @@ from millpond.embedded.settings import load_settings
 from millpond.embedded.shield import Arrivals, Shield
 from millpond.embedded.spool import POLL_SECONDS, Intake
 from millpond.embedded.stats import GroupStats, QueueStats, lag_records, partition_stats, with_shares
-from millpond.embedded.stopping import Stops
+from millpond.embedded.stopping import Stops, records_before
 from millpond.embedded.table import Table
 from millpond.embedded.upkeep import Upkeep
 from millpond.embedded.work_queues import PROGRESS, WorkQueues, beside_workers
@@ -346,6 +347,21 @@ class Queue:
         stop = checked_stop(stop)
         stops = None if stop is None else Stops(stop, self._shield.run(self._end_offsets))
         return self._iterate_records(group, positions, timeout, stops)
+
+    def read_all(self, *, stop: Stop = "end") -> ArrowRecords:
+        """Read the records from the beginning up to `stop` into memory: `polars.DataFrame(queue.read_all())`.
+
+        `stop` is as in `consume`. Raises CorruptBatch and StorageFailed. Needs the extra `arrow`.
+        """
+        checked_stop(stop)
+        stops = Stops(stop, self._shield.run(self._end_offsets))
+        return records_before(
+            stops, len(self._data), lambda number, offset: self._shield.run(self._read_packed, number, offset)
+        )
+
+    def _read_packed(self, number: int, offset: int) -> list[PackedBatch]:
+        with self._tracked_call():
+            return self._data[number].read_packed(offset, _READ_BYTES)
 
     def _end_offsets(self) -> list[int]:
         with self._tracked_call():

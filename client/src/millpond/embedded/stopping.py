@@ -1,11 +1,15 @@
-"""Where `queue.consume(stop=…)` ends in each partition."""
+"""Where `queue.consume` and `queue.read_all` end in each partition."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
+from typing import Any
 
+from millpond._core.consumer.arrow import ArrowRecords
+from millpond._core.consumer.record_batch import RecordBatch
 from millpond._core.consumer.subscription import Stop
 from millpond._core.timestamps import milliseconds
 from millpond.embedded.partition import RawRecord
@@ -24,3 +28,37 @@ class Stops:
             if record.offset >= self._offsets[partition] or record.timestamp >= self._at_ms:
                 return records[:index], True
         return records, not records
+
+    def count_before(self, batch: RecordBatch[Any, Any]) -> int:
+        """Return how many records of a batch lie before the stop."""
+        count = bisect_left(batch.offsets, self._offsets[batch.partition])
+        if self._at_ms == math.inf:
+            return count
+        return next((index for index, at in enumerate(batch.timestamps[:count]) if at >= self._at_ms), count)
+
+
+def records_before(
+    stops: Stops, partitions: int, read: Callable[[int, int], Sequence[RecordBatch[Any, Any]]]
+) -> ArrowRecords:
+    """Collect each partition up to its stop. `read` returns some batches of a partition from an offset on."""
+    records = ArrowRecords()
+    for number in range(partitions):
+        for batch in _batches(number, read):
+            count = stops.count_before(batch)
+            if count:
+                part = batch if count == len(batch) else batch.slice(0, count)
+                records._add(part._arrow_source())  # noqa: SLF001 - both are made here
+            if count < len(batch):
+                break
+    return records
+
+
+def _batches(
+    number: int, read: Callable[[int, int], Sequence[RecordBatch[Any, Any]]]
+) -> Iterator[RecordBatch[Any, Any]]:
+    offset = 0
+    while batches := read(number, offset):
+        for batch in batches:
+            start = bisect_left(batch.offsets, offset)  # compaction may have merged batches meanwhile
+            yield batch.slice(start, len(batch)) if start else batch
+        offset = batches[-1].next_offset

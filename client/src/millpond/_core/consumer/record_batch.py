@@ -148,19 +148,19 @@ class RecordBatch(Generic[K, V]):
         return ArrowSource(self.topic, self.partition, self.offsets, self.timestamps, packed)
 
 
-class _PackedBatch(RecordBatch[Any, Any]):
+class PackedBatch(RecordBatch[Any, Any]):
     """A whole batch that makes the objects of a column only when the column is first used."""
 
     __slots__ = ("_columns", "_header")
 
-    def __init__(self, item: FetchedBatch) -> None:
+    def __init__(self, key: TopicPartition, batch: Batch) -> None:
         """Check the batch as `decode_batch` does, so that nothing fails later. Raises what that raises."""
-        self._header = header = item.batch.header
-        self._columns = packed_columns(header.attributes, header.record_count, unpacked_body(item.batch))
-        self.topic, self.partition = item.cursor.key
+        self._header = header = batch.header
+        self._columns = packed_columns(header.attributes, header.record_count, unpacked_body(batch))
+        self.topic, self.partition = key
         self.offsets = offsets_of(header, self._columns.offset_deltas)
         self.errors = {}
-        self.next_offset = item.next_offset
+        self.next_offset = header.next_offset
 
     def __getattr__(self, name: str) -> Any:
         """Fill a slot that is still empty. Python calls this only for those."""
@@ -244,7 +244,7 @@ def open_batch(
         if item.unreadable is not None:
             raise item.unreadable
         if is_lazy and not (reading.decode_key or reading.decode_value) and _is_read_whole(item):
-            packed = _PackedBatch(item)
+            packed = PackedBatch(item.cursor.key, item.batch)
             return [packed] if packed else []
         decoded = decode_batch(item.batch)
     except (CorruptBatch, UnsupportedFormat) as error:
