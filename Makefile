@@ -40,6 +40,8 @@ PIP_INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
 UV_HOME := $(CURDIR)/.tools/uv
 UV := UV_SYSTEM_CERTS=1 '$(UV_HOME)/bin/uv' --quiet
 MAIN_JOB := '$(CURDIR)/tests/integration/systems/main_job.py'
+# Quick tests of what libraries do for us, which also run on the lowest versions of those.
+ON_THE_LOWEST := tests/unit/core/schedules/test_cron.py tests/unit/wire/test_compression.py tests/unit/gateway/test_bodies.py
 
 # The stubs are made by a generator of its own, pinned, because older generators make stubs that load on a
 # wider range of protobuf releases. PROTOBUF_OLDEST is the lower bound in pyproject.toml.
@@ -53,7 +55,7 @@ GRPCIO_NEWEST := grpcio<2
 STUBS := client/src/millpond/v1 broker/src/millpond_broker/v1
 
 .DELETE_ON_ERROR:
-.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check mqtt-check check-systems wine-check clean
+.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check mqtt-check check-systems wine-check clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "%-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -103,7 +105,16 @@ pytest: $(VENV)/.installed-dev ## all tests and nothing else, for a second inter
 test-python: $(VENV)/.installed-test ## what another Python can change: PYTHON=python3.13 VENV=.venv-3.13
 	$(PYTEST) -m 'interpreter and not portable and not simulated and not real' $(PYTEST_ARGS)
 
-install-check: .tools/uv/.installed ## the main job outside the checkout: from a wheel with pip, on the lowest dependencies with uv, from git with uvx
+# aiokafka and google-re2, of the extra `kafka`, have no wheels for Alpine. pysyncobj has none at all, and is only Python.
+wheel-check: .tools/uv/.installed ## no compiler is needed: each dependency has a wheel for each system, on the oldest and the newest Python
+	@set -e; for version in 3.11 3.15; do \
+		for system in $(foreach cpu,x86_64 aarch64,$(cpu)-manylinux_2_28 $(cpu)-unknown-linux-musl $(cpu)-apple-darwin) x86_64-pc-windows-msvc; do \
+			case $$system in *musl) extras='$(addprefix --extra=,backup broker cli http mqtt schemas tracing)';; *) extras=--extra=all;; esac; \
+			MACOSX_DEPLOYMENT_TARGET=15.0 $(UV) pip compile pyproject.toml $$extras --python .tools/uv/bin/python --python-version $$version \
+				--python-platform $$system --only-binary :all: --no-binary pysyncobj >/dev/null || { echo "on $$system" >&2; exit 1; }; \
+		done; echo "there are wheels for Python $$version"; done
+
+install-check: wheel-check ## the main job outside the checkout: from a wheel with pip, on the lowest dependencies with uv, from git with uvx
 	@set -e; where=$$(mktemp -d); trap 'rm -rf "$$where"' EXIT; \
 	python=$$('$(PYTHON)' -c 'import sys; print(sys.executable)'); \
 	try() { echo "== $$1"; mkdir "$$where/$$1"; cd "$$where/$$1"; }; \
@@ -112,9 +123,10 @@ install-check: .tools/uv/.installed ## the main job outside the checkout: from a
 	venv/bin/python $(PIP_INSTALL) --only-binary :all: --no-binary pysyncobj "$$wheel[all]"; \
 	venv/bin/python $(MAIN_JOB); \
 	try lowest; $(UV) venv --python "$$python" venv; \
-	$(UV) pip install --python venv --resolution lowest-direct --requirements '$(CURDIR)/pyproject.toml' --extra all; \
+	$(UV) pip install --python venv --resolution lowest-direct --requirements '$(CURDIR)/pyproject.toml' --extra all --extra test; \
 	$(UV) pip install --python venv --no-deps "$$wheel"; \
 	venv/bin/python $(MAIN_JOB); \
+	(cd '$(CURDIR)' && "$$where/lowest/venv/bin/python" -m pytest --quiet $(ON_THE_LOWEST)); \
 	try uvx; $(UV) tool run --python "$$python" --from 'millpond[all] @ git+file://$(CURDIR)' python $(MAIN_JOB)
 
 check: check-style ## lint, types, architecture: within a minute

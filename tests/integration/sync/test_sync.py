@@ -230,6 +230,7 @@ def test_clients_share_a_thread_which_ends_with_the_last(millpond_cluster: Local
         assert third.admin.brokers()
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")  # on purpose
 def test_a_synchronous_client_cannot_be_used_after_a_fork(client: millpond.sync.Client, topic: str) -> None:
     admin = client.admin
     with client.producer() as producer, client.consumer(topic) as consumer:

@@ -57,3 +57,11 @@ def test_an_hour_that_comes_twice_has_one_run(minute):
 def test_what_makes_no_sense_is_refused_with_its_reason(expression, timezone, reason):
     with pytest.raises(InvalidRequest, match=f"(?i){reason}"):
         next_run(expression, timezone, 0)
+
+
+def test_a_range_of_one_value_with_a_step_is_that_value():
+    assert runs("0 5-5/2 * * *", datetime(2027, 1, 4, tzinfo=BERLIN), 1) == ["04 05:00 CET"]
+
+
+def test_a_day_that_never_comes_leaves_the_day_of_the_week():
+    assert runs("0 5 30 2 MON", datetime(2027, 2, 1, tzinfo=BERLIN), 8) == ["01 05:00 CET", "08 05:00 CET"]
