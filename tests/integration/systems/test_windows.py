@@ -5,6 +5,7 @@ python.exe under Wine.
 """
 
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -19,11 +20,13 @@ HERE = Path(__file__).with_name("windows")
 PROGRAMS = str(HERE / "programs.py")
 WINDOWS_PYTHON = os.environ.get("WINDOWS_PYTHON")
 DEADLINE_SECONDS = 60
+SIZES = sorted(["1", "7", "300000"] * 3)
+"""What the handlers of the main job print, in the loop, in a thread and in a process."""
 ELSEWHERE = "does not run on Windows; run it under WSL or in Docker"
+WAKE_UP_REFUSED = re.compile(rb"Exception ignored [^\n]* signal wakeup fd:.*?WinError 10035", re.DOTALL)
+"""Wine refuses one of two sends that threads make on a socket at the same time. The other wakes the loop."""
 
-needs_wine = pytest.mark.skipif(
-    not WINDOWS_PYTHON, reason="locks of Windows are not simulated: make wine-check"
-)
+needs_wine = pytest.mark.skipif(not WINDOWS_PYTHON, reason="this cannot be simulated: make wine-check")
 
 
 class Laptop:
@@ -32,14 +35,14 @@ class Laptop:
     def __init__(self, bootstrap, directory, topic):
         self.topic, self.directory, self._bootstrap = topic, directory, bootstrap
         (directory / "programs.py").write_bytes(Path(PROGRAMS).read_bytes())
-        self._python = ["wine", WINDOWS_PYTHON] if WINDOWS_PYTHON else [sys.executable]
+        self.python = ["wine", WINDOWS_PYTHON] if WINDOWS_PYTHON else [sys.executable]
         path = f"Z:{Path(millpond.__file__).parents[1]}" if WINDOWS_PYTHON else str(HERE)
         self._environment = {**os.environ, "MILLPOND_BOOTSTRAP": bootstrap, "PYTHONPATH": path}
 
     @contextmanager
     def started(self, *arguments):
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-        command = [*self._python, *arguments]
+        command = [*self.python, *arguments]
         with subprocess.Popen(command, cwd=self.directory, env=self._environment, **pipes) as process:
             try:
                 yield process
@@ -51,7 +54,7 @@ class Laptop:
         with self.started(*arguments) as process:
             output, errors = process.communicate(given, timeout=DEADLINE_SECONDS)
         assert process.returncode == status, errors.decode(errors="replace")
-        assert b"Traceback" not in errors, errors.decode(errors="replace")
+        assert b"Traceback" not in WAKE_UP_REFUSED.sub(b"", errors), errors.decode(errors="replace")
         return errors if status == 2 else output
 
     def program(self, name):
@@ -90,7 +93,7 @@ def assert_closed(connection):
 
 @pytest.mark.parametrize("program", ["with_asyncio", "without_asyncio"])
 def test_records_are_produced_consumed_and_handled_in_the_loop_in_threads_and_in_processes(laptop, program):
-    assert sorted(laptop.program(program)) == sorted(["1", "7", "300000"] * 3)
+    assert sorted(laptop.program(program)) == SIZES
 
 
 def test_commands_pass_bytes_through_pipes_unchanged(laptop):
@@ -145,6 +148,17 @@ def test_ctrl_c_interrupts_a_synchronous_worker(laptop):
     assert laptop.program("interrupted_without_asyncio") == ["finished", "interrupted"]
 
 
+def test_ctrl_c_ends_produce_while_it_waits_for_input(laptop):
+    assert laptop.program("interrupt_produce") == ["130"]
+    assert laptop.command("consume TOPIC --no-follow") == b"typed\n"
+
+
+def test_the_pytest_plugin_serves_tests_that_need_no_broker(laptop):
+    (laptop.directory / "test_it.py").write_text("def test_it(millpond_topic):\n    assert millpond_topic\n")
+    options = "-p", "no:cacheprovider", "-p", "millpond.testing.plugin", "--disable-plugin-autoload"
+    assert b"1 passed" in laptop.run("-m", "pytest", *options, "test_it.py")
+
+
 def test_every_module_loads_but_what_needs_storage_says_where_it_runs(laptop):
     assert laptop.program("import_everything") == [
         f"millpond.embedded the embedded queue {ELSEWHERE}",
@@ -162,6 +176,20 @@ def test_a_backup_to_a_directory_can_be_restored(laptop):
     laptop.command("backup copy --topic TOPIC")
     laptop.command("restore copy --topic TOPIC --as TOPIC-again")
     assert laptop.command("consume TOPIC-again --no-follow") == b"a\r\x1a\n"
+
+
+@needs_wine
+def test_a_pool_starts_its_processes_in_the_virtual_environment_of_its_worker(laptop):
+    laptop.run("-m", "venv", "--without-pip", "--system-site-packages", "venv")
+    laptop.python[1] = str(laptop.directory / "venv/Scripts/python.exe")
+    laptop.send(b"job")
+    prefix = laptop.command("work TOPIC programs:show_prefix --group TOPIC --processes 1 --no-follow")
+    assert prefix.strip().endswith(b"\\venv")
+
+
+@needs_wine
+def test_a_lock_keeps_out_other_locks_but_no_reader(laptop):
+    assert laptop.program("lock_twice") == ["locked", "text", "free"]
 
 
 @needs_wine

@@ -9,10 +9,13 @@ import socket
 import subprocess
 import sys
 import threading
+from pathlib import Path
 from types import SimpleNamespace
 
 import millpond
+import millpond.cli
 import millpond.sync
+from millpond import _system
 from millpond._transport.span_file import SpanFile
 
 VALUES = [b"a", b"line\r\n\x1a", b"x" * 300_000]
@@ -42,6 +45,10 @@ def crash_once(message):
 
 def show_pid(_message):
     print(os.getpid(), flush=True)
+
+
+def show_prefix(_message):
+    print(sys.prefix, flush=True)
 
 
 def interrupt(message):
@@ -102,6 +109,40 @@ def read_one_byte(topic):
     ) as process:
         first = process.stdout.read(1).decode()
     print(first, process.returncode)
+
+
+def interrupt_produce(topic):
+    """Run `millpond produce` on an input that stays open, and interrupt it once its line has arrived."""
+    command = [sys.executable, __file__, "produce_until_stored", topic]
+    with subprocess.Popen(command, stdin=subprocess.PIPE) as process:
+        process.stdin.write(b"typed\n")
+        process.stdin.flush()
+        print(process.wait())
+
+
+def produce_until_stored(topic):
+    def watch():
+        command = [sys.executable, "-m", "millpond", "consume", topic, "--max-records", "1"]
+        subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=True)
+        os.kill(os.getpid(), signal.SIGINT) if sys.platform != "win32" else signal.raise_signal(signal.SIGINT)
+
+    threading.Thread(target=watch, daemon=True).start()
+    sys.exit(millpond.cli.main(["produce", topic]))
+
+
+def lock_twice(_topic):
+    path = Path("file")
+    path.write_text("text")
+    with path.open("rb") as first, path.open("rb") as second:
+        _system.lock(first.fileno())
+        try:
+            _system.lock(second.fileno(), is_shared=True)
+        except BlockingIOError:
+            print("locked")
+        print(path.read_text())
+        first.close()
+        _system.lock(second.fileno(), waits=True)
+        print("free")
 
 
 def import_everything(_topic):

@@ -24,6 +24,7 @@ for module, names in MISSING.items():
     for name in names.split():
         vars(module).pop(name, None)
 sys.modules["fcntl"] = sys.modules["resource"] = sys.modules["termios"] = None
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job would ignore it
 signal.SIGBREAK = signal.SIGUSR1
 
 
