@@ -260,7 +260,13 @@ FENCES: Final = (
     Fence("uvicorn", ("millpond_gateway.http.server",)),
     Fence("kio", ("millpond_gateway.kafka",)),
     Fence("aiokafka", ("millpond_gateway.kafka.protocol.records",)),
-    Fence("cramjam", ("millpond_gateway.kafka.protocol.compression",)),
+    Fence(
+        "cramjam",
+        (
+            "millpond.wire.compression",
+            "millpond_gateway.kafka.protocol.compression",
+        ),
+    ),
     Fence("re2", ("millpond_gateway.kafka.groups.patterns",)),
     Fence("wsproto", ("millpond_gateway.mqtt.websocket",)),
 )
