@@ -102,8 +102,8 @@ def test_a_client_loads_the_admin_client_only_when_that_is_used() -> None:
 def test_the_command_loads_the_standard_library_only(bare: Path) -> None:
     modules = loaded_by(bare / "python", "from millpond.cli import main; main(['--help'])")
     assert foreign(modules) == {"millpond"}
-    expected = {"millpond", "millpond._lazy", "millpond.cli", "millpond.wire", "millpond.wire.record"}
-    assert ours(modules) == expected
+    expected = {"_lazy", "_system", "cli", "wire", "wire.record"}
+    assert ours(modules) == {"millpond", *(f"millpond.{name}" for name in expected)}
 
 
 def test_the_command_answers_for_help_and_version(bare: Path) -> None:
