@@ -153,6 +153,11 @@ def test_ctrl_c_ends_produce_while_it_waits_for_input(laptop):
     assert laptop.command("consume TOPIC --no-follow") == b"typed\n"
 
 
+def test_ctrl_c_ends_consume_while_its_reader_does_not_read(laptop):
+    laptop.send(b"x" * 500_000)
+    assert laptop.program("interrupt_consume") == ["130"]
+
+
 def test_the_pytest_plugin_serves_tests_that_need_no_broker(laptop):
     (laptop.directory / "test_it.py").write_text("def test_it(millpond_topic):\n    assert millpond_topic\n")
     options = "-p", "no:cacheprovider", "-p", "millpond.testing.plugin", "--disable-plugin-autoload"

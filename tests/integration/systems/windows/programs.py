@@ -111,6 +111,25 @@ def read_one_byte(topic):
     print(first, process.returncode)
 
 
+def press_ctrl_c():
+    signal.raise_signal(signal.SIGINT) if sys.platform == "win32" else os.kill(os.getpid(), signal.SIGINT)
+
+
+def interrupt_consume(topic):
+    """Run `millpond consume`, and interrupt it in a write that is larger than the pipe."""
+    command = [sys.executable, __file__, "consume_until_told", topic]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
+        process.stdout.read(1)
+        process.stdin.close()
+        print(process.wait())
+
+
+def consume_until_told(topic):
+    told = os.dup(0)  # on Windows, a read that waits blocks every other use of its descriptor
+    threading.Thread(target=lambda: (os.read(told, 1), press_ctrl_c()), daemon=True).start()
+    sys.exit(millpond.cli.main(["consume", topic]))
+
+
 def interrupt_produce(topic):
     """Run `millpond produce` on an input that stays open, and interrupt it once its line has arrived."""
     command = [sys.executable, __file__, "produce_until_stored", topic]
@@ -124,7 +143,7 @@ def produce_until_stored(topic):
     def watch():
         command = [sys.executable, "-m", "millpond", "consume", topic, "--max-records", "1"]
         subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=True)
-        os.kill(os.getpid(), signal.SIGINT) if sys.platform != "win32" else signal.raise_signal(signal.SIGINT)
+        press_ctrl_c()
 
     threading.Thread(target=watch, daemon=True).start()
     sys.exit(millpond.cli.main(["produce", topic]))
