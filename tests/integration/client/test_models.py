@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from dataclasses import field, make_dataclass
 from datetime import UTC, datetime
 from typing import Any, Literal
@@ -119,3 +120,42 @@ def test_an_embedded_table_holds_models_and_leaves_out_what_is_none(tmp_path):
         queue.produce_many([(b"no json", b"{}"), (b'{"name":"rum"}', b"{}")])
         table.catch_up()
         assert table.copy() == {Item("tea"): Price(250)}
+
+
+def model_with(annotation, *args, **options):
+    return pydantic.create_model("Model", part=(annotation, pydantic.Field(*args, **options)))
+
+
+READING = make_dataclass("Reading", [("part", float | None)])
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields"),
+    [
+        (READING, {"part": math.nan}),
+        (
+            make_dataclass("Readings", [("part", dict[str, list[READING]])]),
+            {"part": {"a": [READING(math.inf)]}},
+        ),
+        (make_dataclass("Distinct", [("part", set[float | None])]), {"part": {math.inf}}),
+        (model_with(float | None), {"part": -math.inf}),
+        (model_with(pydantic.SecretStr), {"part": "word"}),
+        (model_with(int, 0, serialization_alias="Part"), {"part": 5}),
+        (model_with(int, 0, validation_alias="Part"), {"Part": 5}),
+        (
+            model_with(Order),
+            {"part": pydantic.create_model("Gift", __base__=Order, to=str)(**dict(TEA), to="Al")},
+        ),
+    ],
+    ids=["NaN", "nested", "in a set", "infinity", "secret", "written alias", "read alias", "subclass"],
+)
+def test_a_value_that_json_would_change_is_refused(kind, fields):
+    with pytest.raises(InvalidRecord, match=r"\$\.part"):
+        Json(kind).encode(kind(**fields))
+
+
+def test_another_form_or_an_excluded_field_is_no_loss():
+    assert Json(list[int]).encode((1, 2)) == b"[1,2]"
+    aliased, excluded = model_with(int, 0, alias="Part"), model_with(int, 0, exclude=True)
+    assert Json(aliased).encode(aliased(Part=5)) == b'{"Part":5}'
+    assert Json(excluded).encode(excluded(part=5)) == b"{}"

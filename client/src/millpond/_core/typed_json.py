@@ -7,8 +7,9 @@ is made, and Pydantic only if the annotation has one of its models.
 from __future__ import annotations
 
 import inspect
+import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, Final, Generic, TypeVar, overload
@@ -72,8 +73,10 @@ class Json(Generic[T]):
         """Return the JSON of a value. Raises InvalidRecord, which names the field, if it does not fit."""
         try:
             data = self._dump(value)
-            self._load(data)  # an instance may hold anything, and a reader must not be the first to notice
-        except (TypeError, ValueError, OverflowError, RecursionError) as error:
+            read = self._load(data)  # an instance may hold anything, and a reader must not notice it first
+            if read != value:
+                _check_nothing_lost(value, read, "$")
+        except (TypeError, ValueError, ArithmeticError, RecursionError) as error:
             raise InvalidRecord(reason=f"the value does not fit {self._name}: {error}") from None
         return data
 
@@ -124,6 +127,43 @@ def takes_bytes(model: Any) -> bool:
         if annotation is str:
             return True  # Pydantic decodes bytes that are given for a str
     return _ALLOWS_BYTES.search(_CONTAINER.sub("", str(annotation))) is not None
+
+
+def _check_nothing_lost(sent: Any, read: Any, path: str) -> None:
+    """Raise ValueError if a reader would miss a part of a value. Another form, such as a list for a tuple,
+    and what the model's own validators change, are no loss.
+    """
+    if read is None and isinstance(sent, float) and not math.isfinite(sent):
+        raise ValueError(f"JSON has no {sent} - at `{path}`")
+    if hasattr(sent, "get_secret_value") and hasattr(read, "get_secret_value") and sent != read:
+        raise ValueError(f"a secret is written as asterisks unless it has a serializer - at `{path}`")
+    if hasattr(sent, "model_fields_set") and hasattr(read, "model_fields_set"):
+        for name in sorted(sent.model_fields_set - read.model_fields_set):
+            is_excluded = getattr(type(sent).model_fields.get(name), "exclude", False)
+            if not is_excluded and getattr(sent, name) != getattr(read, name, None):
+                reason = "it belongs to a subclass, or is written under a name that is not read"
+                raise ValueError(f"a field would be lost: {reason} - at `{path}.{name}`")
+    sent_parts, read_parts = _parts_of(sent), _parts_of(read)
+    for name, part in sent_parts.items():
+        if name in read_parts:
+            _check_nothing_lost(part, read_parts[name], f"{path}.{name}")
+
+
+def _parts_of(value: Any) -> Mapping[Any, Any]:
+    """Return the items or fields of a value, by key, index or name."""
+    if isinstance(value, Mapping):
+        return value
+    if isinstance(value, list | tuple):
+        return dict(enumerate(value))
+    if isinstance(value, set | frozenset):  # without an order, only a number that became None can be paired
+        odd = [
+            each for each in value if each is None or (isinstance(each, float) and not math.isfinite(each))
+        ]
+        return {"item": max(odd, key=bool)} if odd else {}
+    names = getattr(value, "__dataclass_fields__", None) or getattr(value, "__struct_fields__", None)
+    if names is not None:
+        return {name: getattr(value, name) for name in names if hasattr(value, name)}
+    return vars(value) | (value.model_extra or {}) if hasattr(value, "model_fields_set") else {}
 
 
 def _is_pydantic(kind: object) -> bool:
