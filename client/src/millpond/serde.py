@@ -155,7 +155,7 @@ class JsonSchema(_SchemaSerde[T]):
         """Return the bytes of a value. Raises InvalidRecord."""
         version = self._writer_schema(ctx)
         validator = self._validators[version.id]
-        plain = value if self._model is None else json.loads(self._model.encode(value))
+        plain = value if self._model is None else json.loads(self._model.encode(value, ctx))
         try:
             if validator.is_valid(plain):
                 return framed(version.id, json.dumps(plain, separators=(",", ":"), allow_nan=False).encode())
@@ -212,7 +212,7 @@ class Avro(_SchemaSerde[T]):
         """Return the bytes of a value. Raises InvalidRecord."""
         version = self._writer_schema(ctx)
         schema, output = self._parsed[version.id], io.BytesIO()
-        plain = value if self._model is None else json.loads(self._model.encode(value))
+        plain = value if self._model is None else json.loads(self._model.encode(value, ctx))
         try:
             # The writer alone would turn 1.5 into 1 and "no" into true, and does not name the field.
             self._library.validate(plain, schema, raise_errors=True)

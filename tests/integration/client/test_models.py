@@ -159,3 +159,15 @@ def test_another_form_or_an_excluded_field_is_no_loss():
     aliased, excluded = model_with(int, 0, alias="Part"), model_with(int, 0, exclude=True)
     assert Json(aliased).encode(aliased(Part=5)) == b'{"Part":5}'
     assert Json(excluded).encode(excluded(part=5)) == b"{}"
+
+
+@pytest.mark.parametrize(
+    "kind", [make_dataclass("Tags", [("part", frozenset[str])]), model_with(frozenset[str])]
+)
+async def test_a_set_is_refused_in_a_key_because_its_order_varies(client, name, kind):
+    await client.admin.create_topic(name, partitions=1)
+    tags = kind(part=frozenset("ab"))
+    async with client.producer(key_serializer=kind, value_serializer=kind) as producer:
+        await producer.send(name, tags)
+        with pytest.raises(InvalidRecord, match="sorted tuple"):
+            await producer.send(name, tags, key=tags)

@@ -69,13 +69,15 @@ class Json(Generic[T]):
     def __reduce__(self) -> tuple[Any, ...]:
         return Json, (self._annotation,)
 
-    def encode(self, value: T, _ctx: object = None, /) -> bytes:
+    def encode(self, value: T, ctx: object = None, /) -> bytes:
         """Return the JSON of a value. Raises InvalidRecord, which names the field, if it does not fit."""
         try:
             data = self._dump(value)
             read = self._load(data)  # an instance may hold anything, and a reader must not notice it first
             if read != value:
                 _check_nothing_lost(value, read, "$")
+            if b"[" in data and getattr(ctx, "field", None) == "key":
+                _check_no_set(value, "$")
         except (TypeError, ValueError, ArithmeticError, RecursionError) as error:
             raise InvalidRecord(reason=f"the value does not fit {self._name}: {error}") from None
         return data
@@ -147,6 +149,14 @@ def _check_nothing_lost(sent: Any, read: Any, path: str) -> None:
     for name, part in sent_parts.items():
         if name in read_parts:
             _check_nothing_lost(part, read_parts[name], f"{path}.{name}")
+
+
+def _check_no_set(key: Any, path: str) -> None:
+    """Raise TypeError for a set: each process may order it differently, and so write another key."""
+    if isinstance(key, set | frozenset):
+        raise TypeError(f"a key cannot hold a set, whose order varies; use a sorted tuple - at `{path}`")
+    for name, part in _parts_of(key).items():
+        _check_no_set(part, f"{path}.{name}")
 
 
 def _parts_of(value: Any) -> Mapping[Any, Any]:
