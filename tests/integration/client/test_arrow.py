@@ -148,3 +148,22 @@ def test_an_embedded_queue_is_read_whole_or_up_to_a_stop(tmp_path):
         assert_all_read(queue.read_all(stop=3), [each for each in records if each.offset < 3])
         last = max(each.datetime for each in records)
         assert_all_read(queue.read_all(stop=last), [each for each in records if each.datetime < last])
+
+
+def test_an_interrupt_at_the_end_of_read_all_loses_nothing(millpond_cluster, name, monkeypatch):
+    with millpond.sync.connect(millpond_cluster.bootstrap) as client:
+        client.admin.create_topic(name, partitions=1)
+        with client.producer() as producer:
+            producer.send_many(name, [b"v"] * 3)
+        with client.consumer(name, stop="end") as consumer:
+            run = type(consumer._thread).run
+
+            def interrupted(*args):
+                run(*args)
+                raise KeyboardInterrupt
+
+            with monkeypatch.context() as patch:
+                patch.setattr(type(consumer._thread), "run", interrupted)
+                with pytest.raises(KeyboardInterrupt):
+                    consumer.read_all()
+            assert [len(consumer.read_all()) for _ in range(2)] == [3, 0]

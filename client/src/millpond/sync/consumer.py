@@ -116,7 +116,16 @@ class Consumer(Closing, Generic[K, V]):
     def read_all(self) -> ArrowRecords:
         """Read the remaining records up to `stop` for a data frame; see `millpond.Consumer.read_all`."""
         self._check()
-        return self._thread.run(self._inner.read_all)
+        inner = self._inner
+
+        async def keeping() -> ArrowRecords:
+            # If an interrupt comes too late to cancel the call, the next call returns these records.
+            inner._collected = records = await inner.read_all()  # noqa: SLF001 - one consumer with two surfaces
+            return records
+
+        records = self._thread.run(keeping)
+        inner._collected = None  # noqa: SLF001 - likewise
+        return records
 
     def poll(self, max_records: int = 500, timeout: Duration | None = 1.0) -> list[Record[K, V]]:
         """Return up to `max_records` records: those that are ready, or the first ones within `timeout`
