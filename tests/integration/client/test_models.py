@@ -30,7 +30,7 @@ TABLE = {
 async def test_a_request_and_its_reply_are_models(client, name, run_in):
     await client.admin.create_topic(name, partitions=1)
     async with client.producer(value_serializer=Order) as producer:
-        async with client.worker(name, group="g", value_deserializer=Order) as worker:
+        async with client.worker(name, group=name, value_deserializer=Order) as worker:
             serving = asyncio.create_task(worker.run(price_of, run_in=run_in))
             assert await producer.request(name, TEA, reply_deserializer=Price) == Price(500)
             assert await producer.request(name, TEA) == b'{"cents":500}'
