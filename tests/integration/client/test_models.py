@@ -7,6 +7,7 @@ import math
 from dataclasses import field, make_dataclass
 from datetime import UTC, datetime
 from typing import Any, Literal
+from uuid import UUID, uuid4
 
 import pydantic
 import pytest
@@ -126,6 +127,7 @@ def model_with(annotation, *args, **options):
     return pydantic.create_model("Model", part=(annotation, pydantic.Field(*args, **options)))
 
 
+CAT, DOG = (pydantic.create_model(kind, name=str) for kind in ("Cat", "Dog"))
 READING = make_dataclass("Reading", [("part", float | None)])
 
 
@@ -142,12 +144,25 @@ READING = make_dataclass("Reading", [("part", float | None)])
         (model_with(pydantic.SecretStr), {"part": "word"}),
         (model_with(int, 0, serialization_alias="Part"), {"part": 5}),
         (model_with(int, 0, validation_alias="Part"), {"Part": 5}),
+        (model_with(UUID, default_factory=uuid4, serialization_alias="Part"), {}),
+        (model_with(CAT | DOG), {"part": DOG(name="Rex")}),
         (
             model_with(Order),
             {"part": pydantic.create_model("Gift", __base__=Order, to=str)(**dict(TEA), to="Al")},
         ),
     ],
-    ids=["NaN", "nested", "in a set", "infinity", "secret", "written alias", "read alias", "subclass"],
+    ids=[
+        "NaN",
+        "nested",
+        "in a set",
+        "infinity",
+        "secret",
+        "written alias",
+        "read alias",
+        "made default",
+        "union",
+        "subclass",
+    ],
 )
 def test_a_value_that_json_would_change_is_refused(kind, fields):
     with pytest.raises(InvalidRecord, match=r"\$\.part"):

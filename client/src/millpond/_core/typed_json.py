@@ -132,7 +132,7 @@ def takes_bytes(model: Any) -> bool:
 
 
 def _check_nothing_lost(sent: Any, read: Any, path: str) -> None:
-    """Raise ValueError if a reader would miss a part of a value. Another form, such as a list for a tuple,
+    """Raise TypeError or ValueError if a reader would miss a part. Another form, such as a list for a tuple,
     and what the model's own validators change, are no loss.
     """
     if read is None and isinstance(sent, float) and not math.isfinite(sent):
@@ -140,15 +140,23 @@ def _check_nothing_lost(sent: Any, read: Any, path: str) -> None:
     if hasattr(sent, "get_secret_value") and hasattr(read, "get_secret_value") and sent != read:
         raise ValueError(f"a secret is written as asterisks unless it has a serializer - at `{path}`")
     if hasattr(sent, "model_fields_set") and hasattr(read, "model_fields_set"):
-        for name in sorted(sent.model_fields_set - read.model_fields_set):
-            is_excluded = getattr(type(sent).model_fields.get(name), "exclude", False)
-            if not is_excluded and getattr(sent, name) != getattr(read, name, None):
-                reason = "it belongs to a subclass, or is written under a name that is not read"
-                raise ValueError(f"a field would be lost: {reason} - at `{path}.{name}`")
+        _check_pydantic_fields(sent, read, path)
     sent_parts, read_parts = _parts_of(sent), _parts_of(read)
     for name, part in sent_parts.items():
         if name in read_parts:
             _check_nothing_lost(part, read_parts[name], f"{path}.{name}")
+
+
+def _check_pydantic_fields(sent: Any, read: Any, path: str) -> None:
+    if not (isinstance(sent, type(read)) or isinstance(read, type(sent))):
+        names = f"{type(sent).__name__} would be read as {type(read).__name__}"
+        raise TypeError(f"{names}; give the union a discriminator - at `{path}`")
+    fields = type(sent).model_fields
+    for name in sorted({*fields, *sent.model_fields_set} - read.model_fields_set):
+        is_excluded = name in fields and (fields[name].exclude or getattr(fields[name], "exclude_if", None))
+        if not is_excluded and getattr(sent, name) != getattr(read, name, None):
+            reason = "it belongs to a subclass, or is written under a name that is not read"
+            raise ValueError(f"a field would be lost: {reason} - at `{path}.{name}`")
 
 
 def _check_no_set(key: Any, path: str) -> None:
