@@ -5,6 +5,7 @@ It imports only the standard library, because the broker's child processes call 
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import errno
 import fcntl
@@ -286,6 +287,7 @@ def limit_memory(bytes_max: int) -> None:
     if sys.platform == "darwin":
         signal.signal(signal.SIGVTALRM, check)
         signal.setitimer(signal.ITIMER_VIRTUAL, MEMORY_CHECK_SECONDS, MEMORY_CHECK_SECONDS)
+        atexit.register(signal.setitimer, signal.ITIMER_VIRTUAL, 0)  # Python removes the handler as it ends
     else:
         _, hard = resource.getrlimit(resource.RLIMIT_AS)
         limit = bytes_max if hard == resource.RLIM_INFINITY else min(hard, bytes_max)
