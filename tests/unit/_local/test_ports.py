@@ -55,3 +55,10 @@ def test_too_few_free_ports_are_an_error(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(ports, "_candidate_ports", lambda: range(15_000, 15_003))
     with pytest.raises(ClusterUnavailable, match="no 4 free ports from 15000 to 15003"):
         free_ports(4)
+
+
+def test_a_port_is_not_returned_again_before_its_caller_can_listen(monkeypatch):
+    monkeypatch.setenv("PYTEST_XDIST_WORKER", "gw0")
+    monkeypatch.setenv("PYTEST_XDIST_WORKER_COUNT", str(WORKERS_MAX))  # a small range, so that ports repeat
+    for _ in range(5):
+        assert len({free_ports(1)[0] for _ in range(50)}) == 50

@@ -6,6 +6,7 @@ import errno
 import os
 import random
 import socket
+from collections import deque
 from typing import Final
 
 from millpond import _system
@@ -21,6 +22,8 @@ WORKERS_MAX: Final = 32
 """The most pytest-xdist workers that get separate port ranges. With more, each range would have fewer than a
 hundred ports, so all workers share one.
 """
+_latest: Final[deque[int]] = deque(maxlen=50)
+"""The ports that were returned last. Their callers may not listen yet, so they are not returned again."""
 
 
 def free_ports(count: int) -> list[int]:
@@ -38,10 +41,14 @@ def free_ports(count: int) -> list[int]:
     try:
         for _ in range(_TRIES_MAX):
             if len(held) == count:
-                return [taken.getsockname()[1] for taken in held]
+                found = [taken.getsockname()[1] for taken in held]
+                _latest.extend(found)
+                return found
+            if (port := chance.choice(ports)) in _latest:
+                continue
             candidate = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
             try:
-                candidate.bind((LOOPBACK, chance.choice(ports)))
+                candidate.bind((LOOPBACK, port))
             except OSError:
                 candidate.close()
             else:
