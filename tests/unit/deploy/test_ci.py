@@ -46,9 +46,11 @@ def test_without_arguments_everything_runs(run):
     status, made, _ = run()
     assert status == 0
     made.remove("proofs-simulated")  # they run beside the later parts
-    assert [target for target in made if target != "test-python" and not target.startswith(".venv-")] == [
+    assert [target for target in made if "python" not in target] == [  # those depend on the machine
         "test",
         "docs",
+        "check-systems",
+        "install-check",
         "proto-check",
         "proofs-real",
         "grpc-check",
