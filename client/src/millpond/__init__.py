@@ -85,5 +85,7 @@ def __dir__() -> list[str]:
     return sorted({*globals(), *__all__, "errors", "sync"})
 
 
-def __getattr__(name: str) -> Any:
-    return at_first_use(__name__, name, _AT_FIRST_USE)
+if not TYPE_CHECKING:  # or a type checker would accept every misspelt name
+
+    def __getattr__(name: str) -> Any:
+        return at_first_use(__name__, name, _AT_FIRST_USE)

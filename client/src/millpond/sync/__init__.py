@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from millpond.sync.client import Client, connect
     from millpond.sync.consumer import Consumer
     from millpond.sync.producer import BoundTopic, Delivery, Producer
+    from millpond.sync.table import Table
     from millpond.sync.transaction import Transaction
     from millpond.sync.worker import Worker
 
@@ -26,6 +27,7 @@ __all__ = [
     "Consumer",
     "Delivery",
     "Producer",
+    "Table",
     "Transaction",
     "Worker",
     "connect",
@@ -38,6 +40,7 @@ _AT_FIRST_USE = {
     "Consumer": "millpond.sync.consumer",
     "Delivery": "millpond.sync.producer",
     "Producer": "millpond.sync.producer",
+    "Table": "millpond.sync.table",
     "Transaction": "millpond.sync.transaction",
     "Worker": "millpond.sync.worker",
     "connect": "millpond.sync.client",
@@ -49,5 +52,7 @@ def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
 
 
-def __getattr__(name: str) -> Any:
-    return at_first_use(__name__, name, _AT_FIRST_USE)
+if not TYPE_CHECKING:  # or a type checker would accept every misspelt name
+
+    def __getattr__(name: str) -> Any:
+        return at_first_use(__name__, name, _AT_FIRST_USE)
