@@ -237,7 +237,7 @@ def prose(text: str) -> Iterator[str]:
             names = argument[1].replace(", ", "`, `")
             line = f"- `{names}`: {argument[2]}"  # noqa: PLW2901 - the same line, in Markdown
         elif is_list and not line.startswith("    "):
-            is_list = False
+            raise ValueError(f"a docstring's list of arguments has a line that is not indented: {line}")
         yield line[4:] if is_code and line else line[2:] if is_list and line.startswith("    ") else line
     if is_code:
         yield "```"

@@ -355,9 +355,11 @@ class Consumer(Openable, Generic[K, V]):
         if self._stop is None:
             raise InvalidConfig(key="stop", reason="read_all() needs one, such as stop='end'")
         if self._has_group:
-            raise InvalidConfig(key="group", reason="would commit records before read_all() returns them")
+            raise InvalidConfig(key="group", reason="would commit before read_all() returns; use batches()")
         if self._has_deserializers:
-            raise InvalidConfig(key="deserializer", reason="read_all() returns keys and values as bytes")
+            raise InvalidConfig(
+                key="deserializer", reason="read_all() returns bytes; parse them in the frame"
+            )
         if self._collected is None:
             self._collected = ArrowRecords()
         records = self._collected

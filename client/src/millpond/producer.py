@@ -103,7 +103,7 @@ class Producer(Delivering, Generic[K, V]):
     max_in_flight: unacknowledged batches per partition, 1 to 5. Records stay in order and are written
         exactly once with any value.
     partitioner: a function `(key, value, partitions)` that returns the partition of a record sent without
-        one.
+            one.
     transactional_id: a name for this producer, such as `billing-7`, that stays the same when the program is
         started again. It then writes in transactions: see `transaction`. Opening the producer takes the id
         from its previous holder, and aborts any transaction that the holder left open.
@@ -450,7 +450,7 @@ class Producer(Delivering, Generic[K, V]):
         timezone: the time zone of `cron`, as a name or a ZoneInfo.
         ttl: seconds from when the message, or a run, is due until workers no longer handle it.
         id: a name for the message, by which it is replaced and cancelled. Without it, the broker generates
-        one.
+            one.
 
         Inside a transaction, the message is scheduled, and replaces another one, only at the commit.
 

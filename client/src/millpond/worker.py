@@ -71,7 +71,7 @@ class Worker(Openable, Generic[K, V]):
         that fails holds up those behind it. All workers of a group need the same order, unless it
         is a setting of the queue.
     keyless_order: False with order="key" handles messages without a key in any order, as if each had its own
-    key.
+        key.
     dead_letters: take the dead letters of the topics instead, those of all groups. `group` has to be a new
         name, not that of a group that works on the topics. A message that it settles remains a dead letter
         for the other groups.
@@ -228,7 +228,7 @@ class Worker(Openable, Generic[K, V]):
             limit then kills the process, and a crash costs only that message an attempt. The handler and the
             hooks have to be module-level functions, and values have to be picklable.
         processes: the size of the pool; by default `concurrency`. The processes share `concurrency` among
-        them.
+            them.
         max_jobs, max_memory: a process is replaced after `max_jobs` messages, or after a message that leaves
             it larger than `max_memory` bytes.
         on_start: called once in each process that runs the handler, before its first message.

@@ -13,8 +13,9 @@ from millpond.wire.errors import UnknownPartition
 from millpond.wire.record import TopicPartition
 
 Start = int | datetime | Literal["beginning", "end"]
-Stop = int | datetime | Literal["end"]
 """Where a consumer begins in each partition."""
+Stop = int | datetime | Literal["end"]
+"""Where a consumer ends in each partition."""
 FLAGS: Final = {"a": re.ASCII, "i": re.IGNORECASE, "m": re.MULTILINE, "s": re.DOTALL, "x": re.VERBOSE}
 """The regex flags that change what a pattern matches, by their inline letters."""
 
