@@ -45,7 +45,9 @@ def leader_counts_its_log_end(self: Leader[Any], log_end: int, durable_end: int)
     return log_end
 
 
-def followers_count_their_log_end(self: Followers, sender: Member, said: Acknowledgement) -> None:
+def followers_count_their_log_end(
+    self: Followers, sender: Member, said: Acknowledgement, _now_ms: int
+) -> None:
     """Rule 6."""
     follower = self._follower_of_session(sender, said.leader_epoch, said.session)
     if follower is not None:

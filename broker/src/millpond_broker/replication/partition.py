@@ -673,6 +673,20 @@ class Partition:
             raise self._handle_read_error(error) from None
         return self.bounds(end), None if found is None else found[0]
 
+    def confirm(self, answer: AckReceiver) -> None:
+        """Call `answer` once it is certain that no later leader of this partition has begun yet (rule 49),
+        perhaps within this call. Needs feature level 10. Raises NotEnoughReplicas, and as `leading`.
+        """
+        _, leader = self.leading()
+        leader.check_in_sync(has_lease=self._host.has_lease())
+        self._apply_effects(leader.call_roll(answer, self._monotonic_ms()))
+
+    async def confirm_leadership(self) -> None:
+        """Wait for what `confirm` waits for, and raise its errors. The caller sets the time-out."""
+        answer = WaitingCaller(asyncio.get_running_loop().create_future())
+        self.confirm(answer)
+        await answer.done
+
     def watch(self, watcher: Watcher) -> None:
         """Wake the watcher once, when the high watermark moves or the leadership ends."""
         self._watchers[watcher] = None

@@ -74,18 +74,20 @@ class ReplicaStatement(_message.Message):
     def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., follower: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., fetch_offset: _Optional[int] = ..., last_epoch: _Optional[int] = ..., durable_end: _Optional[int] = ..., stated_in: _Optional[int] = ..., log_start: _Optional[int] = ..., write_error: _Optional[str] = ...) -> None: ...
 
 class ReplicaAcknowledgement(_message.Message):
-    __slots__ = ("session", "log_end", "durable_end", "log_start", "leaves")
+    __slots__ = ("session", "log_end", "durable_end", "log_start", "leaves", "roll_call")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     LOG_END_FIELD_NUMBER: _ClassVar[int]
     DURABLE_END_FIELD_NUMBER: _ClassVar[int]
     LOG_START_FIELD_NUMBER: _ClassVar[int]
     LEAVES_FIELD_NUMBER: _ClassVar[int]
+    ROLL_CALL_FIELD_NUMBER: _ClassVar[int]
     session: ReplicaSession
     log_end: int
     durable_end: int
     log_start: int
     leaves: bool
-    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., log_end: _Optional[int] = ..., durable_end: _Optional[int] = ..., log_start: _Optional[int] = ..., leaves: bool = ...) -> None: ...
+    roll_call: int
+    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., log_end: _Optional[int] = ..., durable_end: _Optional[int] = ..., log_start: _Optional[int] = ..., leaves: bool = ..., roll_call: _Optional[int] = ...) -> None: ...
 
 class ReplicaTaken(_message.Message):
     __slots__ = ("topic_id", "partition", "size_bytes")
@@ -148,15 +150,17 @@ class ReplicaUnknownEpoch(_message.Message):
     def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., current_epoch: _Optional[int] = ...) -> None: ...
 
 class ReplicaPush(_message.Message):
-    __slots__ = ("session", "from_offset", "high_watermark", "log_start", "settled_below")
+    __slots__ = ("session", "from_offset", "high_watermark", "log_start", "settled_below", "roll_call")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     FROM_OFFSET_FIELD_NUMBER: _ClassVar[int]
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     LOG_START_FIELD_NUMBER: _ClassVar[int]
     SETTLED_BELOW_FIELD_NUMBER: _ClassVar[int]
+    ROLL_CALL_FIELD_NUMBER: _ClassVar[int]
     session: ReplicaSession
     from_offset: int
     high_watermark: int
     log_start: int
     settled_below: int
-    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., from_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_start: _Optional[int] = ..., settled_below: _Optional[int] = ...) -> None: ...
+    roll_call: int
+    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., from_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_start: _Optional[int] = ..., settled_below: _Optional[int] = ..., roll_call: _Optional[int] = ...) -> None: ...

@@ -158,6 +158,8 @@ class Follower:
         # The counted end and the log start that were last reported to the leader.
         self._acknowledged = 0
         self._acknowledged_start = 0
+        # The leader's latest roll call in this session, until it is answered (rule 49).
+        self._roll_call = 0
         # Where the log will start once this replica has left the ISR and the ELR; None for the current start.
         self._empties_at: int | None = None
         self._check_invariants()
@@ -215,6 +217,7 @@ class Follower:
     def _state_position(self) -> FollowerEffects:
         self._enter(FollowerState.STATING)
         self.session += 1
+        self._roll_call = 0
         self._acknowledged = self._counted_end
         self._acknowledged_start = self.position.log_start
         self._stated_in = self._partition_epoch
@@ -303,6 +306,7 @@ class Follower:
         """
         if self.state is not FollowerState.FOLLOWING or not self._is_of_current_session(push):
             return FollowerEffects()
+        self._roll_call = push.roll_call
         if batches is None:
             return self._on_leaders_offsets(push.high_watermark, push.log_start)
         position = self.position
@@ -391,10 +395,17 @@ class Follower:
 
     def _next_acknowledgement(self) -> Acknowledgement | None:
         log_start, log_end, durable_end, _ = self.position
-        if self._counted_end <= self._acknowledged and log_start <= self._acknowledged_start:
+        roll_call, self._roll_call = self._roll_call, 0
+        if (
+            self._counted_end <= self._acknowledged
+            and log_start <= self._acknowledged_start
+            and not roll_call
+        ):
             return None
         self._acknowledged, self._acknowledged_start = self._counted_end, log_start
-        return Acknowledgement(self.leader_epoch, self.session, log_end, durable_end, log_start)
+        return Acknowledgement(
+            self.leader_epoch, self.session, log_end, durable_end, log_start, False, roll_call
+        )
 
     def _truncate_to(self, offset: int) -> FollowerEffects:
         if self._loses_committed(offset):

@@ -74,6 +74,11 @@ class Follower:
     # Why the follower could not write, from its latest statement. Valid until `end` passes `stuck_at`.
     write_error: str = ""
     stuck_at: int = 0
+    # The latest roll call that it was sent in this session, and the latest that it has answered (rule 49).
+    told_roll_call: int = 0
+    answered_roll_call: int = 0
+    # Since when it owes an answer and has given none; None if it owes none.
+    silent_since_ms: int | None = None
 
     def close(self) -> None:
         """End the session. Its later messages are ignored."""
@@ -115,6 +120,8 @@ class Followers:
         self._ends = ends
         self._by_id: dict[int, Follower] = {}
         self.all = self._by_id.values()
+        self.roll_call = 0
+        """The number of the latest roll call."""
 
     def set_replicas(self, replicas: AbstractSet[int]) -> None:
         """Keep an entry for exactly these replicas."""
@@ -137,6 +144,14 @@ class Followers:
         self._ends.settled_below = max(self._ends.settled_below, settled_below)
         for follower in self.all:
             follower.whole_from = max(follower.whole_from, settled_below)
+
+    def call_roll(self, now_ms: int) -> int:
+        """Ask all followers whether they still follow (rule 49). Return the number that they answer with."""
+        self.roll_call += 1
+        for follower in self.all:
+            if follower.silent_since_ms is None:
+                follower.silent_since_ms = now_ms
+        return self.roll_call
 
     # --- sessions -------------------------------------------------------------------------------------
 
@@ -198,11 +213,12 @@ class Followers:
         follower.is_leaving = False
         follower.end, follower.log_start = end, statement.log_start
         follower.next_offset = statement.fetch_offset
+        follower.told_roll_call = follower.answered_roll_call
         follower.told_high_watermark, follower.told_log_start = ends.high_watermark, ends.log_start
         if statement.last_epoch is None:
             follower.whole_from = 0  # everything that the follower will hold comes from this log
 
-    def acknowledged(self, sender: Member, acknowledgement: Acknowledgement) -> None:
+    def acknowledged(self, sender: Member, acknowledgement: Acknowledgement, now_ms: int) -> None:
         """Record the progress that a follower has acknowledged."""
         follower = self._follower_of_session(sender, acknowledgement.leader_epoch, acknowledgement.session)
         if follower is None:
@@ -214,6 +230,9 @@ class Followers:
         end = acknowledgement.durable_end if self._waits_for_sync else acknowledgement.log_end
         follower.end = max(follower.end, end)
         follower.log_start = max(follower.log_start, acknowledgement.log_start)
+        if follower.answered_roll_call < acknowledgement.roll_call <= follower.told_roll_call:
+            follower.answered_roll_call = acknowledgement.roll_call
+            follower.silent_since_ms = None if acknowledgement.roll_call == self.roll_call else now_ms
         if acknowledgement.leaves:
             follower.close()
             follower.is_leaving = True
@@ -280,6 +299,7 @@ class Followers:
             ends.high_watermark,
             ends.log_start,
             ends.settled_below,
+            self.roll_call if follower.told_roll_call < self.roll_call else 0,
         )
 
     def pushed(self, broker_id: int, push: Push, next_offset: int) -> None:
@@ -290,6 +310,7 @@ class Followers:
         assert follower.next_offset == push.from_offset <= next_offset <= self._ends.log_end, "in order"
         follower.next_offset = next_offset
         follower.told_high_watermark, follower.told_log_start = push.high_watermark, push.log_start
+        follower.told_roll_call = push.roll_call or follower.told_roll_call
         follower.is_owed = False
 
     def _needs_push(self, follower: Follower) -> bool:
@@ -297,6 +318,7 @@ class Followers:
         return follower.has_session and (
             follower.next_offset < ends.log_end
             or follower.told_log_start < ends.log_start
+            or follower.told_roll_call < self.roll_call
             or (follower.is_owed and follower.told_high_watermark < ends.high_watermark)
         )
 

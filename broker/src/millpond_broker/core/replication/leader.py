@@ -74,7 +74,7 @@ class LeaderEffects(Generic[W]):
     written: list[W]
     """Batches with acks=leader to acknowledge, for which the lease must still be valid (rule 39)."""
     committed: list[W]
-    """Batches with acks=all to acknowledge, and callers that waited for a log start."""
+    """Batches with acks=all to acknowledge, and callers that waited for a log start or a roll call."""
     too_few: list[W]
     """Batches with acks=all that fail with `Leader.too_few`, because the ISR has become too small (rule
     8)."""
@@ -116,6 +116,7 @@ class Leader(Generic[W]):
         self._append_times = AppendTimes(term.replica_lag_ms_max, now_ms)
         self._for_own_end: Waiters[W] = Waiters()
         self._for_high_watermark: Waiters[W] = Waiters()
+        self._for_roll_call: Waiters[W] = Waiters()
         # Log starts that all in-sync replicas must reach, by waiting caller; as many as trim the log
         # concurrently.
         self._for_log_start: dict[W, int] = {}
@@ -163,7 +164,8 @@ class Leader(Generic[W]):
         for (
             follower
         ) in self._followers.all:  # not `any`, which costs twice as much, for each partition and tick
-            if follower.is_joining or (follower.end < log_end and follower.broker_id in isr):
+            is_behind = follower.end < log_end or follower.silent_since_ms is not None
+            if follower.is_joining or (is_behind and follower.broker_id in isr):
                 return False
         return True
 
@@ -206,6 +208,18 @@ class Leader(Generic[W]):
         waiters.add(next_offset, token)
         return False
 
+    def call_roll(self, token: W, now_ms: int) -> LeaderEffects[W]:
+        """Have the maximal ISR confirm that it still follows in this epoch (rule 49). This or a later event
+        returns the token, as for a batch with acks=all.
+        """
+        self._for_roll_call.add(self._followers.call_roll(now_ms), token)
+        return self._step(now_ms)
+
+    def _answered_roll_call(self) -> int:
+        maximal, followers = self.in_sync.maximal, self._followers
+        answered = [each.answered_roll_call for each in followers.all if each.broker_id in maximal]
+        return min(answered, default=followers.roll_call)
+
     def wait_for_log_start(self, log_start: int, token: W) -> bool:
         """Return whether the logs of all in-sync replicas start at `log_start` or later, so that no future
         leader restores deleted records (rule 7). If not, a later event returns the token in `committed`, or
@@ -246,7 +260,12 @@ class Leader(Generic[W]):
     def retire(self) -> list[W]:
         """End the leadership. Return all waiting tokens, whose outcome is unknown (rule 8)."""
         trimming, self._for_log_start = list(self._for_log_start), {}
-        return self._for_own_end.clear() + self._for_high_watermark.clear() + trimming
+        return (
+            self._for_own_end.clear()
+            + self._for_high_watermark.clear()
+            + self._for_roll_call.clear()
+            + trimming
+        )
 
     # --- log, metadata and time -----------------------------------------------------------------------
 
@@ -293,7 +312,10 @@ class Leader(Generic[W]):
         return self._step(now_ms, self.in_sync.tick(now_ms), is_tick=True)
 
     def _is_lagging(self, follower: Follower, now_ms: int) -> bool:
-        """Whether a follower lags too far behind (rule 9)."""
+        """Whether a follower lags too far behind (rule 9), or does not answer a roll call (rule 49)."""
+        silent_since_ms = follower.silent_since_ms
+        if silent_since_ms is not None and now_ms - silent_since_ms > self.term.replica_lag_ms_max:
+            return True
         if follower.end >= self._ends.log_end:
             return False  # a follower of an idle partition cannot lag
         return now_ms - self._append_times.at_ms(follower.end) > self.term.replica_lag_ms_max
@@ -319,7 +341,7 @@ class Leader(Generic[W]):
 
     def acknowledged(self, sender: Member, acknowledgement: Acknowledgement, now_ms: int) -> LeaderEffects[W]:
         """Handle the acknowledgement of a follower. Those of other sessions are ignored (rule 37)."""
-        self._followers.acknowledged(sender, acknowledgement)
+        self._followers.acknowledged(sender, acknowledgement, now_ms)
         return self._step(now_ms)
 
     def lost(self, sender: Member, session: int, now_ms: int) -> LeaderEffects[W]:
@@ -377,6 +399,8 @@ class Leader(Generic[W]):
         committed = self._for_high_watermark.reached(ends.high_watermark) if has_moved else []
         if self._for_log_start:
             committed += self._pop_log_start_waiters()
+        if self._for_roll_call.heap and has_enough:
+            committed += self._for_roll_call.reached(self._answered_roll_call())
         return LeaderEffects(
             has_moved,
             self._for_own_end.reached(ends.own_end) if self._for_own_end.heap else [],
@@ -442,4 +466,4 @@ class Leader(Generic[W]):
     def _pop_waiters_if_isr_too_small(self) -> list[W]:
         if len(self.in_sync.maximal) >= self.in_sync.committed.min_insync:
             return []
-        return self._for_high_watermark.clear()
+        return self._for_high_watermark.clear() + self._for_roll_call.clear()

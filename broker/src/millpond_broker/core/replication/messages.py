@@ -130,6 +130,8 @@ class Push:
     log_start: int
     settled_below: int = 0
     """Every replica has everything below this offset, so that compaction may remove tombstones (rule 43)."""
+    roll_call: int = 0
+    """Unless 0, the follower acknowledges with this number at once (rule 49)."""
 
 
 class Batches(NamedTuple):
@@ -156,3 +158,5 @@ class Acknowledgement:
     """The log start that was adopted from the leader durably (rule 7)."""
     leaves: bool = False
     """The disk of the follower hangs: it asks to leave the ISR, and the session ends (rule 40)."""
+    roll_call: int = 0
+    """The roll call that this answers, or 0 (rule 49)."""

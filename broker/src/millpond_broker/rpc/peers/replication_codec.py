@@ -95,13 +95,14 @@ def _encode_acknowledged(m: Acknowledged) -> pb.ReplicaAcknowledgement:
         durable_end=a.durable_end,
         log_start=a.log_start,
         leaves=a.leaves,
+        roll_call=a.roll_call,
     )
 
 
 def _decode_acknowledged(m: pb.ReplicaAcknowledgement) -> Acknowledged:
     s = m.session
     acknowledgement = Acknowledgement(
-        s.leader_epoch, s.session, m.log_end, m.durable_end, m.log_start, m.leaves
+        s.leader_epoch, s.session, m.log_end, m.durable_end, m.log_start, m.leaves, m.roll_call
     )
     return Acknowledged(_checked_topic_id(s.topic_id), s.partition, acknowledgement)
 
@@ -118,12 +119,15 @@ def _encode_pushed(m: Pushed) -> pb.ReplicaPush:
         high_watermark=p.high_watermark,
         log_start=p.log_start,
         settled_below=p.settled_below,
+        roll_call=p.roll_call,
     )
 
 
 def _decode_pushed(m: pb.ReplicaPush, data: bytes = b"") -> Pushed:
     s = m.session
-    push = Push(s.leader_epoch, s.session, m.from_offset, m.high_watermark, m.log_start, m.settled_below)
+    push = Push(
+        s.leader_epoch, s.session, m.from_offset, m.high_watermark, m.log_start, m.settled_below, m.roll_call
+    )
     return Pushed(_checked_topic_id(s.topic_id), s.partition, push, data)
 
 
