@@ -89,6 +89,9 @@ PAGES: Final = (
             Part("wire.record.Headers", "headers", shows=("multi_items",)),
             Part("wire.record.TopicPartition"),
             Part("table.Table", "table", made="client.table"),
+            Part("lazy_table.LazyTable", "table"),
+            Part("_core.keys.entries.Entry"),
+            Part("_core.keys.entries.Write"),
         ),
     ),
     Page(

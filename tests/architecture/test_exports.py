@@ -14,6 +14,7 @@ from millpond.producer import ProducerOptions
 from tests.architecture.rules import EARLIER_NAMES
 
 PUBLIC = [
+    "ABSENT",
     "Ack",
     "ArrowRecords",
     "Backoff",
@@ -22,8 +23,10 @@ PUBLIC = [
     "Consumer",
     "Delivery",
     "Duration",
+    "Entry",
     "Headers",
     "Json",
+    "LazyTable",
     "Message",
     "Producer",
     "Record",
@@ -35,13 +38,16 @@ PUBLIC = [
     "Table",
     "TopicPartition",
     "Transaction",
+    "VersionConflict",
     "Worker",
+    "Write",
     "__version__",
     "connect",
 ]
 
 EMBEDDED = [
     "GroupStats",
+    "LazyTable",
     "PartitionStats",
     "Producer",
     "Queue",
@@ -100,6 +106,7 @@ ERRORS = [
     "RequestFailed",
     "StorageFailed",
     "StorageFull",
+    "TooManyKeys",
     "TopicExists",
     "TransactionAborted",
     "Unauthenticated",
@@ -108,6 +115,7 @@ ERRORS = [
     "UnknownPartition",
     "UnknownTopic",
     "UnsupportedFormat",
+    "VersionConflict",
     "UnknownSchema",
     "InvalidSchema",
     "IncompatibleSchema",

@@ -69,7 +69,10 @@ async def with_asyncio(client: millpond.Client) -> None:
     table = client.table("t", key_deserializer=bytes.decode, value_serializer=Price, value_deserializer=Price)
     assert_type(list(table.items()), list[tuple[str, Price]])
     await table.set("tea", 250)  # type: ignore[arg-type]  # a mistake
-    client.table("t", on_chnage=print)  # type: ignore[call-arg]  # a mistake
+    client.table("t", on_chnage=print)  # type: ignore[call-overload]  # a mistake
+    lazy = client.table("t", lazy=True, value_serializer=Price, value_deserializer=Price)
+    assert_type(await lazy.get(b"tea"), millpond.Entry[Price] | None)
+    await lazy.set(b"tea", 250)  # type: ignore[arg-type]  # a mistake
 
 
 def without_asyncio(client: sync.Client) -> None:

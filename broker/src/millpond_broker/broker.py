@@ -33,6 +33,7 @@ from millpond_broker.core.metadata.commands import FEATURE_LEVEL, Command, Regis
 from millpond_broker.features import Features
 from millpond_broker.groups.coordinator import Groups
 from millpond_broker.groups.member_stream import MemberStream
+from millpond_broker.keys.stream import KeySession
 from millpond_broker.metadata.feed import Feed
 from millpond_broker.metadata.log import MetadataLog
 from millpond_broker.metadata.observer_feed import Subscriptions
@@ -439,6 +440,12 @@ class Broker:
     def member_stream(self) -> AbstractAsyncContextManager[MemberStream]:
         """Open a new stream for a member of a consumer group. Raises BrokerNotReady."""
         return self.stream(lambda: self.groups().stream())
+
+    def key_stream(self) -> AbstractAsyncContextManager[KeySession]:
+        """Open a new stream for reads and writes of keys. Raises BrokerNotReady."""
+        return self.stream(
+            lambda: KeySession(self._require_running(self._features).keys, self.record_checks())
+        )
 
     def work_stream(self) -> AbstractAsyncContextManager[WorkSession]:
         """Open a new stream for a worker. Raises BrokerNotReady."""

@@ -1,4 +1,4 @@
-"""Builds the features that keep their state in internal topics, side by side, and runs them."""
+"""Builds the features that stand on the partitions of a broker, side by side, and runs them."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator
 
 from millpond_broker.coordinators.outbox import Outbox
 from millpond_broker.groups.coordinator import Groups
+from millpond_broker.keys.service import Keys
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.metrics import BrokerMetrics, Gauge
 from millpond_broker.options import BrokerOptions
@@ -18,19 +19,19 @@ from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.schedules.coordinator import Schedules
 from millpond_broker.schemas.record_checks import RecordChecks
 from millpond_broker.schemas.registry import SchemaRegistry
-from millpond_broker.system import Clock
+from millpond_broker.system import ClusterClock, chore
 from millpond_broker.transactions.coordinator import Transactions
 
 
 class Features:
-    """The consumer groups, scheduled messages, schemas, transactions and work queues of one broker."""
+    """The consumer groups, keys, scheduled messages, schemas, transactions and work queues of one broker."""
 
     def __init__(
         self,
         metadata: Metadata,
         partitions: ReplicaManager,
         streams: PeerStreams | None,
-        clock: Clock,
+        clock: ClusterClock,
         *,
         options: BrokerOptions,
         metrics: BrokerMetrics,
@@ -39,6 +40,8 @@ class Features:
     ) -> None:
         """`streams` is None if there are no other brokers."""
         broker_id = options.broker_id
+        self._clock = clock
+        self.keys = Keys(partitions, clock)
         self._others = others = OtherBrokers(streams, metadata.address_of)
         self._outbox = outbox = Outbox(metadata, partitions, others, broker_id=broker_id)
         self.groups = Groups(
@@ -89,6 +92,7 @@ class Features:
                 tasks.create_task(self.schemas.run(), name="schemas")
                 tasks.create_task(self.transactions.run(), name="transactions")
                 tasks.create_task(self.queues.run(), name="queues")
+                tasks.create_task(chore(self._clock, self.keys.run), name="keys")
         finally:
             await self.record_checks.close()
             await self._others.close()
@@ -106,6 +110,7 @@ class Features:
     def gauges(self) -> Iterator[Gauge]:
         """Yield the metrics that are computed when they are scraped."""
         yield from self.groups.lag.gauges()
+        yield from self.keys.gauges()
         yield from self.queues.gauges()
         yield from self.schedules.gauges()
         yield from self.transactions.open.gauges()

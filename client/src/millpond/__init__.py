@@ -15,21 +15,26 @@ if TYPE_CHECKING:
     from millpond._core.consumer.arrow import ArrowRecords
     from millpond._core.consumer.record_batch import RecordBatch
     from millpond._core.durations import Duration
+    from millpond._core.keys.entries import Entry, Write
     from millpond._core.serdes import Serde, SerdeContext
     from millpond._core.typed_json import Json
     from millpond.admin.queues import Backoff
     from millpond.changes import Changes
     from millpond.client import Client, connect
     from millpond.consumer import Consumer
+    from millpond.lazy_table import LazyTable
     from millpond.producer import Ack, Delivery, Producer, SendResult
     from millpond.schedules import Scheduled
     from millpond.table import Table
     from millpond.transaction import Transaction
+    from millpond.wire.errors import VersionConflict
+    from millpond.wire.keys import ABSENT
     from millpond.worker import Message, Worker
 
 __version__ = "0.1.0.dev0"
 
 __all__ = [
+    "ABSENT",
     "Ack",
     "ArrowRecords",
     "Backoff",
@@ -38,8 +43,10 @@ __all__ = [
     "Consumer",
     "Delivery",
     "Duration",
+    "Entry",
     "Headers",
     "Json",
+    "LazyTable",
     "Message",
     "Producer",
     "Record",
@@ -51,12 +58,15 @@ __all__ = [
     "Table",
     "TopicPartition",
     "Transaction",
+    "VersionConflict",
     "Worker",
+    "Write",
     "__version__",
     "connect",
 ]
 
 _AT_FIRST_USE = {
+    "ABSENT": "millpond.wire.keys",
     "Ack": "millpond.producer",
     "ArrowRecords": "millpond._core.consumer.arrow",
     "Backoff": "millpond.admin.queues",
@@ -66,6 +76,8 @@ _AT_FIRST_USE = {
     "Delivery": "millpond.producer",
     "Duration": "millpond._core.durations",
     "Json": "millpond._core.typed_json",
+    "Entry": "millpond._core.keys.entries",
+    "LazyTable": "millpond.lazy_table",
     "Message": "millpond.worker",
     "Producer": "millpond.producer",
     "RecordBatch": "millpond._core.consumer.record_batch",
@@ -75,7 +87,9 @@ _AT_FIRST_USE = {
     "SerdeContext": "millpond._core.serdes",
     "Table": "millpond.table",
     "Transaction": "millpond.transaction",
+    "VersionConflict": "millpond.wire.errors",
     "Worker": "millpond.worker",
+    "Write": "millpond._core.keys.entries",
     "connect": "millpond.client",
 }
 """Names that need grpc and protobuf, and the modules they come from."""

@@ -5,21 +5,24 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, Unpack, overload
 
 from millpond._core.counters import received
 from millpond._core.durations import Duration, in_seconds
+from millpond._core.keys.entries import check_lazy_options
 from millpond._core.serdes import Deserializer, Key, MaybeNone, Serializer, Value
 from millpond._core.timestamps import check_number
 from millpond._transport import at_exit
 from millpond._transport.authorization import Authorization, authorization_of
 from millpond._transport.connection import Connection
 from millpond._transport.default_address import default_bootstrap
+from millpond._transport.keys import KeyStreams
 from millpond._transport.leaving import Delivering
 from millpond._transport.signatures import shows_options_of
 from millpond._transport.tls import ClientTls, FilePath, TlsFiles, switch, tls_files
 from millpond.consumer import Consumer, ConsumerOptions
 from millpond.group_consumer import GROUP_OPTIONS, NEED_GROUP, BoundConsumer, GroupConsumer
+from millpond.lazy_table import LazyTable
 from millpond.producer import Producer, ProducerOptions
 from millpond.receipts import Receipts
 from millpond.stats import ClientStats, Reporter, stats_of
@@ -76,6 +79,7 @@ class Client(Delivering):
         self._connection = await Connection.open(
             bootstrap, self._client_id, self._timeout, tls, self._authorization, is_direct=self._is_direct
         )
+        self._keys = KeyStreams(self._connection)
         if self._on_stats is not None:
             Reporter(self._connection, self._on_stats, self._stats_interval).start()
         if self._tracing is not None:
@@ -199,20 +203,57 @@ class Client(Delivering):
             **options,
         )
 
+    @overload
     def table(
         self,
         topic: str,
         *,
+        lazy: Literal[False] = False,
         key_serializer: Serializer[Key] | None = None,
         value_serializer: Serializer[Value] | None = None,
         key_deserializer: Deserializer[Key] | None = None,
         value_deserializer: Deserializer[Value] | None = None,
         on_change: Callable[[Key, Value | None], Awaitable[None] | None] | None = None,
-    ) -> Table[Key, Value]:
+    ) -> Table[Key, Value]: ...
+
+    @overload
+    def table(
+        self,
+        topic: str,
+        *,
+        lazy: Literal[True],
+        key_serializer: Serializer[Key] | None = None,
+        value_serializer: Serializer[Value] | None = None,
+        value_deserializer: Deserializer[Value] | None = None,
+    ) -> LazyTable[Key, Value]: ...
+
+    def table(
+        self,
+        topic: str,
+        *,
+        lazy: bool = False,
+        key_serializer: Serializer[Key] | None = None,
+        value_serializer: Serializer[Value] | None = None,
+        key_deserializer: Deserializer[Key] | None = None,
+        value_deserializer: Deserializer[Value] | None = None,
+        on_change: Callable[[Key, Value | None], Awaitable[None] | None] | None = None,
+    ) -> Table[Key, Value] | LazyTable[Key, Value]:
         """Return a dictionary with the latest value of each key of a compacted topic. Await it or enter it
         with `async with` to read the topic; then it follows all changes. Options: see `Table`.
+
+        With `lazy=True`, return a `LazyTable`, which loads nothing and asks the brokers for each key.
         """
         self.connection.check()
+        if lazy:
+            check_lazy_options(key_deserializer=key_deserializer, on_change=on_change)
+            return LazyTable(
+                self.connection,
+                self._keys,
+                topic,
+                key_serializer=key_serializer,
+                value_serializer=value_serializer,
+                value_deserializer=value_deserializer,
+            )
         return Table(
             self.connection,
             topic,

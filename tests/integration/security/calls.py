@@ -25,6 +25,7 @@ from millpond.v1 import (
     errors_pb2,
     fetch_pb2,
     groups_pb2,
+    keys_pb2,
     metadata_pb2,
     offsets_pb2,
     produce_pb2,
@@ -66,6 +67,7 @@ MODULES: Final = (
     backup_pb2,
     fetch_pb2,
     groups_pb2,
+    keys_pb2,
     metadata_pb2,
     offsets_pb2,
     produce_pb2,
@@ -114,6 +116,9 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     "ProducerService/InitProducer": lambda _: produce_pb2.InitProducerRequest(),
     "FetchService/Fetch": lambda made: fetch_pb2.FetchRequest(
         credit_bytes=1 << 20, start=[fetch_pb2.FetchStart(handle=1, topic_id=made.topic_id)]
+    ),
+    "KeyService/Use": lambda made: keys_pb2.KeyRequest(
+        reads=[keys_pb2.KeyReads(topic_id=made.topic_id, reads=[keys_pb2.KeyRead(key=b"k")])]
     ),
     "MetadataService/Describe": lambda _: metadata_pb2.DescribeRequest(),
     "MetadataService/Watch": lambda _: metadata_pb2.WatchRequest(),

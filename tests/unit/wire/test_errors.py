@@ -86,7 +86,7 @@ def test_the_numbers_that_are_on_the_wire_never_change() -> None:
         "BROKER_NOT_READY INVALID_REQUEST INTERNAL INVALID_UPDATE_VERSION INELIGIBLE_REPLICA NOT_CONTROLLER "
         "UNKNOWN_GROUP GROUP_NOT_EMPTY COORDINATOR_LOADING LEASE_LOST REQUEST_FAILED QUEUE_FULL "
         "UNAUTHENTICATED FORBIDDEN QUOTA_EXCEEDED UNKNOWN_SCHEMA INVALID_SCHEMA INCOMPATIBLE_SCHEMA "
-        "SCHEMA_PROTECTED TRANSACTION_ABORTED"
+        "SCHEMA_PROTECTED TRANSACTION_ABORTED VERSION_CONFLICT TOO_MANY_KEYS"
     ).split()
     assert [code.value for code in ErrorCode][: len(pinned)] == pinned, "rows are only added"
 
@@ -186,6 +186,8 @@ def test_an_error_of_a_send_says_whether_the_record_may_be_in_the_log() -> None:
         "NotLeader",
         "ProducerFenced",
         "QueueFull",
+        "TooManyKeys",
+        "VersionConflict",
         "QuotaExceeded",
         "RecordTooLarge",
         "StorageFull",

@@ -261,6 +261,8 @@ _LOOKED_UP: Final = {
     "schema_subjects": "Subjects of the schema registry, if this broker has it",
     "schema_versions": "Versions of all subjects, deleted ones included",
     "schema_bytes": "Size of all schemas in bytes",
+    "indexed_keys": "Keys in the indexes of the partitions that this broker leads",
+    "key_waits": "Reads that wait for a change of a key; one with a long key counts several times",
     "schema_checked_total": "Records that were compared with the schemas of their topic",
     "schema_refused_total": "Of these, records that did not match",
 }

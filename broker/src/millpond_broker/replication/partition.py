@@ -35,6 +35,8 @@ from millpond.wire.header import Attributes
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.cluster.clocks import SKEW_MS_MAX
 from millpond_broker.core.cluster.internal_topics import is_internal
+from millpond_broker.core.keys.admission import BATCH_RECORDS_MAX, KeyRules
+from millpond_broker.core.keys.index import STEP_RECORDS, KeyIndex
 from millpond_broker.core.replication.isr import AlterOutcome, Committed, Member, WantedIsr
 from millpond_broker.core.replication.leader import Acks, Leader, LeaderEffects, LeaderTerm
 from millpond_broker.core.replication.messages import (
@@ -55,6 +57,7 @@ from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.replication.latest_batches import LatestBatches
 from millpond_broker.storage.inventory import LostRange
+from millpond_broker.storage.keys import is_current
 from millpond_broker.storage.log import Log, LogOptions
 from millpond_broker.storage.missing import Missing
 from millpond_broker.storage.scan import StoredBatch
@@ -138,6 +141,8 @@ class PartitionOptions:
     is_restoring: bool = False
     """Only a backup may be written to it, and nobody reads it."""
     has_transactions: bool = True
+    keys: KeyRules | None = None
+    """None unless the topic has a key index."""
 
 
 class PartitionHost(Protocol):
@@ -167,6 +172,9 @@ class PartitionHost(Protocol):
 
     def announce_high_watermark(self, partition: Partition) -> None:
         """The high watermark has moved. Call `owe` soon, unless the followers learn of it before."""
+
+    def on_key_index(self, partition: Partition) -> None:
+        """The partition has a new key index, which is empty and has to be built."""
 
 
 class State(enum.Enum):
@@ -207,6 +215,8 @@ class Partition:
         # Set only in the states LEADING and FOLLOWING, respectively.
         self.leader: Leader[AckReceiver] | None = None
         self.following: Following | None = None
+        # Set only while it leads a topic with a key index.
+        self.keys: KeyIndex | None = None
         # The latest epoch in which this replica led. A log that was truncated can lead only in a later one
         # (rule 12).
         self.last_epoch = -1
@@ -267,9 +277,12 @@ class Partition:
 
     @property
     def settled_end(self) -> int:
-        """All replicas have everything below this offset, as far as this one knows (rule 43)."""
+        """All replicas have everything below this offset, as far as this one knows (rule 43). A key index
+        counts as a replica (rule K1).
+        """
         if self.leader is not None:
-            return self.leader.replicated_end
+            end = self.leader.replicated_end
+            return end if self.keys is None else min(end, self.keys.end)
         return 0 if self.following is None else self.following.settled_below
 
     # --- role -----------------------------------------------------------------------------------------
@@ -282,6 +295,15 @@ class Partition:
         if self.log is not None:
             self.log.options = log_options
             self.log.call(self.name)
+        self._follow_key_setting()
+
+    def _follow_key_setting(self) -> None:
+        if self.options.keys is None and self.keys is not None:
+            self.keys = None
+            self._wake_watchers()
+        elif self.options.keys is not None and self.keys is None and self.leader and self.log:
+            self.keys = KeyIndex(self.log.log_start)
+            self._host.on_key_index(self)
 
     def opened(self, log: Log) -> None:
         """Adopt a log that was just opened, truncated or reopened, and update the known high watermark."""
@@ -304,6 +326,7 @@ class Partition:
             first_offset=log.first_offset,
             settled_below=0 if log.options.compaction is None else log.compacted.settled_below,
         )
+        self._follow_key_setting()
 
     def follow(self, following: Following, error: NotLeader) -> None:
         """Follow a leader. Requests that only a leader can serve are refused with `error`."""
@@ -348,6 +371,7 @@ class Partition:
     def _step_down(self, error: MillpondError) -> None:
         leader, self.leader = self.leader, None
         following, self.following = self.following, None
+        self.keys = None
         self._latest.clear()
         if following is not None:
             self.known_high_watermark = following.high_watermark
@@ -403,6 +427,8 @@ class Partition:
                 batch = self._apply_batch_settings(batch)
                 if self.options.batches.has_append_time:
                     append_time = batch.header.base_timestamp
+            if self.keys is not None and self.options.keys is not None:
+                self.options.keys.check(batch, self.keys, self.name)
             base_offset = self._append(log, leader, batch)
         else:
             base_offset = seen.base_offset
@@ -416,6 +442,16 @@ class Partition:
             raise lapsed
         return Appended(
             base_offset, header.record_count, seen is not None, settled, now_ms, log.log_start, append_time
+        )
+
+    def append_keys(self, batch: Batch) -> int:
+        """Append a batch that this leader has decided on (rules K3 to K5), and return its offset. Raises as
+        `produce`.
+        """
+        log, leader = self.leading()
+        leader.check_in_sync(has_lease=self._host.has_lease())
+        return self._append(
+            log, leader, self._apply_batch_settings(batch) if batch.header.record_count else batch
         )
 
     def _apply_batch_settings(self, batch: Batch) -> Batch:
@@ -439,6 +475,7 @@ class Partition:
 
     def _append(self, log: Log, leader: Leader[AckReceiver], batch: Batch) -> int:
         began = self._clock.monotonic()
+        index = self.keys if self.keys is not None and is_current(self.keys, log) else None
         try:
             appended = log.append((batch,), leader.term.leader_epoch)
         except (StorageFull, StorageFailed) as error:
@@ -451,6 +488,10 @@ class Partition:
         except CorruptBatch as error:
             raise self._handle_read_error(error) from None
         self._latest.add(*appended, log.last_append)
+        if index is not None:
+            placed = Batch(batch.header._replace(base_offset=appended.base_offset), batch.data)
+            index.feed([placed], log.producers.transactions)
+            index.work(BATCH_RECORDS_MAX // STEP_RECORDS + 2)  # only a large commit leaves work for later
         metrics = self._metrics
         metrics.append_seconds.observe(self._clock.monotonic() - began)
         metrics.appended(self.name.topic, batch.header.record_count, batch.header.size_bytes)
@@ -711,9 +752,11 @@ class Partition:
         """Delete the records before the offset, which is at most the high watermark, but none behind the last
         stable offset. Return the new log start. Records before it that were lost are no longer reported.
 
-        Raises OffsetOutOfRange, StorageFailed, StorageFull.
+        Raises OffsetOutOfRange, StorageFailed, StorageFull, and InvalidRequest with a key index (rule K6).
         """
         log, leader = self.leading()
+        if self.keys is not None and before_offset > log.log_start:
+            raise InvalidRequest(reason=f"topic {self.name.topic!r} has a key index; delete keys instead")
         if before_offset > leader.high_watermark:
             raise OffsetOutOfRange(
                 topic=self.name.topic,

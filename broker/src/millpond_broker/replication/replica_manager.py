@@ -26,6 +26,7 @@ from millpond.wire.errors import (
 )
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.cluster.internal_topics import shown_name
+from millpond_broker.core.keys.admission import KeyRules
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage, PartitionImage, TopicImage
 from millpond_broker.core.metadata.commands import (
     ID_BYTES,
@@ -122,6 +123,8 @@ class ReplicaManager:
         self.syncer = Syncer(group_commit, syncs, clock, metrics, self._log_failed)
         self.has_lease = has_lease
         self.request_sync = self.syncer.request
+        self.on_key_index: Callable[..., None] = lambda _partition: None
+        """See `PartitionHost`. Whoever builds the indexes sets it."""
         self.troubles = troubles or Troubles()
         self._options = options
         self._files = files
@@ -402,7 +405,8 @@ class ReplicaManager:
             return
         if partition is None:
             partition = self._new_partition(key, shown_name(topic), topic.config)
-        partition.configure(shown_name(topic), self._options_for(topic.config), log_options_of(topic.config))
+        options = self._options_for(topic.config, KeyRules.of(topic.config, len(topic.partitions)))
+        partition.configure(shown_name(topic), options, log_options_of(topic.config))
         partition.floor = max(partition.floor, dict(state.floors).get(me, 0))
         if self._work.is_due(partition):
             if not self._follows_same_epoch(partition, state):
@@ -556,7 +560,7 @@ class ReplicaManager:
         )
         return partition
 
-    def _options_for(self, config: TopicConfig) -> PartitionOptions:
+    def _options_for(self, config: TopicConfig, keys: KeyRules | None = None) -> PartitionOptions:
         return PartitionOptions(
             limits=self._options.limits,
             record_bytes_max=config.record_bytes_max,
@@ -566,6 +570,7 @@ class ReplicaManager:
             catch_up_rate=config.catch_up_rate,
             is_restoring=config.restoring > 0,
             has_transactions=self._image.feature_level >= TRANSACTIONS_LEVEL,
+            keys=keys,
         )
 
     def _drop_partition(self, partition: Partition) -> None:

@@ -109,14 +109,14 @@ class Gate:
                 request=", ".join(_loggable_fields(request))[:TEXT_CHARACTERS_MAX],
             )
 
-    def admit_topic(self, topic_id: bytes) -> None:
-        """Raise Forbidden unless the caller has the right that the method needs for each topic
-        (`MethodRights.each`).
+    def admit_topic(self, topic_id: bytes, operation: Operation | None = None) -> None:
+        """Raise Forbidden unless the caller has this right for a topic, by default the one that the method
+        needs for each (`MethodRights.each`).
         """
-        assert self._row.each is not None, "the row says so"
-        caller = self.caller
-        caller.check_topic(self._row.each, topic_id, self._broker.metadata, self._context.method)
-        if caller.meter is not None and self._row.each is Operation.WRITE:
+        caller, operation = self.caller, operation or self._row.each
+        assert operation is not None, "the row says so"
+        caller.check_topic(operation, topic_id, self._broker.metadata, self._context.method)
+        if caller.meter is not None and operation is Operation.WRITE:
             caller.meter.check_stored_bytes(self._broker.metadata())
 
     def may_dead_letter(self, topic_id: bytes, is_needed: bool) -> bool:

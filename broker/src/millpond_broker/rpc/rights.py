@@ -68,6 +68,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "ProduceService/Produce": MethodRights(each=_WRITE),
         "ProducerService/InitProducer": MethodRights(),
         "FetchService/Fetch": MethodRights(each=_READ),
+        "KeyService/Use": MethodRights(each=_READ, note="to write: write to it; with a condition: both"),
         "MetadataService/Describe": MethodRights(note=_FILTERED_NOTE),
         "MetadataService/Watch": MethodRights(note=_FILTERED_NOTE),
         "OffsetService/ListOffsets": MethodRights(each=_DESCRIBE),

@@ -15,6 +15,7 @@ from millpond.v1 import (
     backup_pb2,
     fetch_pb2,
     groups_pb2,
+    keys_pb2,
     metadata_pb2,
     offsets_pb2,
     produce_pb2,
@@ -37,6 +38,7 @@ from millpond_broker.rpc.fetch import FetchService
 from millpond_broker.rpc.groups import GroupService
 from millpond_broker.rpc.health import SERVICE as HEALTH
 from millpond_broker.rpc.health import Health
+from millpond_broker.rpc.keys import KeyService
 from millpond_broker.rpc.metadata import MetadataService
 from millpond_broker.rpc.offsets import OffsetService
 from millpond_broker.rpc.produce import ProducerService, ProduceService
@@ -124,6 +126,7 @@ def services(
         "AccessService": (access_pb2, AccessService(broker).handlers()),
         "BackupService": (backup_pb2, BackupService(broker).handlers()),
         "GroupService": (groups_pb2, GroupService(broker).handlers()),
+        "KeyService": (keys_pb2, KeyService(broker, direct).handlers()),
         "QueueService": (queues_pb2, QueueService(broker, direct).handlers()),
         "RightsService": (rights_pb2, RightsService(broker).handlers()),
         "ScheduleService": (schedules_pb2, ScheduleService(broker).handlers()),

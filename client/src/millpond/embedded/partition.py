@@ -57,9 +57,10 @@ class Partition:
         40).
         """
         with self.lock:
-            self._ensure_writable()
+            self.ensure_writable()
 
-    def _ensure_writable(self) -> None:
+    def ensure_writable(self) -> None:
+        """As `check_takes_appends`, for a caller that holds the lock."""
         if self.log.failure is not None and self.waits_for_sync:
             try:
                 self.log.reopen()
@@ -72,16 +73,20 @@ class Partition:
     def append(self, batches: Sequence[Batch]) -> PendingAppend:
         """Append batches. The caller must wait for the ticket. Raises the errors of `Log.append`."""
         with self.lock:
-            self._ensure_writable()
-            appended = self.log.append(batches, LEADER_EPOCH)
-            return PendingAppend(self, self.log.generation, *appended)
+            return self.append_locked(batches)
+
+    def append_locked(self, batches: Sequence[Batch]) -> PendingAppend:
+        """As `append`, for a caller that holds the lock."""
+        self.ensure_writable()
+        appended = self.log.append(batches, LEADER_EPOCH)
+        return PendingAppend(self, self.log.generation, *appended)
 
     def append_once(self, batch: Batch) -> PendingAppend | None:
         """Append a batch with a sequence number; return None if the log has it already. The caller must wait
         for the ticket. Raises the errors of `append`.
         """
         with self.lock:
-            self._ensure_writable()
+            self.ensure_writable()
             try:
                 if self.log.producers.check(batch.header) is not None:
                     return None

@@ -12,19 +12,23 @@ from contextlib import ExitStack, contextmanager
 from datetime import datetime
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import Any, Final, Literal, Self, TypeVar, overload
 
 from millpond._core.consumer.arrow import ArrowRecords
 from millpond._core.consumer.options import checked_stop
 from millpond._core.consumer.record_batch import PackedBatch, Reading
 from millpond._core.consumer.subscription import Stop
 from millpond._core.durations import Duration, Retries, in_seconds, waits_of
+from millpond._core.keys.coding import Coding
+from millpond._core.keys.entries import check_lazy_options
 from millpond._core.priorities import Priorities, weights_of
 from millpond._core.serdes import Deserializer, Key, Serializer, Value
 from millpond.embedded.backup import Source, back_up
 from millpond.embedded.columns import Pair, check_record, columns_of, results_of
 from millpond.embedded.commits import Commits
+from millpond.embedded.keys import Keys
 from millpond.embedded.lanes import TOPIC, Lanes
+from millpond.embedded.lazy_table import LazyTable
 from millpond.embedded.logs import close_logs, open_log_whole
 from millpond.embedded.offsets import GroupOffsets
 from millpond.embedded.partition import Partition, PendingAppend, RawRecord
@@ -64,6 +68,8 @@ from millpond_broker.storage.inventory import Inventory
 from millpond_broker.storage.log import LogOptions
 from millpond_broker.storage.options import log_options_of
 
+T = TypeVar("T")
+
 _OFFSETS_TOPIC: Final = "__offsets"
 _OFFSETS_SEGMENT_BYTES: Final = 1 << 20
 _READ_BYTES: Final = 1 << 20
@@ -96,6 +102,7 @@ class Queue:
         self._closed = False
         self._next_keyless = 0
         self._partitions: list[Partition] = []
+        self._keys: Keys | None = None
         # If opening fails at any point, the stack releases everything in reverse order.
         with ExitStack() as taken:
             taken.callback(self._shield.stop)
@@ -175,6 +182,8 @@ class Queue:
         )
 
     def _create_upkeep(self, files: Files) -> Upkeep:
+        if self._config.key_index == "true":
+            self._keys = Keys(self._data, self._commits, self._arrivals, self._config.keys_max)
         return Upkeep(
             files,
             self.path,
@@ -184,6 +193,7 @@ class Queue:
             needs=needs_of(self._work, self._offsets),
             inventory=self._inventory,
             commits=self._commits,
+            keys=self._keys,
         )
 
     # --- producing ------------------------------------------------------------------------------------
@@ -469,19 +479,43 @@ class Queue:
         if not 0 <= number < len(self._data):
             raise UnknownPartition(topic=TOPIC, partition=number, partitions=len(self._data))
 
+    @overload
     def table(
         self,
         *,
+        lazy: Literal[False] = False,
         key_serializer: Serializer[Key] | None = None,
         value_serializer: Serializer[Value] | None = None,
         key_deserializer: Deserializer[Key] | None = None,
         value_deserializer: Deserializer[Value] | None = None,
         on_change: Callable[[Key, Value | None], object] | None = None,
-    ) -> Table[Key, Value]:
+    ) -> Table[Key, Value]: ...
+
+    @overload
+    def table(
+        self,
+        *,
+        lazy: Literal[True],
+        key_serializer: Serializer[Key] | None = None,
+        value_serializer: Serializer[Value] | None = None,
+        value_deserializer: Deserializer[Value] | None = None,
+    ) -> LazyTable[Key, Value]: ...
+
+    def table(
+        self,
+        *,
+        lazy: bool = False,
+        key_serializer: Serializer[Key] | None = None,
+        value_serializer: Serializer[Value] | None = None,
+        key_deserializer: Deserializer[Key] | None = None,
+        value_deserializer: Deserializer[Value] | None = None,
+        on_change: Callable[[Key, Value | None], object] | None = None,
+    ) -> Table[Key, Value] | LazyTable[Key, Value]:
         """Return a dictionary with the latest value of each key, which is kept up to date until it is closed.
 
         on_change: called with key and value for each later change, in a thread of the table; the value is
             None if the key was deleted.
+        lazy: return a `LazyTable` instead, which loads no values. It needs `{"key_index": "true"}`.
         key_serializer, value_serializer, key_deserializer, value_deserializer: as in `millpond.Table`.
 
         Raises InvalidConfig unless the queue was opened with `{"cleanup_policy": "compact"}`, since otherwise
@@ -489,6 +523,9 @@ class Queue:
         """
         if self._config.cleanup_policy == "delete":
             raise InvalidConfig(key="cleanup_policy", reason="must be 'compact' or 'both' for a table")
+        if lazy:
+            check_lazy_options(key_deserializer=key_deserializer, on_change=on_change)
+            return self._lazy_table(Coding(TOPIC, key_serializer, value_serializer, value_deserializer))
         return Table(
             self._data,
             self._arrivals,
@@ -499,6 +536,24 @@ class Queue:
             key_serializer=key_serializer,
             value_serializer=value_serializer,
         )
+
+    def _lazy_table(self, coding: Coding[Key, Value]) -> LazyTable[Key, Value]:
+        if self._keys is None:
+            raise InvalidConfig(key="key_index", reason="must be 'true' for a lazy table")
+        return LazyTable(
+            self._keys,
+            coding,
+            lambda call: self._shield.run(self._call_after_intake, call),
+            look=lambda: self._shield.run(self._take_in_spooled),
+            arrivals=self._arrivals,
+            record_bytes_max=self._config.record_bytes_max,
+        )
+
+    def _call_after_intake(self, call: Callable[[], T]) -> T:
+        with self._tracked_call():
+            self._intake.take_in(waits=True)
+            self._upkeep.retain_if_due()
+            return call()
 
     def _take_in_spooled(self) -> bool:
         """Append spooled and due scheduled records. Return whether there were any. Raises ClientClosed."""

@@ -64,9 +64,12 @@ class Intake:
         self._due = now + POLL_SECONDS
         return self.take_in()
 
-    def take_in(self, *, is_last: bool = False) -> bool:
-        """Append spooled and due scheduled records, and wake consumers. Returns whether there were any."""
-        found = [spool.take_in(is_last=is_last) for spool in self._spools]
+    def take_in(self, *, is_last: bool = False, waits: bool = False) -> bool:
+        """Append spooled and due scheduled records, and wake consumers. Returns whether there were any.
+
+        Spooled records are left to a thread that is taking some in already, unless this one `waits`.
+        """
+        found = [spool.take_in(is_last=is_last, waits=waits) for spool in self._spools]
         if has_posted := self.scheduler.post():
             self._due = 0.0  # there may be more
         if has_news := has_posted or any(found):
@@ -91,11 +94,11 @@ class _Spool:
         self._damaged: set[str] = set()
         """Files with records that cannot be read."""
 
-    def take_in(self, *, is_last: bool = False) -> bool:
+    def take_in(self, *, is_last: bool, waits: bool) -> bool:
         """Append new batches to the partitions, and return whether there were any. `is_last`: remove all
         fully read files at once. Errors are logged, since no caller waits for the records.
         """
-        if not self._turn.acquire(blocking=is_last):
+        if not self._turn.acquire(blocking=is_last or waits):
             return False  # another thread is taking them in
         try:
             return self._take_in(is_last=is_last)

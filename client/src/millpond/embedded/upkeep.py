@@ -1,4 +1,4 @@
-"""The background work of an embedded queue: retention, syncs at intervals, and compaction."""
+"""The background work of an embedded queue: retention, syncs at intervals, compaction and expiry."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from millpond.embedded.commits import Commits
+from millpond.embedded.keys import Keys
 from millpond.embedded.lanes import Lanes
 from millpond.embedded.partition import Partition
 from millpond.embedded.retention import Needs
@@ -31,6 +32,8 @@ COMPACTION_SECONDS: Final = 5.0
 """The interval between checks for partitions that are due for compaction."""
 SOON_SECONDS: Final = 0.5
 """The same interval, if `compaction_lag_ms_max` is set."""
+EXPIRY_SECONDS: Final = 0.25
+"""How often expired keys that nobody asks for get their tombstones."""
 SLOTS_MAX: Final = 1 << 21
 """The size of the table of keys: 24 MB, for a million and a half keys in one pass."""
 BYTES_PER_SECOND: Final = 16 << 20
@@ -57,6 +60,7 @@ class Upkeep:
         needs: Callable[[int], Needs],
         inventory: Inventory,
         commits: Commits,
+        keys: Keys | None,
     ) -> None:
         """`partitions`: all logs, including those created later. `needs` returns the `Needs` of a place."""
         self._files = files
@@ -68,17 +72,20 @@ class Upkeep:
         self._needs = needs
         self._inventory = inventory
         self._commits = commits
+        self._keys = keys
         self._retention_due = 0.0
         self._stopping = threading.Event()
         self._is_paced = True
         self._threads: list[threading.Thread] = []
 
     def start(self) -> None:
-        """Start the flush thread if flush="interval", and the compaction thread if the queue is compacted."""
+        """Start the threads that the settings call for."""
         if self._config.flush == "interval":
             self._start(self._flush_forever, "millpond-flush")
         if self._config.cleanup_policy != "delete":
             self._start(self._compact_forever, "millpond-compact")
+        if self._keys is not None:
+            self._start(self._expire_forever, "millpond-expire")
 
     def _start(self, target: Callable[[], None], name: str) -> None:
         thread = threading.Thread(target=target, name=name, daemon=True)
@@ -107,6 +114,20 @@ class Upkeep:
                 if failure is not None and partition not in failed:
                     failed.add(partition)
                     _logger.error("acknowledged records may be lost, and new ones are refused: %s", failure)
+
+    def _expire_forever(self) -> None:
+        assert self._keys is not None, "the thread is started for them"
+        logged: dict[Partition, str] = {}
+        while not self._stopping.wait(EXPIRY_SECONDS):
+            for partition in self._data:
+                try:
+                    for _ in self._keys.work(partition):
+                        if self._stopping.wait(0.001):  # the program's threads get the lock
+                            return
+                except MillpondError as error:
+                    if logged.get(partition) != error.code:
+                        logged[partition] = error.code
+                        _logger.warning("keys of %s do not expire: %s", partition.log.directory, str(error))
 
     # --- retention ------------------------------------------------------------------------------------
 
@@ -167,9 +188,10 @@ class Upkeep:
             log = partition.log
             if log.failure is not None or log.corruption is not None:
                 return
+            end = partition.readable_end
             job = log.plan_cleaning(
-                below=partition.readable_end,
-                settled_below=partition.readable_end,
+                below=end,
+                settled_below=end if self._keys is None else min(end, self._keys.indexed_end(partition)),
                 now_ms=_now_ms(),
                 unique=uuid.uuid4().hex,
                 is_forced=is_forced,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack, overload
 
 from millpond import client as asyncio_client
 from millpond import consumer as asyncio_consumer
@@ -11,6 +11,7 @@ from millpond import producer as asyncio_producer
 from millpond import table as asyncio_table
 from millpond import worker as asyncio_worker
 from millpond._core.durations import Duration
+from millpond._core.keys.entries import check_lazy_options
 from millpond._core.serdes import Deserializer, Key, MaybeNone, Serializer, Value
 from millpond._transport.loop_thread import LoopThread
 from millpond._transport.signatures import shows_options_of
@@ -21,6 +22,7 @@ from millpond.producer import ProducerOptions
 from millpond.stats import ClientStats
 from millpond.sync.closing import Closing
 from millpond.sync.consumer import Consumer
+from millpond.sync.lazy_table import LazyTable
 from millpond.sync.producer import Producer
 from millpond.sync.receipts import Receipts
 from millpond.sync.table import Table
@@ -194,20 +196,57 @@ class Client(Closing):
 
         return Worker(self._thread.call(make), self._thread)
 
+    @overload
     def table(
         self,
         topic: str,
         *,
+        lazy: Literal[False] = False,
         key_serializer: Serializer[Key] | None = None,
         value_serializer: Serializer[Value] | None = None,
         key_deserializer: Deserializer[Key] | None = None,
         value_deserializer: Deserializer[Value] | None = None,
         on_change: Callable[[Key, Value | None], Awaitable[None] | None] | None = None,
-    ) -> Table[Key, Value]:
+    ) -> Table[Key, Value]: ...
+
+    @overload
+    def table(
+        self,
+        topic: str,
+        *,
+        lazy: Literal[True],
+        key_serializer: Serializer[Key] | None = None,
+        value_serializer: Serializer[Value] | None = None,
+        value_deserializer: Deserializer[Value] | None = None,
+    ) -> LazyTable[Key, Value]: ...
+
+    def table(
+        self,
+        topic: str,
+        *,
+        lazy: bool = False,
+        key_serializer: Serializer[Key] | None = None,
+        value_serializer: Serializer[Value] | None = None,
+        key_deserializer: Deserializer[Key] | None = None,
+        value_deserializer: Deserializer[Value] | None = None,
+        on_change: Callable[[Key, Value | None], Awaitable[None] | None] | None = None,
+    ) -> Table[Key, Value] | LazyTable[Key, Value]:
         """Open a dictionary with the latest value of each key of a compacted topic; it follows all changes
         until it is closed. Options: see `millpond.Table`. `on_change` is called in another thread.
+
+        With `lazy=True`, return a `LazyTable`, which loads nothing and asks the brokers for each key.
         """
         self._thread.check()
+        if lazy:
+            check_lazy_options(key_deserializer=key_deserializer, on_change=on_change)
+            inner = self._inner.table(
+                topic,
+                lazy=True,
+                key_serializer=key_serializer,
+                value_serializer=value_serializer,
+                value_deserializer=value_deserializer,
+            )
+            return LazyTable(inner, self._thread)
 
         def make() -> asyncio_table.Table[Any, Any]:
             return self._inner.table(

@@ -63,6 +63,8 @@ class ErrorCode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ERROR_CODE_INCOMPATIBLE_SCHEMA: _ClassVar[ErrorCode]
     ERROR_CODE_SCHEMA_PROTECTED: _ClassVar[ErrorCode]
     ERROR_CODE_TRANSACTION_ABORTED: _ClassVar[ErrorCode]
+    ERROR_CODE_VERSION_CONFLICT: _ClassVar[ErrorCode]
+    ERROR_CODE_TOO_MANY_KEYS: _ClassVar[ErrorCode]
 ERROR_CODE_UNSPECIFIED: ErrorCode
 ERROR_CODE_UNKNOWN_TOPIC: ErrorCode
 ERROR_CODE_TOPIC_EXISTS: ErrorCode
@@ -117,6 +119,8 @@ ERROR_CODE_INVALID_SCHEMA: ErrorCode
 ERROR_CODE_INCOMPATIBLE_SCHEMA: ErrorCode
 ERROR_CODE_SCHEMA_PROTECTED: ErrorCode
 ERROR_CODE_TRANSACTION_ABORTED: ErrorCode
+ERROR_CODE_VERSION_CONFLICT: ErrorCode
+ERROR_CODE_TOO_MANY_KEYS: ErrorCode
 
 class ErrorDetail(_message.Message):
     __slots__ = ("code", "message", "facts")

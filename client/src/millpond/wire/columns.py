@@ -200,21 +200,10 @@ def decode_column_parts(flags: int, count: int, body: bytes) -> Iterator[Columns
 
     Raises CorruptBatch as `decode_columns`, and UnsupportedFormat for a record with too many headers.
     """
-    reader = _Reader(body)
-    value_lengths = reader.column(_U32, count)
-    key_lengths = reader.column(_U32, count if flags & Attributes.KEYS else 0)
-    null_keys = reader.bitmap(count) if flags & Attributes.NULL_KEYS else ()
-    null_values = reader.bitmap(count) if flags & Attributes.NULL_VALUES else ()
-    header_counts = reader.column(_U32, count if flags & Attributes.HEADERS else 0)
-    name_lengths, content_lengths = (reader.column(_U32, sum(header_counts)) for _ in range(2))
-    timestamp_deltas = reader.column(_I64, count if flags & Attributes.TIMESTAMP_DELTAS else 0)
-    offset_deltas = reader.column(_U32, count if flags & Attributes.OFFSET_DELTAS else 0)
-    keys, values, names, contents = map(
-        reader.section, (key_lengths, value_lengths, name_lengths, content_lengths)
-    )
-    reader.finish()
-    if null_keys and not key_lengths:
-        raise CorruptBatch(reason="null keys without keys")
+    layout = locate_columns(flags, count, body)
+    value_lengths, key_lengths, null_keys, null_values, header_counts = layout[:5]
+    name_lengths, content_lengths, timestamp_deltas, offset_deltas = layout[5:9]
+    keys, values, names, contents = (_stream_at(body, at) for at in layout[9:])
     if max(header_counts, default=0) > RECORD_HEADERS_MAX:
         raise UnsupportedFormat(what=f"a record with more than {RECORD_HEADERS_MAX} headers")
     pairs = slice(0, 0)
@@ -318,6 +307,45 @@ def decode_keys(
     return _with_nulls(reader.blobs(key_lengths), null_keys, "key"), null_values, offset_deltas
 
 
+class Layout(NamedTuple):
+    """The columns of lengths in a body, which are empty if it lacks them, and where its blobs begin."""
+
+    value_lengths: array[int]
+    key_lengths: array[int]
+    null_keys: Sequence[int]
+    null_values: Sequence[int]
+    header_counts: array[int]
+    name_lengths: array[int]
+    content_lengths: array[int]
+    timestamp_deltas: array[int]
+    offset_deltas: array[int]
+    keys_at: int
+    values_at: int
+    names_at: int
+    contents_at: int
+
+
+def locate_columns(flags: int, count: int, body: bytes) -> Layout:
+    """Find the columns of `count` records. Raises CorruptBatch unless the body has exactly their size."""
+    reader = _Reader(body)
+    value_lengths = reader.column(_U32, count)
+    key_lengths = reader.column(_U32, count if flags & Attributes.KEYS else 0)
+    null_keys = reader.bitmap(count) if flags & Attributes.NULL_KEYS else ()
+    null_values = reader.bitmap(count) if flags & Attributes.NULL_VALUES else ()
+    header_counts = reader.column(_U32, count if flags & Attributes.HEADERS else 0)
+    name_lengths, content_lengths = (reader.column(_U32, sum(header_counts)) for _ in range(2))
+    timestamp_deltas = reader.column(_I64, count if flags & Attributes.TIMESTAMP_DELTAS else 0)
+    offset_deltas = reader.column(_U32, count if flags & Attributes.OFFSET_DELTAS else 0)
+    starts = [
+        reader.section(each).tell() for each in (key_lengths, value_lengths, name_lengths, content_lengths)
+    ]
+    reader.finish()
+    if null_keys and not key_lengths:
+        raise CorruptBatch(reason="null keys without keys")
+    lengths = value_lengths, key_lengths, null_keys, null_values, header_counts, name_lengths, content_lengths
+    return Layout._make((*lengths, timestamp_deltas, offset_deltas, *starts))
+
+
 def _encode_lengths(what: str, column: Sequence[Any]) -> tuple[bytes, bool, Iterable[bytes]]:
     """Return the encoded lengths of a column, whether any item is None, and the bytes to join."""
     kinds = set(map(type, column))
@@ -389,14 +417,18 @@ class _Reader:
         size, left = sum(lengths), self._size - self._at
         if size > left:
             raise CorruptBatch(reason=f"blobs of {size} bytes, {left} are left")
-        source = BytesIO(self._body)  # it shares the bytes, and reads in a third of the time of slices
-        source.seek(self._at)
         self._at += size
-        return source
+        return _stream_at(self._body, self._at - size)
 
     def finish(self) -> None:
         if self._at != self._size:
             raise CorruptBatch(reason=f"{self._size - self._at} bytes after the last column")
+
+
+def _stream_at(body: bytes, at: int) -> BytesIO:
+    source = BytesIO(body)  # it shares the bytes, and reads in a third of the time of slices
+    source.seek(at)
+    return source
 
 
 def _with_nulls(items: list[bytes], nulls: Sequence[int], what: str) -> list[bytes | None]:

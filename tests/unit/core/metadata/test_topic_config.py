@@ -21,6 +21,7 @@ BOUNDS = {
     "compaction_lag_ms_min": (0, 2**62),
     "delete_retention_ms": (0, 2**62),
     "restoring": (0, 2**62),
+    "keys_max": (1, 100_000_000),
     "catch_up_rate": (1, 2**62),
     "compaction_lag_ms_max": (1, 2**62),
 }
@@ -64,7 +65,7 @@ def test_a_value_past_a_bound_is_refused_by_key_and_says_the_bounds(key: str, en
 
 def test_every_integer_setting_has_its_bounds_tested_here() -> None:
     words = {"flush", "cleanup_policy", "compression", "timestamp_type", "unclean_election", "schema"}
-    words |= {"has_grown", "key_hash"}
+    words |= {"has_grown", "key_hash", "key_index"}
     assert {field.name for field in dataclasses.fields(TopicConfig)} == BOUNDS.keys() | words
 
 

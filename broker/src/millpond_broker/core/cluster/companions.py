@@ -21,7 +21,7 @@ OWN_SETTINGS: Final = ("flush", "has_grown", "restoring")
 """The settings that a companion does not inherit when its topic is changed."""
 OWN_SETTINGS_OF_LETTERS: Final = (
     *OWN_SETTINGS,
-    *("cleanup_policy", "compaction_lag_ms_min", "compaction_lag_ms_max", "record_bytes_max"),
+    *("cleanup_policy", "compaction_lag_ms_min", "compaction_lag_ms_max", "key_index", "record_bytes_max"),
     *("retention_bytes", "retention_ms", "schema"),
 )
 """The settings that a dead-letter topic does not inherit: it has its own retention and accepts any record."""
@@ -39,7 +39,7 @@ def new_companion(
         raise InvalidRequest(reason=f"{name!r} is not a companion of topic {owner.name!r}")
     left_out = {"has_grown"}
     if name.endswith(DEAD_LETTERS):  # dead letters are never compacted, and need no schema
-        left_out |= {"cleanup_policy", "compaction_lag_ms_max", "schema"}
+        left_out |= {"cleanup_policy", "compaction_lag_ms_max", "key_index", "schema"}
     return new_topic(
         image,
         topic_id=companion_id(random_id, owner.topic_id),

@@ -14,7 +14,7 @@ from millpond.wire.credentials import ScramKeys
 
 ID_BYTES: Final = 16
 """Length of the ids of clusters, topics, incarnations and proposers."""
-FEATURE_LEVEL: Final = 9
+FEATURE_LEVEL: Final = 10
 """The latest feature level whose commands this version supports.
 
 Commands above the cluster's replicated level are refused. That level is raised once all brokers support the
@@ -34,6 +34,7 @@ next one. What each level adds:
   Passwords have keys for SCRAM-SHA-512, and for clients that do not normalise them;
   rules can name MQTT topics, and there can be 20,000 tokens and users;
   coordinators know the open transactions of gateways.
+- 10: topics can have a key index; followers answer roll calls.
 """
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
@@ -105,6 +106,8 @@ brokers could not hold them.
 """
 KEY_HASH_LEVEL: Final = 9
 """The feature level from which topics choose the hash of their keys, and can have notes."""
+KEYS_LEVEL: Final = 10
+"""The feature level from which topics can have a key index, whose reads need roll calls (rule 49)."""
 GROUP_NAMES_LEVEL: Final = 9
 """The feature level from which any text can name a consumer group, in rules too: older brokers would refuse
 its members.

@@ -21,6 +21,7 @@ from millpond_broker.core.metadata.commands import (
     COMPACTION_GUARDS_LEVEL,
     FEATURE_LEVEL,
     KEY_HASH_LEVEL,
+    KEYS_LEVEL,
     REBALANCE_LEVEL,
     RESTORING_LEVEL,
     SCHEMAS_LEVEL,
@@ -109,6 +110,12 @@ class TopicConfig:
     key_hash: str = _choice_field("murmur3", *KEY_HASHES, level=KEY_HASH_LEVEL)
     """The hash by which a key chooses its partition. `murmur2` is that of Kafka's Java client, and the
     default for topics that Kafka's clients create; `crc32` is that of librdkafka and confluent-kafka."""
+    key_index: Literal["false", "true"] = _choice_field("false", "false", "true", level=KEYS_LEVEL)
+    """With `true`, leaders keep an index of the keys in memory, which lazy tables need, and delete keys
+    whose `ttl` has passed. Only for topics with `cleanup_policy=compact` that have not grown."""
+    keys_max: int = _integer_field(4_000_000, 1, 100_000_000, level=KEYS_LEVEL)
+    """With `key_index`, how many keys each partition may have. Each takes about 40 bytes at the leader.
+    Further keys are refused."""
     compression: Literal["producer", "none", "gzip", "lz4", "zstd"] = _choice_field(
         "producer", "producer", "none", "gzip", "lz4", "zstd", level=TOPIC_SETTINGS_LEVEL
     )
@@ -159,7 +166,17 @@ class TopicConfig:
         return dataclasses.replace(base or cls(), **values)
 
     def check_together(self) -> None:
-        """Raise InvalidConfig if `compaction_lag_ms_max` conflicts with other settings."""
+        """Raise InvalidConfig if `key_index` or `compaction_lag_ms_max` conflicts with other settings."""
+        if self.key_index == "true" and self.cleanup_policy != "compact":
+            raise InvalidConfig(
+                key="key_index", reason="needs cleanup_policy 'compact'; to limit an age, use ttl"
+            )
+        if self.key_index == "true" and self.has_grown == "true":
+            raise InvalidConfig(
+                key="key_index",
+                reason="cannot be kept in a topic that has grown or got another key_hash: a key may be"
+                " in any partition; create a new topic, and copy the records",
+            )
         if self.compaction_lag_ms_max is None:
             return
         if self.cleanup_policy == "delete":

@@ -134,6 +134,8 @@ def set_topic_config(
         config = replace(config, has_grown="true")
     if config.flush != topic.config.flush:
         raise InvalidConfig(key="flush", reason="is fixed when the topic is created")
+    if config.key_hash != topic.config.key_hash and config.key_index == topic.config.key_index == "true":
+        raise InvalidConfig(key="key_hash", reason="cannot change while the topic has a key index")
     if config.cleanup_policy == "delete" != topic.config.cleanup_policy:
         raise InvalidConfig(key="cleanup_policy", reason="cannot go back to 'delete' once it was another")
     config.check_together()

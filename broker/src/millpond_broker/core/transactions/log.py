@@ -55,6 +55,11 @@ def marker(transaction: Transaction, *, is_committed: bool) -> Batch:
     return _empty_control_batch(header, Attributes.TRANSACTIONAL)
 
 
+def is_commit_marker(header: BatchHeader) -> bool:
+    """Whether a marker says that its transaction was committed."""
+    return header.base_sequence == _COMMITTED
+
+
 def concealed(header: BatchHeader) -> bytes | memoryview:
     """Return the empty control batch that a read-committed consumer gets in place of an aborted batch.
 
@@ -117,7 +122,7 @@ class LogTransactions:
         if offsets is not None:
             start = next(iter(offsets)).start
             self._ended_from = start if self._ended_from is None else min(start, self._ended_from)
-            if header.base_sequence != _COMMITTED:
+            if not is_commit_marker(header):
                 for part in offsets:
                     self.aborted.add(*part)
         self._note_marker(header.base_offset)

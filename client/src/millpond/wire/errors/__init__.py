@@ -18,6 +18,7 @@ from millpond.wire.errors.broker import *
 from millpond.wire.errors.client import *
 from millpond.wire.errors.codes import *
 from millpond.wire.errors.groups import *
+from millpond.wire.errors.keys import *
 from millpond.wire.errors.records import *
 from millpond.wire.errors.replication import *
 from millpond.wire.errors.schemas import *

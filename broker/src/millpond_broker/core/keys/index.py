@@ -1,0 +1,159 @@
+"""The key index of one log: the version and the expiry of each key, as of the end of the log (rule K1).
+
+It is derived from the batches in order, and never stored. Values stay in the log. Records of open
+transactions wait beside the index until their markers come, and *lock* their keys meanwhile.
+
+Applying batches is work in steps, so that the owner decides how long it does nothing else.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from hashlib import blake2b
+from itertools import islice
+from typing import Final
+
+from millpond.wire.batch import Batch
+from millpond.wire.companions import EXPIRES
+from millpond.wire.errors import CorruptBatch, UnsupportedFormat
+from millpond.wire.header import Attributes, BatchHeader
+from millpond.wire.slices import Slices
+from millpond_broker.core.keys.slots import DIGEST_BYTES, NEVER, Slots
+from millpond_broker.core.transactions.log import LogTransactions, Transaction, is_commit_marker
+
+STEP_RECORDS: Final = 256
+"""The records of one step, which takes about a millisecond."""
+_BATCH_RECORDS: Final = 8
+"""A batch takes as long as this many records, besides its own."""
+_LOCKED_WEIGHT: Final = 8
+"""A key in an open transaction takes the memory of this many others."""
+_DELETED: Final = -1
+"""Stands for the expiry of a tombstone."""
+_EXPIRES: Final = EXPIRES.encode()
+_EXPIRY_DIGITS_MAX: Final = 18
+
+_Change = tuple[bytes, int, int]
+"""The digest of a record's key, its version, and its expiry."""
+
+
+def digest_of(key: bytes) -> bytes:
+    """Return what stands for a key in the index. No two keys with the same digest are known."""
+    return blake2b(key, digest_size=DIGEST_BYTES).digest()
+
+
+class KeyIndex:
+    """The index of the log up to `end`. It says nothing valid while it `is_busy`."""
+
+    def __init__(self, log_start: int) -> None:
+        self.end = log_start
+        """All batches below this offset are applied."""
+        self.deleted_end = 0
+        """The end of the latest tombstone. That a key is absent is certain once this is committed."""
+        self.slots: Final = Slots()
+        self.watched: Collection[bytes] = ()
+        """The digests whose changes are noted in `changed`."""
+        self.changed: dict[bytes, None] = {}
+        """Watched keys that were written, locked or unlocked. The owner empties it."""
+        # The records of each open transaction that no later record has replaced: version and expiry.
+        self._undecided: dict[Transaction, dict[bytes, tuple[int, int]]] = {}
+        self._steps: Iterator[None] | None = None
+
+    @property
+    def weight(self) -> int:
+        """What counts against `keys_max`."""
+        return self.slots.count + _LOCKED_WEIGHT * sum(map(len, self._undecided.values()))
+
+    def is_locked(self, digest: bytes) -> bool:
+        """Whether the key's latest record belongs to an open transaction."""
+        return bool(self._undecided) and any(digest in records for records in self._undecided.values())
+
+    def expired_among(self, keys: Iterable[bytes], now_ms: int) -> list[bytes]:
+        """Return the keys that are due for a tombstone (rule K5). Locked ones are not: it would replace the
+        record of their transaction.
+        """
+        if now_ms < self.slots.next_expiry_ms:
+            return []
+        digests = {digest_of(key): key for key in keys}
+        due = [digest for digest in digests if self.slots.get(digest)[1] <= now_ms]
+        return [digests[digest] for digest in due if not self.is_locked(digest)]
+
+    # --- applying batches -------------------------------------------------------------------------------
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether batches that it was fed are not fully applied."""
+        return self._steps is not None
+
+    def feed(self, batches: Sequence[Batch], transactions: LogTransactions) -> None:
+        """Take the batches that follow `end`, for `work` to apply. `transactions` are those of the log."""
+        assert self._steps is None, "batches are applied in order"
+        self._steps = self._apply(batches, transactions)
+
+    def work(self, steps: int) -> None:
+        """Go on applying batches, for at most this many steps."""
+        if self._steps is not None and len([*islice(self._steps, steps)]) < steps:
+            self._steps = None
+
+    def _apply(self, batches: Sequence[Batch], transactions: LogTransactions) -> Iterator[None]:
+        done = 0
+        for batch in batches:
+            header, undecided = batch.header, None
+            if header.attributes & Attributes.CONTROL:
+                changes = self._changes_at_marker(header)
+            elif transactions.is_aborted(header):
+                changes = iter(())
+            else:
+                changes = _changes_of(batch)
+                name = Transaction(header.producer_id, header.producer_epoch)
+                if header.attributes & Attributes.TRANSACTIONAL and name in transactions.open:
+                    undecided = self._undecided.setdefault(name, {})
+            done += _BATCH_RECORDS
+            for digest, version, expires_ms in changes:
+                if undecided is None:
+                    self._change(digest, version, expires_ms)
+                else:
+                    undecided[digest] = version, expires_ms
+                if (done := done + 1) >= STEP_RECORDS:
+                    done = 0
+                    yield
+            self.end = header.next_offset
+
+    def _changes_at_marker(self, header: BatchHeader) -> Iterator[_Change]:
+        records = self._undecided.pop(Transaction(header.producer_id, header.producer_epoch), {})
+        if is_commit_marker(header):
+            return ((digest, *record) for digest, record in records.items())
+        self.changed |= {digest: None for digest in self.watched if digest in records}
+        return iter(())
+
+    def _change(self, digest: bytes, version: int, expires_ms: int) -> None:
+        if expires_ms == _DELETED:
+            self.slots.remove(digest)
+            self.deleted_end = max(self.deleted_end, version)
+        else:
+            self.slots.put(digest, version, expires_ms)
+        for records in self._undecided.values():
+            if digest in records and records[digest][0] < version:
+                del records[digest]  # it is replaced, whatever becomes of its transaction
+        if digest in self.watched:
+            self.changed[digest] = None
+
+
+def _changes_of(batch: Batch) -> Iterator[_Change]:
+    """Yield the changes in a batch. What was written before the topic had an index may be unreadable or
+    without a key; no table has such records.
+    """
+    try:
+        records = Slices(batch)
+        offsets = records.offsets()
+    except (CorruptBatch, UnsupportedFormat):
+        return
+    expiries, valueless = records.header(_EXPIRES), records.valueless
+    for position, key in enumerate(records.keys()):
+        if key is None:
+            continue
+        expires_ms = NEVER
+        if position in valueless:
+            expires_ms = _DELETED
+        elif (text := expiries.get(position)) and text.isdigit() and len(text) <= _EXPIRY_DIGITS_MAX:
+            expires_ms = int(text)
+        yield digest_of(key), offsets[position] + 1, expires_ms

@@ -1,0 +1,103 @@
+"""The hash table of a key index: 32 bytes for each key, however long the key is.
+
+A bucket is a `bytearray` of slots, which `find` searches in C. The table grows by splitting one bucket at a
+time (linear hashing), so no insertion waits for the whole table to be copied. Python's own hash chooses the
+bucket. Its secret differs in each process, so nobody can choose keys that crowd into one.
+"""
+
+from __future__ import annotations
+
+import struct
+from array import array
+from collections.abc import Iterator
+from typing import Final
+
+DIGEST_BYTES: Final = 16
+NEVER: Final = (1 << 63) - 1
+"""The expiry of a key without a time to live."""
+_SLOT: Final = struct.Struct(f"<{DIGEST_BYTES}sqq")
+"""The digest of a key, its version, and when it expires (ms since 1970)."""
+_BUCKET_SLOTS: Final = 32
+"""The average size of a bucket. Larger ones take longer to search, and smaller ones more memory."""
+_STEP_BUCKETS: Final = 256
+"""How many buckets `expired` searches between two pauses."""
+
+
+class Slots:
+    """The version and the expiry of each key, by its digest."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.next_expiry_ms = NEVER
+        """No key expires before this time."""
+        self._buckets = [bytearray()]
+        # For each bucket, a time before which none of its keys expires.
+        self._expiries = array("q", [NEVER])
+        # The least 2**n - 1 that covers the numbers of all buckets.
+        self._mask = 0
+
+    def _locate(self, digest: bytes) -> tuple[int, int]:
+        """Return the number of a digest's bucket, and the position of its slot there, or -1."""
+        number = hash(digest) & self._mask
+        if number >= len(self._buckets):
+            number &= self._mask >> 1
+        bucket = self._buckets[number]
+        at = bucket.find(digest)
+        while at > 0 and at % _SLOT.size:  # the match spans two slots
+            at = bucket.find(digest, at + 1)
+        return number, at
+
+    def get(self, digest: bytes) -> tuple[int, int]:
+        """Return the version and the expiry of a key; 0 and NEVER if it is absent."""
+        number, at = self._locate(digest)
+        return (0, NEVER) if at < 0 else _SLOT.unpack_from(self._buckets[number], at)[1:]
+
+    def put(self, digest: bytes, version: int, expires_ms: int) -> None:
+        """Add a key, or replace its slot."""
+        number, at = self._locate(digest)
+        if expires_ms < self._expiries[number]:
+            self._expiries[number] = expires_ms
+            self.next_expiry_ms = min(self.next_expiry_ms, expires_ms)
+        if at >= 0:
+            _SLOT.pack_into(self._buckets[number], at, digest, version, expires_ms)
+            return
+        self._buckets[number] += _SLOT.pack(digest, version, expires_ms)
+        self.count += 1
+        if self.count > _BUCKET_SLOTS * len(self._buckets):
+            self._split()
+
+    def remove(self, digest: bytes) -> None:
+        """Remove a key, if it is there."""
+        number, at = self._locate(digest)
+        if at >= 0:
+            del self._buckets[number][at : at + _SLOT.size]
+            self.count -= 1
+
+    def _split(self) -> None:
+        new = len(self._buckets)
+        if new > self._mask:
+            self._mask = 2 * self._mask + 1
+        mask = self._mask
+        old = new & mask >> 1
+        slots, halves = bytes(self._buckets[old]), (list[bytes](), list[bytes]())
+        for at in range(0, len(slots), _SLOT.size):
+            halves[hash(slots[at : at + DIGEST_BYTES]) & mask == new].append(slots[at : at + _SLOT.size])
+        self._buckets[old] = bytearray().join(halves[0])
+        self._buckets.append(bytearray().join(halves[1]))
+        self._expiries.append(self._expiries[old])
+
+    def expired(self, now_ms: int) -> Iterator[list[int]]:
+        """Yield the versions of the keys that have expired, some buckets at a time. The table may change
+        between two steps; a version may then come twice.
+        """
+        expiries, start = self._expiries, 0
+        while start < len(expiries):
+            versions: list[int] = []
+            for number, earliest in enumerate(expiries[start : start + _STEP_BUCKETS], start):
+                if earliest <= now_ms:
+                    slots = list(_SLOT.iter_unpack(self._buckets[number]))
+                    versions += [version for _, version, expires_ms in slots if expires_ms <= now_ms]
+                    expiries[number] = min([expires_ms for _, _, expires_ms in slots], default=NEVER)
+            start += _STEP_BUCKETS
+            yield versions
+        self.next_expiry_ms = min(expiries)

@@ -1,0 +1,142 @@
+"""Decides conditional writes against the index, and makes their batches (rules K3 to K5).
+
+The writes of a round that succeed are appended as *runs*: batches of writes that were next to each other in
+the round. The sequence number of a batch is its round and its position there. So the producer state of any
+replica tells which writes of a writer's latest round are in the log, even after compaction has removed them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from millpond.wire.batch import ANONYMOUS, Batch, DecodedBatch, Producer, encode_batch
+from millpond.wire.compacted import rewritten
+from millpond.wire.companions import EXPIRES
+from millpond.wire.compression import Codec
+from millpond.wire.errors import MillpondError
+from millpond.wire.header import BatchHeader
+from millpond.wire.keys import ROUND_WRITES_MAX, KeyOutcome, KeyResult, KeyWrite
+from millpond.wire.record import NO_HEADERS, Headers
+from millpond_broker.core.keys.index import KeyIndex, digest_of
+from millpond_broker.core.keys.slots import NEVER
+from millpond_broker.core.storage.producer_state import BATCHES_REMEMBERED, Producers
+
+RUNS_MAX: Final = BATCHES_REMEMBERED - 1
+"""The runs of one round. A partition remembers these and the fence."""
+_ROUND_SEQUENCES: Final = 1024
+_FENCE: Final = _ROUND_SEQUENCES - 1
+"""The position of the empty batch that ends a round whose results were lost."""
+_TOMBSTONES_BYTES_MAX: Final = 256 << 10
+_TOMBSTONES_MAX: Final = 1000
+
+assert ROUND_WRITES_MAX <= _FENCE, "no write has the position of the fence"
+
+
+class Decision(NamedTuple):
+    """What becomes of some writes."""
+
+    runs: list[range]
+    """The positions of the writes to append."""
+    others: list[KeyResult]
+    """The results of all other writes, without values. Their ids are their positions plus `first_id`."""
+
+
+def current(result_id: int, outcome: KeyOutcome, slot: tuple[int, int]) -> KeyResult:
+    """Return the result that describes a key by its slot, still without the value."""
+    version, expires_ms = slot
+    return KeyResult(result_id, outcome, version, 0 if expires_ms == NEVER else max(1, expires_ms))
+
+
+def decide(
+    writes: Sequence[KeyWrite], index: KeyIndex, *, first_id: int, keys_max: int, too_many: MillpondError
+) -> Decision:
+    """Decide writes in order, as if each accepted one were appended at once. Expired keys among them must
+    have their tombstones already. At least the first write is decided.
+    """
+    runs: list[range] = []
+    others: list[KeyResult] = []
+    accepted: set[bytes] = set()
+    room = keys_max - index.weight
+    for position, (key, value, if_version, _) in enumerate(writes):
+        digest, result_id = digest_of(key), first_id + position
+        slot, is_repeated = index.slots.get(digest), digest in accepted
+        is_new = value is not None and not slot[0] and not is_repeated
+        continues = bool(runs) and runs[-1].stop == position
+        if if_version is not None and is_repeated:
+            others.append(KeyResult(result_id, KeyOutcome.AGAIN))  # its key's version is not known yet
+        elif if_version is not None and index.is_locked(digest):
+            others.append(KeyResult(result_id, KeyOutcome.LOCKED))
+        elif if_version is not None and if_version != slot[0]:
+            others.append(current(result_id, KeyOutcome.CONFLICT, slot))
+        elif is_new and room <= 0:
+            others.append(KeyResult(result_id, KeyOutcome.FAILED, error=too_many))
+        elif not continues and len(runs) == RUNS_MAX:
+            others.append(KeyResult(result_id, KeyOutcome.AGAIN))
+        else:
+            runs.append(range(runs.pop().start if continues else position, position + 1))
+            accepted.add(digest)
+            room -= is_new
+    return Decision(runs, others)
+
+
+def batch_of(writes: Sequence[KeyWrite], now_ms: int, producer: Producer = ANONYMOUS) -> Batch:
+    """Encode writes. Their times to live count from `now_ms`."""
+    keys, values, _, ttls = zip(*writes, strict=True)
+    headers = None
+    if any(ttls):
+        by_ttl = {ttl: Headers.from_items(((EXPIRES, b"%d" % (now_ms + ttl)),)) for ttl in set(ttls)}
+        headers = [by_ttl[ttl] if ttl else NO_HEADERS for ttl in ttls]
+    return encode_batch(values, now_ms, keys=keys, headers=headers, producer=producer)
+
+
+def tombstones(keys: Sequence[bytes], now_ms: int) -> Iterator[Batch]:
+    """Yield the batches that delete these keys."""
+    start = size_bytes = 0
+    for end, key in enumerate(keys, 1):
+        size_bytes += len(key)
+        if end == len(keys) or size_bytes >= _TOMBSTONES_BYTES_MAX or end - start == _TOMBSTONES_MAX:
+            yield encode_batch([None] * (end - start), now_ms, keys=keys[start:end])
+            start, size_bytes = end, 0
+
+
+class Round(NamedTuple):
+    """Names one round of a writer in a partition."""
+
+    writer_id: int
+    number: int
+
+    def producer(self, position: int) -> Producer:
+        """Return the producer fields of the batch that begins with the write at this position."""
+        return Producer(self.writer_id, 0, self.number * _ROUND_SEQUENCES + position)
+
+    def _latest_sequence(self, producers: Producers) -> int:
+        """The writer's latest sequence number in the log, counted from the beginning of this round."""
+        state = producers.get(self.writer_id)
+        return -1 if state is None else state.batches[-1].last_sequence - self.producer(0).base_sequence
+
+    def has_begun(self, producers: Producers) -> bool:
+        """Whether the log has a batch of this round or a later one. The round's writes are too late then."""
+        return self._latest_sequence(producers) >= 0
+
+    def fence(self, producers: Producers) -> Batch | None:
+        """Return the empty batch after which nothing of this round is written, unless the log has it."""
+        if self._latest_sequence(producers) >= _FENCE:
+            return None
+        header = BatchHeader(0, 0, -1, 0, 0, 0, 0, 0, 0, *self.producer(_FENCE), 0)
+        return rewritten(header, DecodedBatch([], None, None, [], []), Codec.NONE)
+
+    def results(self, producers: Producers, first_id: int, count: int) -> Iterator[KeyResult]:
+        """Yield what became of the `count` writes of this round, which has its fence."""
+        state, first, position = producers.get(self.writer_id), self.producer(0).base_sequence, 0
+        for seen in () if state is None else state.batches:
+            start, stop = seen.first_sequence - first, seen.last_sequence - first + 1
+            if position <= start < stop <= count:
+                if position < start:
+                    yield KeyResult(first_id + position, KeyOutcome.AGAIN, more=start - position - 1)
+                yield KeyResult(
+                    first_id + start, KeyOutcome.WRITTEN, seen.base_offset + 1, more=stop - start - 1
+                )
+                position = stop
+        if position < count:
+            yield KeyResult(first_id + position, KeyOutcome.AGAIN, more=count - position - 1)

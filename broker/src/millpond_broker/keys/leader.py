@@ -1,0 +1,292 @@
+"""The keys of one partition that this broker leads: reads, waits, conditional writes and expiry.
+
+Each request is decided at once against the index, which stands at the end of the log. Its results are then
+held until what they rest on is committed, and the followers have shown that this broker still leads (rules
+K2 and K3). Everything runs on the event loop, and nothing awaits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator, Sequence
+from copy import copy
+from typing import Final, Protocol
+
+from millpond.wire.errors import BrokerNotReady, MillpondError, Outcome, ProducerFenced, RecordTooLarge
+from millpond.wire.keys import KeyOutcome, KeyResult, KeyWrite
+from millpond_broker.core.keys.admission import KeyRules
+from millpond_broker.core.keys.index import KeyIndex, digest_of
+from millpond_broker.core.keys.slots import NEVER
+from millpond_broker.core.keys.writes import Round, batch_of, current, decide, tombstones
+from millpond_broker.core.replication.leader import Acks
+from millpond_broker.replication.partition import Partition
+from millpond_broker.storage.keys import OVERFLOW, catch_up, expiring_keys, is_current
+from millpond_broker.storage.log import Log
+from millpond_broker.storage.scan import StoredBatch
+from millpond_broker.system import ClusterClock
+
+_TIMER_SECONDS_MAX: Final = 60.0
+"""How long a waiting read relies on its timer for the expiry of its key. The wall clock may be corrected."""
+
+
+class Client(Protocol):
+    """The stream that a request came on."""
+
+    def deliver(self, keys: PartitionKeys, results: Iterable[KeyResult]) -> None:
+        """Take results. Those that describe a key still lack its value."""
+
+    def park(self, read: Read) -> None:
+        """Count a read that begins to wait. Raises BrokerNotReady if too many do."""
+
+    def unpark(self, read: Read) -> None:
+        """Stop counting a read that has waited."""
+
+
+class Read:
+    """A read that is not answered yet."""
+
+    __slots__ = ("client", "digest", "id", "key", "keys", "log_end", "timer", "unless_version")
+
+    def __init__(
+        self, client: Client, keys: PartitionKeys, read_id: int, key: bytes, unless_version: int | None
+    ) -> None:
+        self.client: Final = client
+        self.keys: Final = keys
+        self.id: Final = read_id
+        self.key: Final = key
+        self.digest: Final = digest_of(key)
+        self.unless_version: Final = unless_version
+        self.log_end = 0
+        """The end of the log when it arrived."""
+        self.timer: asyncio.TimerHandle | None = None
+
+
+def failed(results: Iterable[KeyResult], error: MillpondError) -> list[KeyResult]:
+    """Return the error in place of these results."""
+    return [KeyResult(each.id, KeyOutcome.FAILED, more=each.more, error=error) for each in results]
+
+
+class _HeldResults:
+    """Results that wait for a commit, a confirmation, or both. Implements `AckReceiver`."""
+
+    def __init__(self, client: Client, keys: PartitionKeys, results: list[KeyResult]) -> None:
+        self.awaited = 1
+        self._client = client
+        self._keys = keys
+        self._results = results
+
+    def settle(self, error: MillpondError | None) -> None:
+        self.awaited -= 1
+        if self._results and (error is not None or not self.awaited):
+            results, self._results = self._results, []
+            self._client.deliver(self._keys, results if error is None else failed(results, error))
+
+
+class PartitionKeys:
+    """Serves one index, for as long as its partition has it. Implements `Watcher`."""
+
+    def __init__(self, partition: Partition, index: KeyIndex, clock: ClusterClock) -> None:
+        self.partition: Final = partition
+        self.index: Final = index
+        self._clock = clock
+        self._loop = asyncio.get_running_loop()
+        # The reads that wait for a change or a transaction, by digest. Their clients bound them.
+        self._waiting: dict[bytes, dict[Read, None]] = {}
+        self._expiring: Iterator[list[bytes]] | None = None
+        index.watched = self._waiting
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the leadership has ended, or the topic has given up its index."""
+        return self.partition.keys is not self.index
+
+    def read_log(self, offset: int, bytes_max: int) -> list[StoredBatch]:
+        """Read batches up to the end of the log. Raises as `Partition.read`."""
+        log, _ = self.partition.leading()
+        return self.partition.read(offset, bytes_max, log.log_end)
+
+    def _leading(self) -> tuple[Log, KeyRules]:
+        """Raises NotLeader and the like, and TooManyKeys if the index cannot hold the log."""
+        log, _ = self.partition.leading()
+        rules, name = self.partition.options.keys, self.partition.name
+        if self.has_ended or rules is None:
+            raise BrokerNotReady(reason=f"the key index of {name.topic}-{name.partition} was dropped")
+        if not is_current(self.index, log) and self.index.weight > OVERFLOW * rules.keys_max:
+            raise rules.too_many(name)
+        return log, rules
+
+    def _ready(self) -> tuple[Log, KeyRules]:
+        """As `_leading`, and raises BrokerNotReady until the index has reached the end of the log."""
+        log, rules = self._leading()
+        if not is_current(self.index, log):
+            catch_up(self.index, log, self.read_log)  # enough for a short log
+            if not is_current(self.index, log):
+                name, progress = self.partition.name, f"offset {self.index.end} of {log.log_end}"
+                raise BrokerNotReady(
+                    reason=f"the key index of {name.topic}-{name.partition} is at {progress}"
+                )
+        return log, rules
+
+    def _hold(self, client: Client, results: list[KeyResult], end: int, arrived_at: int) -> None:
+        """Deliver results once the log is committed up to `end`, and the followers have answered something
+        that was sent after the request had arrived, when the log ended at `arrived_at` (rule K2).
+        """
+        _, leader = self.partition.leading()
+        held = _HeldResults(client, self, results)
+        try:
+            if end <= arrived_at:
+                held.awaited += 1
+                self.partition.confirm(held)
+        except MillpondError as error:
+            held.settle(error)
+            return
+        if leader.wait(end, Acks.ALL, held):
+            held.settle(None)
+
+    def _end_of(self, results: Iterable[KeyResult]) -> int:
+        """Return the offset up to which the log must be committed before these results are true."""
+        return max(result.version or self.index.deleted_end for result in results)
+
+    def _delete_expired(self, keys: Iterable[bytes], now_ms: int) -> None:
+        for batch in tombstones(self.index.expired_among(keys, now_ms), now_ms):
+            self.partition.append_keys(batch)
+
+    # --- reading ----------------------------------------------------------------------------------------
+
+    def read(self, client: Client, reads: Sequence[Read]) -> None:
+        """Answer new reads, or let them wait. Raises if none of them can be served."""
+        log, rules = self._ready()
+        rules.check_placed([read.key for read in reads], self.partition.name)
+        for read in reads:
+            read.log_end = log.log_end
+        self._look(client, reads)
+
+    def _look(self, client: Client, reads: Sequence[Read]) -> None:
+        now_ms, index, results = self._clock.now_ms(), self.index, list[KeyResult]()
+        self._delete_expired((read.key for read in reads), now_ms)
+        for read in reads:
+            slot, is_locked = index.slots.get(read.digest), index.is_locked(read.digest)
+            if is_locked or slot[0] == read.unless_version:
+                self._park(read, None if is_locked or slot[1] == NEVER else slot[1] - now_ms)
+            else:
+                results.append(current(read.id, KeyOutcome.READ, slot))
+        if results:
+            self._hold(client, results, self._end_of(results), max(read.log_end for read in reads))
+
+    def _park(self, read: Read, expires_in_ms: int | None) -> None:
+        try:
+            read.client.park(read)
+        except BrokerNotReady as error:
+            read.client.deliver(self, [KeyResult(read.id, KeyOutcome.FAILED, error=error)])
+            return
+        self._waiting.setdefault(read.digest, {})[read] = None
+        self.partition.watch(self)
+        if expires_in_ms is not None:
+            seconds = min(_TIMER_SECONDS_MAX, (expires_in_ms + 1) / 1000)
+            read.timer = self._loop.call_later(seconds, self._look_again, [read.digest])
+
+    def unpark(self, read: Read) -> None:
+        """Let a read wait no longer."""
+        others = self._waiting[read.digest]
+        del others[read]
+        if not others:
+            del self._waiting[read.digest]
+        if read.timer is not None:
+            read.timer.cancel()
+        read.client.unpark(read)
+
+    def wake(self) -> None:
+        """The high watermark has moved, or the index was dropped."""
+        if self.index.changed or self.has_ended:
+            self._loop.call_soon(self._look_at_changes)  # it may append, and the partition may be doing so
+        elif self._waiting:
+            self.partition.watch(self)
+
+    def _look_at_changes(self) -> None:
+        changed, self.index.changed = self.index.changed, {}
+        self._look_again(self._waiting if self.has_ended else changed)
+        if self._waiting:
+            self.partition.watch(self)
+
+    def _look_again(self, digests: Iterable[bytes]) -> None:
+        by_client: dict[Client, list[Read]] = {}
+        for read in [read for digest in digests for read in self._waiting.get(digest, ())]:
+            self.unpark(read)
+            by_client.setdefault(read.client, []).append(read)
+        for client, reads in by_client.items():
+            try:
+                self._ready()
+                self._look(client, reads)
+            except MillpondError as error:
+                client.deliver(self, [KeyResult(read.id, KeyOutcome.FAILED, error=error) for read in reads])
+
+    # --- writing ----------------------------------------------------------------------------------------
+
+    def write(self, client: Client, first_id: int, its: Round, writes: Sequence[KeyWrite]) -> None:
+        """Decide a round of writes. Raises for all of them, with an unknown outcome if some were appended."""
+        log, rules = self._ready()
+        partition, now_ms, arrived_at = self.partition, self._clock.now_ms(), log.log_end
+        self._check_sizes(writes)
+        rules.check_placed([write.key for write in writes], partition.name)
+        if its.has_begun(log.producers):
+            raise ProducerFenced(producer_id=its.writer_id, epoch=0)
+        self._delete_expired((write.key for write in writes if write.if_version is not None), now_ms)
+        too_many = rules.too_many(partition.name)
+        runs, results = decide(
+            writes, self.index, first_id=first_id, keys_max=rules.keys_max, too_many=too_many
+        )
+        for run in runs:
+            try:
+                offset = partition.append_keys(
+                    batch_of(writes[run.start : run.stop], now_ms, its.producer(run.start))
+                )
+            except MillpondError as error:
+                if run is runs[0]:
+                    raise
+                unknown = copy(error)
+                unknown.outcome = Outcome.UNKNOWN
+                raise unknown from None
+            results.append(KeyResult(first_id + run.start, KeyOutcome.WRITTEN, offset + 1, more=len(run) - 1))
+        self._hold(client, results, log.log_end if runs else self._end_of(results), arrived_at)
+        if self.index.changed:
+            self._look_at_changes()  # now, so that the commit answers the waiting readers too
+
+    def _check_sizes(self, writes: Sequence[KeyWrite]) -> None:
+        options = self.partition.options
+        sizes = [len(write.key) + len(write.value or b"") for write in writes]
+        for size_bytes, limit in (
+            (max(sizes), options.record_bytes_max),
+            (sum(sizes), options.limits.record_bytes_max),
+        ):
+            if size_bytes > limit:
+                raise RecordTooLarge(size_bytes=size_bytes, limit_bytes=limit)
+
+    def resolve(self, client: Client, first_id: int, its: Round, count: int) -> None:
+        """End a round whose results were lost, and report them (rule K4). This needs no index."""
+        log, _ = self.partition.leading()
+        arrived_at = log.log_end
+        if (fence := its.fence(log.producers)) is not None:
+            self.partition.append_keys(fence)
+        self._hold(client, list(its.results(log.producers, first_id, count)), log.log_end, arrived_at)
+
+    # --- in the background ------------------------------------------------------------------------------
+
+    def work(self) -> bool:
+        """Do one step of building the index, or of deleting expired keys. Return whether more is to be done
+        now. Raises what a request would get.
+        """
+        expiring, self._expiring = self._expiring, None
+        log, _ = self._leading()
+        if not is_current(self.index, log):
+            catch_up(self.index, log, self.read_log)
+            if self.index.changed and is_current(self.index, log):
+                self._look_at_changes()
+            return True
+        now_ms = self._clock.retention_ms()
+        if expiring is None and self.index.slots.next_expiry_ms <= now_ms:
+            expiring = expiring_keys(self.index, self.read_log, now_ms)
+        if expiring is None or (keys := next(expiring, None)) is None:
+            return False
+        self._delete_expired(keys, self._clock.now_ms())
+        self._expiring = expiring
+        return True

@@ -1,0 +1,91 @@
+"""The key indexes of the partitions that are led here, and the task that builds them and expires keys."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+from millpond.wire.errors import InvalidConfig, MillpondError
+from millpond_broker.core.cluster.internal_topics import check_not_internal
+from millpond_broker.keys.leader import PartitionKeys
+from millpond_broker.observe.logs import event
+from millpond_broker.observe.metrics import Gauge
+from millpond_broker.replication.partition import Partition
+from millpond_broker.replication.replica_manager import ReplicaManager
+from millpond_broker.system import ClusterClock
+
+_log: Final = logging.getLogger(__name__)
+
+EXPIRY_SECONDS: Final = 0.25
+"""How often expired keys that nobody asks for get their tombstones."""
+
+
+class Keys:
+    """Finds the `PartitionKeys` of a partition. `run` is its task."""
+
+    def __init__(self, partitions: ReplicaManager, clock: ClusterClock) -> None:
+        self.waiting = 0
+        """The weight of the reads that wait, on all streams."""
+        self._partitions = partitions
+        self._clock = clock
+        self._led: dict[Partition, PartitionKeys] = {}
+        # The code of the last error in the background, so that each is logged once.
+        self._troubles: dict[PartitionKeys, str] = {}
+        self._added = asyncio.Event()
+        partitions.on_key_index = self._add
+
+    def _add(self, partition: Partition) -> None:
+        assert partition.keys is not None, "it has just got its index"
+        self._led[partition] = PartitionKeys(partition, partition.keys, self._clock)
+        self._added.set()
+
+    def find(self, topic_id: bytes, number: int) -> PartitionKeys:
+        """Raises as `ReplicaManager.find` and `Partition.leading`, and InvalidConfig without an index."""
+        check_not_internal(topic_id)
+        partition = self._partitions.find(topic_id, number)
+        if partition.keys is None:
+            partition.leading()
+            partition.check_restored()
+            raise InvalidConfig(key="key_index", reason=f"is not set for topic {partition.name.topic!r}")
+        return self._led[partition]
+
+    async def run(self) -> None:
+        """Let the indexes work in turns, one step in each turn of the event loop, until cancelled."""
+        while True:
+            self._added.clear()
+            self._led = {partition: keys for partition, keys in self._led.items() if not keys.has_ended}
+            self._troubles = {keys: code for keys, code in self._troubles.items() if not keys.has_ended}
+            busy, until = list(self._led.values()), self._clock.monotonic() + EXPIRY_SECONDS
+            while busy and self._clock.monotonic() < until and not self._added.is_set():
+                busy = [keys for keys in busy if await self._step(keys)]
+            if not busy:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(EXPIRY_SECONDS if self._led else None):
+                        await self._added.wait()
+
+    async def _step(self, keys: PartitionKeys) -> bool:
+        try:
+            has_more = keys.work()
+        except MillpondError as error:
+            if not keys.has_ended and self._troubles.get(keys) != error.code:
+                self._troubles[keys] = error.code
+                name = str(keys.partition.name)
+                event(_log, logging.WARNING, "key_index_held_up", log=name, error=str(error))
+            return False
+        if has_more:
+            await asyncio.sleep(0)
+        return has_more
+
+    def gauges(self) -> Iterator[Gauge]:
+        """Yield the metrics that are computed when they are scraped."""
+        counts = Counter[str]()
+        for partition, keys in self._led.items():
+            if not keys.has_ended:
+                counts[partition.name.topic] += keys.index.slots.count
+        for topic, count in counts.items():
+            yield "indexed_keys", {"topic": topic}, count
+        yield "key_waits", {}, self.waiting

@@ -1,0 +1,222 @@
+"""One client's stream of reads and writes of keys: passes them to their partitions, and collects results.
+
+Values are read from the log only when their results are about to be sent, so a client that does not read
+takes no memory for them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+from millpond.wire.errors import BrokerNotReady, InvalidRecord, InvalidRequest, MillpondError
+from millpond.wire.keys import KeyOutcome, KeyResult, KeyWrite
+from millpond.wire.positions import positions_in
+from millpond_broker.core.keys.writes import Round, batch_of
+from millpond_broker.keys.leader import PartitionKeys, Read, failed
+from millpond_broker.keys.service import Keys
+from millpond_broker.schemas.record_checks import RecordChecks
+from millpond_broker.storage.keys import STEP_BYTES, RecordReader
+
+UNANSWERED_MAX: Final = 10_000
+"""The number of unsent results at which the broker stops reading from a stream. Waits do not count."""
+STREAM_WAITS_MAX: Final = 50_000
+WAITS_MAX: Final = 200_000
+"""How many reads may wait, on one stream and on all. Each takes up to a kilobyte. Others are refused, and
+clients repeat them after a pause.
+"""
+_WAIT_BYTES: Final = 256
+"""A waiting read counts once more for so many bytes of its key."""
+_MESSAGE_RESULTS_MAX: Final = 2000
+
+
+class Calls(NamedTuple):
+    """Names reads or writes for one partition, which have consecutive ids."""
+
+    topic_id: bytes
+    partition: int
+    first_id: int
+    size: int
+
+
+class KeySession:
+    """The state of one stream. Implements `Client` and `Session`."""
+
+    def __init__(self, keys: Keys, checks: RecordChecks) -> None:
+        self.wake: Callable[[], None] = lambda: None
+        self._keys = keys
+        self._checks = checks
+        self._results: deque[tuple[PartitionKeys | None, KeyResult]] = deque()
+        # The reads and writes whose results are not sent yet, including the waiting ones.
+        self._unanswered = 0
+        self._waiting: dict[int, Read] = {}
+        self._waiting_weight = 0
+        # The rounds of the last message that await a check of their schemas.
+        self._unchecked: deque[tuple[Calls, Round, Sequence[KeyWrite]]] = deque()
+        self._has_room = asyncio.Event()
+        self._is_pinged = False
+        self._input_ended = False
+        self._error: MillpondError | None = None
+
+    # --- requests ---------------------------------------------------------------------------------------
+
+    def read(self, calls: Calls, reads: Iterable[tuple[bytes, int | None]]) -> None:
+        """Read keys, each as soon as it has another version than the one beside it."""
+        if not self._waiting.keys().isdisjoint(range(calls.first_id, calls.first_id + calls.size)):
+            raise InvalidRequest(reason="a read has the id of one that waits")
+
+        def serve(keys: PartitionKeys) -> None:
+            keys.read(self, [Read(self, keys, at, *read) for at, read in enumerate(reads, calls.first_id)])
+
+        self._serve(calls, serve)
+
+    def write(self, calls: Calls, its: Round, writes: Sequence[KeyWrite]) -> None:
+        """Decide a round of writes, after their values were checked if the topic asks for that."""
+        if self._checks.are_needed(calls.topic_id):
+            self._unchecked.append((calls, its, writes))
+        else:
+            self._write(calls, its, writes)
+
+    def _write(self, calls: Calls, its: Round, writes: Sequence[KeyWrite]) -> None:
+        self._serve(calls, lambda keys: keys.write(self, calls.first_id, its, writes))
+
+    def resolve(self, calls: Calls, its: Round) -> None:
+        """Report the results of a round once more."""
+        self._serve(calls, lambda keys: keys.resolve(self, calls.first_id, its, calls.size))
+
+    def _serve(self, calls: Calls, serve: Callable[[PartitionKeys], None]) -> None:
+        if self._error is not None:
+            return  # the end of the stream tells the client
+        try:
+            serve(self._keys.find(calls.topic_id, calls.partition))
+        except MillpondError as error:
+            self.refuse(calls, error)
+        else:
+            self._unanswered += calls.size
+
+    def refuse(self, calls: Calls, error: MillpondError) -> None:
+        """Answer reads or writes with an error. One that names records leaves the others to be sent again."""
+        results = [KeyResult(calls.first_id, KeyOutcome.FAILED, more=calls.size - 1, error=error)]
+        if isinstance(error, InvalidRecord) and (named := positions_in(error.positions or "")):
+            each = [KeyResult(calls.first_id + at, KeyOutcome.AGAIN) for at in range(calls.size)]
+            results = [failed([one], error)[0] if at in named else one for at, one in enumerate(each)]
+        self._unanswered += calls.size
+        self.deliver(None, results)
+
+    def cancel(self, ids: Iterable[int]) -> None:
+        """Forget those of these reads that wait."""
+        for read_id in ids:
+            if (read := self._waiting.get(read_id)) is not None:
+                read.keys.unpark(read)
+                self._unanswered -= 1
+
+    def ping(self) -> None:
+        """Send a response soon, even without results."""
+        self._is_pinged = True
+        self.wake()
+
+    # --- called by partitions ---------------------------------------------------------------------------
+
+    def deliver(self, keys: PartitionKeys | None, results: Iterable[KeyResult]) -> None:
+        """Queue results, in the order in which their values are cheapest to read."""
+        self._results += [(keys, result) for result in sorted(results, key=attrgetter("version"))]
+        self.wake()
+
+    def park(self, read: Read) -> None:
+        """Count a read that begins to wait. Raises BrokerNotReady if too many do."""
+        weight = _weight_of(read)
+        for waiting, limit in (self._waiting_weight, STREAM_WAITS_MAX), (self._keys.waiting, WAITS_MAX):
+            if waiting + weight > limit:
+                raise BrokerNotReady(reason=f"the limit of {limit} waiting reads is reached")
+        self._waiting[read.id] = read
+        self._waiting_weight += weight
+        self._keys.waiting += weight
+
+    def unpark(self, read: Read) -> None:
+        """Stop counting a read that has waited."""
+        del self._waiting[read.id]
+        self._waiting_weight -= _weight_of(read)
+        self._keys.waiting -= _weight_of(read)
+
+    # --- the stream -------------------------------------------------------------------------------------
+
+    def has_room(self) -> bool:
+        """Whether the next message may be read without a call of `room`."""
+        return not self._unchecked and self._unanswered - len(self._waiting) < UNANSWERED_MAX
+
+    async def room(self) -> None:
+        """Check and write the rounds of the last message (rule C2), and wait until the next may be read."""
+        while self._unchecked:
+            calls, its, writes = self._unchecked[0]
+            try:
+                await self._checks.check(calls.topic_id, bytes(batch_of(writes, 0).data))
+            except MillpondError as error:
+                self.refuse(calls, error)
+            else:
+                self._write(calls, its, writes)
+            self._unchecked.popleft()
+        while not self.has_room():
+            self._has_room.clear()
+            await self._has_room.wait()
+
+    def end_of_input(self) -> None:
+        """The client sends no more: `take` returns None once all is answered that does not wait."""
+        self._input_ended = True
+        self.wake()
+
+    def fail(self, error: MillpondError) -> None:
+        """End the stream with this error. Values that were not sent yet are withheld."""
+        self._error = error
+        self.wake()
+
+    def close(self) -> None:
+        """Forget the waiting reads after the stream has ended."""
+        self.cancel(list(self._waiting))
+        self.wake = self._results.clear
+
+    @property
+    def has_response(self) -> bool:
+        """Whether `take` is due. Raises the error that ended the stream."""
+        if self._error is not None:
+            raise self._error
+        return bool(self._results) or self._is_pinged
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the client has half-closed the stream, and has all its results."""
+        return self._input_ended and self._unanswered == len(self._waiting)
+
+    def take(self) -> list[KeyResult]:
+        """Return the results for one response, with their values."""
+        taken: list[KeyResult] = []
+        readers: dict[PartitionKeys, RecordReader] = {}
+        cost_bytes = 0
+        while self._results and cost_bytes < STEP_BYTES * 4 and len(taken) < _MESSAGE_RESULTS_MAX:
+            keys, result = self._results.popleft()
+            if keys is not None and result.version and result.outcome is not KeyOutcome.WRITTEN:
+                reader = readers.get(keys) or readers.setdefault(keys, RecordReader(keys.read_log))
+                reader.cost_bytes = 0
+                result = _with_value(result, reader)
+                cost_bytes += reader.cost_bytes
+            taken.append(result)
+            self._unanswered -= 1 + result.more
+        self._is_pinged = False
+        self._has_room.set()
+        return taken
+
+
+def _weight_of(read: Read) -> int:
+    return 1 + len(read.key) // _WAIT_BYTES
+
+
+def _with_value(result: KeyResult, reader: RecordReader) -> KeyResult:
+    try:
+        value = reader.value(result.version)
+    except MillpondError as error:
+        return KeyResult(result.id, KeyOutcome.FAILED, error=error)
+    if value is None:  # the key was written again, and compacted, while the result waited
+        return KeyResult(result.id, KeyOutcome.AGAIN)
+    return KeyResult(result.id, result.outcome, result.version, result.expires_ms, value)

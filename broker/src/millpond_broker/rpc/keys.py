@@ -1,0 +1,154 @@
+"""The gRPC KeyService, which reads and writes single keys of topics with a key index."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final
+
+import grpc
+
+from millpond._streams.outbox import Messages
+from millpond.v1 import keys_pb2 as pb
+from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
+from millpond.wire.header import KEYED_ID_MIN
+from millpond.wire.keys import MESSAGE_CALLS_MAX, ROUND_WRITES_MAX, ROUNDS_MAX, KeyResult, KeyWrite
+from millpond_broker.broker import Broker
+from millpond_broker.core.access.rules import Operation
+from millpond_broker.core.keys.writes import Round
+from millpond_broker.core.schedules.requests import TTL_MS_MAX
+from millpond_broker.keys.stream import Calls, KeySession
+from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, Context, bidi
+from millpond_broker.rpc.convert import error_detail
+from millpond_broker.rpc.direct_port import DirectPort
+from millpond_broker.rpc.gate import READ_RATE, WRITE_RATE, Gate, gate
+from millpond_broker.rpc.produce import DELAY_SECONDS_MAX
+from millpond_broker.rpc.streams import Stream
+
+CALL_BYTES: Final = 32
+"""What each read and write counts against a quota, besides its key and value."""
+
+
+class KeyService:
+    """Passes reads and writes to a `KeySession`, within the caller's rights and quotas."""
+
+    def __init__(self, broker: Broker, direct: DirectPort | None) -> None:
+        self._broker = broker
+        self._direct = direct
+
+    def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
+        """Return the methods by name."""
+        return {"Use": bidi(self._use)}
+
+    async def _use(self, context: Context) -> None:
+        async with self._broker.key_stream() as session:
+            take, responses = partial(_take, session, gate()), _responses(session, gate())
+            await Stream(
+                context,
+                session,
+                pb.KeyRequest,
+                take,
+                responses,
+                direct=self._direct,
+                bytes_max=MESSAGE_BYTES_MAX,
+            ).serve()
+
+
+def _take(session: KeySession, its_gate: Gate | None, request: pb.KeyRequest) -> float | None:
+    """Serve a request. Return for how long the caller's quotas hold back the next one."""
+    _check_limits(request)
+    session.cancel(request.cancel)
+    if request.ping:
+        session.ping()
+    for group in request.reads:
+        calls = Calls(group.topic_id, group.partition, group.first_id, len(group.reads))
+        if its_gate is None or _admit(session, its_gate, calls, group.ByteSize(), Operation.READ):
+            session.read(calls, map(_decode_read, group.reads))
+    for round_ in request.writes:
+        writes = [_decode_write(each) for each in round_.writes]
+        calls = Calls(round_.topic_id, round_.partition, round_.first_id, len(writes) or round_.lost)
+        if its_gate is not None:
+            needs = [Operation.WRITE]
+            if any(write.if_version is not None for write in writes):
+                needs.append(Operation.READ)  # a conflict shows the value
+            if not _admit(session, its_gate, calls, round_.ByteSize(), *needs):
+                continue
+        if writes:
+            session.write(calls, Round(round_.writer_id, round_.round), writes)
+        else:
+            session.resolve(calls, Round(round_.writer_id, round_.round))
+    if its_gate is None or (meter := its_gate.caller.meter) is None:
+        return None
+    used = [rate for rate, calls in ((READ_RATE, request.reads), (WRITE_RATE, request.writes)) if calls]
+    seconds = max(map(meter.wait_seconds, used), default=0.0)
+    return seconds if seconds <= DELAY_SECONDS_MAX else None  # beyond that, it is refused and told why
+
+
+def _check_limits(request: pb.KeyRequest) -> None:
+    reads = [len(group.reads) for group in request.reads]
+    writes = [len(each.writes) + each.lost for each in request.writes]
+    if max(sum(reads) + sum(writes), len(request.cancel)) > MESSAGE_CALLS_MAX:
+        raise InvalidRequest(reason=f"a message may have up to {MESSAGE_CALLS_MAX} reads and writes")
+    if 0 in reads or not all(0 < count <= ROUND_WRITES_MAX for count in writes):
+        raise InvalidRequest(reason=f"a partition needs at least one read, or 1 to {ROUND_WRITES_MAX} writes")
+    if any(each.first_id >= KEYED_ID_MIN for calls in (request.reads, request.writes) for each in calls):
+        raise InvalidRequest(reason="the id of a read or write must be below 2**62")
+    for each in request.writes:
+        if each.writer_id >= KEYED_ID_MIN or each.round >= ROUNDS_MAX or (each.lost and each.writes):
+            raise InvalidRequest(reason=f"round {each.round} of writer {each.writer_id} is not valid")
+
+
+def _admit(session: KeySession, its_gate: Gate, calls: Calls, size_bytes: int, *needs: Operation) -> bool:
+    """Return whether the caller may make these calls now, and refuse them if not. The first of the `needs`
+    says which quota they count against.
+    """
+    try:
+        for operation in needs:
+            its_gate.admit_topic(calls.topic_id, operation)
+        if (meter := its_gate.caller.meter) is not None:
+            rates = [WRITE_RATE if operation is Operation.WRITE else READ_RATE for operation in needs]
+            for rate in rates:
+                if meter.wait_seconds(rate) > DELAY_SECONDS_MAX:
+                    raise BrokerNotReady(reason=meter.why_held_back(rate))
+            meter.take(rates[0], size_bytes + CALL_BYTES * calls.size)
+    except MillpondError as error:
+        session.refuse(calls, error)
+        return False
+    return True
+
+
+def _decode_read(read: pb.KeyRead) -> tuple[bytes, int | None]:
+    return read.key, read.unless_version if read.HasField("unless_version") else None
+
+
+def _decode_write(write: pb.KeyWrite) -> KeyWrite:
+    if write.ttl_ms > TTL_MS_MAX:
+        raise InvalidRequest(reason=f"a time to live of {write.ttl_ms} ms is more than a hundred years")
+    value = write.value if write.HasField("value") else None
+    return KeyWrite(
+        write.key, value, write.if_version if write.HasField("if_version") else None, write.ttl_ms
+    )
+
+
+def _responses(session: KeySession, its_gate: Gate | None) -> Messages:
+    while session.has_response or not session.has_ended:
+        if session.has_response:
+            results = session.take()
+            if its_gate is not None and (meter := its_gate.caller.meter) is not None:
+                meter.take(READ_RATE, sum(len(result.value) for result in results))
+            yield pb.KeyResponse(results=map(_encode_result, results)).SerializeToString()
+            if not session.has_response:
+                continue
+            session.wake()  # values take time to read, so others get a turn between two responses
+        yield None
+
+
+def _encode_result(result: KeyResult) -> pb.KeyResult:
+    return pb.KeyResult(
+        id=result.id,
+        more=result.more,
+        outcome=result.outcome,  # type: ignore[arg-type]  # it has the same numbers
+        version=result.version,
+        value=result.value,
+        expires_ms=result.expires_ms,
+        error=None if result.error is None else error_detail(result.error),
+    )

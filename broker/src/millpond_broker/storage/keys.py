@@ -1,0 +1,101 @@
+"""What a key index reads from its log: batches to catch up with, values, and the keys that have expired.
+
+Brokers and embedded queues share this. Each function or step does a bounded amount of work, and raises what
+`read` raises.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+from millpond.wire.slices import Slices
+from millpond_broker.core.keys.index import KeyIndex
+from millpond_broker.storage.log import Log
+from millpond_broker.storage.scan import StoredBatch
+
+Read = Callable[[int, int], Sequence[StoredBatch]]
+"""`Log.read` up to the end of the log, with an offset and the most bytes."""
+
+OVERFLOW: Final = 2
+"""An index stops at this many times `keys_max`. Its log may have more keys than are accepted now."""
+STEP_BYTES: Final = 256 << 10
+"""How much a reader of single records reads between two pauses."""
+_FEED_BYTES: Final = 16 << 10
+_READ_COST_BYTES: Final = 8 << 10
+"""A read takes as long as this many bytes, besides its own."""
+_EXPIRED_MAX: Final = 1 << 14
+"""How many expired keys are looked up in the log together, in the order of their offsets."""
+
+
+def is_current(index: KeyIndex, log: Log) -> bool:
+    """Whether the index has applied the whole log."""
+    return index.end == log.log_end and not index.is_busy
+
+
+def catch_up(index: KeyIndex, log: Log, read: Read) -> None:
+    """Do one step towards the end of the log."""
+    if not index.is_busy and index.end < log.log_end:
+        if batches := [stored.batch for stored in read(index.end, _FEED_BYTES)]:
+            index.feed(batches, log.producers.transactions)
+        else:
+            index.end = log.log_end  # only a gap is left
+    index.work(1)
+
+
+class RecordReader:
+    """Reads records by their versions. It keeps the last batch, so ask in the order of versions."""
+
+    def __init__(self, read: Read) -> None:
+        self.cost_bytes = 0
+        """Grows with the work done."""
+        self._read = read
+        self._records: Slices | None = None
+        self._offsets = range(0)
+
+    def key(self, version: int) -> bytes | None:
+        """Return the key of a version, or None if compaction has removed its record."""
+        return self._part(version - 1, Slices.key)
+
+    def value(self, version: int) -> bytes | None:
+        """Return the value of a version, or None if compaction has removed its record."""
+        return self._part(version - 1, Slices.value)
+
+    def _part(self, offset: int, part: Callable[[Slices, int], bytes]) -> bytes | None:
+        if offset not in self._offsets:
+            self.cost_bytes += _READ_COST_BYTES
+            for stored in self._read(offset, 1):
+                header = stored.batch.header
+                self._records = Slices(stored.batch)
+                self._offsets = range(header.base_offset, header.next_offset)
+                self.cost_bytes += header.size_bytes
+        if self._records is None or (position := self._records.position_of(offset)) is None:
+            return None
+        found = part(self._records, position)
+        self.cost_bytes += len(found) + _READ_COST_BYTES // 16
+        return found
+
+
+def expiring_keys(index: KeyIndex, read: Read, now_ms: int) -> Iterator[list[bytes]]:
+    """Yield, step by step, the keys that had expired at this time. One may have been written again before it
+    is yielded, so pass them through `KeyIndex.expired_among`.
+    """
+    versions: list[int] = []
+    for found in index.slots.expired(now_ms):
+        versions += found
+        if len(versions) >= _EXPIRED_MAX:
+            yield from _keys_of(versions, read)
+            versions = []
+        yield []
+    yield from _keys_of(versions, read)
+
+
+def _keys_of(versions: list[int], read: Read) -> Iterator[list[bytes]]:
+    reader, keys = RecordReader(read), list[bytes]()
+    for version in sorted(versions):
+        if (key := reader.key(version)) is not None:
+            keys.append(key)
+        if reader.cost_bytes >= STEP_BYTES:
+            yield keys
+            reader.cost_bytes, keys = 0, []
+    yield keys

@@ -1,0 +1,65 @@
+"""The entries and writes of lazy tables, on a cluster and in an embedded queue."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, Generic, NamedTuple, TypeVar
+
+from millpond._core.durations import Duration
+from millpond.wire.errors import MillpondError, Outcome, PartialDelivery, VersionConflict
+from millpond.wire.keys import ABSENT
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+_VERSION_MAX: Final = (1 << 63) - 1
+
+
+class Entry(NamedTuple, Generic[V]):
+    """What a key holds.
+
+    version: greater than every earlier version of this key, even if the key was deleted in between.
+    expires_at: when the key expires, in seconds since 1970; None if it has no time to live.
+    """
+
+    value: V
+    version: int
+    expires_at: float | None = None
+
+
+class Write(NamedTuple, Generic[K, V]):
+    """One write of `set_many`, with the arguments of `set`. A value of None deletes the key."""
+
+    key: K
+    value: V | None
+    if_version: int | None = None
+    ttl: Duration | None = None
+
+
+def check_lazy_options(**options: object) -> None:
+    """Raise TypeError if one of these options of a loaded table is given."""
+    for name, value in options.items():
+        if value is not None:
+            raise TypeError(f"a lazy table takes no {name}: it reads only the keys that it is asked for")
+
+
+def checked_version(version: object, name: str) -> int:
+    """Return a version that a program has passed. Raises TypeError and ValueError."""
+    if type(version) is not int:
+        raise TypeError(f"{name} must be the version of an entry, or ABSENT, not {type(version).__name__}")
+    if not ABSENT <= version <= _VERSION_MAX:
+        raise ValueError(f"{name} must be the version of an entry, or ABSENT, not {version}")
+    return version
+
+
+def outcomes_of(results: Sequence[int | MillpondError]) -> list[int | VersionConflict]:
+    """Return the result of `set_many`. Raises its writes' error, or PartialDelivery if some have none."""
+    decided = [each if isinstance(each, int | VersionConflict) else None for each in results]
+    failed = {
+        at: each for at, each in enumerate(results) if decided[at] is None and not isinstance(each, int)
+    }
+    if failed and len(failed) == len(results):
+        raise max(failed.values(), key=lambda error: error.outcome is Outcome.UNKNOWN)
+    if failed:
+        raise PartialDelivery(result=decided, failed=failed)
+    return [each for each in decided if each is not None]

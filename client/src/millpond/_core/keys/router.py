@@ -1,0 +1,389 @@
+"""Decides which reads and writes of keys go to which broker and when, and what their results mean.
+
+Calls queue in *lanes*: each partition has one for reads, one for waits and one for writes, which back off
+separately. Reads are simply sent again after a failure. Writes leave in *rounds*, one at a time in a
+partition, so those that come during a round share the next. A round is sent only once: if its results are
+lost, the leader is asked what became of it (rule K4).
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterable
+from copy import copy
+from typing import Final, NamedTuple
+
+from millpond._core.cluster_view import ClusterView, TopicView
+from millpond._core.retry import Backoff
+from millpond.wire.errors import (
+    InvalidConfig,
+    InvalidRequest,
+    MillpondError,
+    NotLeader,
+    OperationTimeout,
+    Outcome,
+    UnknownPartition,
+    UnknownTopic,
+    UnsupportedFormat,
+    caused,
+)
+from millpond.wire.keys import (
+    MESSAGE_CALLS_MAX,
+    ROUND_WRITES_MAX,
+    ROUNDS_MAX,
+    KeyOutcome,
+    KeyResult,
+    KeyWrite,
+)
+
+RETRY: Final = Backoff(first_s=0.02, factor=2.0, max_s=0.5)
+ROUND_BYTES_MAX: Final = 256 << 10
+"""The keys and values of one lane in a message, unless a single call has more."""
+MESSAGE_BYTES_MAX: Final = 1 << 20
+"""No further lane is added to a message of this size."""
+_NO_RESULT: Final = KeyResult(0, KeyOutcome.AGAIN)
+_BROKER_BEHIND: Final = (UnknownTopic, UnknownPartition, InvalidConfig)
+"""Errors of a broker whose metadata are older than the client's. If they are newer, the view will tell."""
+
+
+class Kind(enum.Enum):
+    """The kinds of lanes."""
+
+    READ = enum.auto()
+    WAIT = enum.auto()
+    WRITE = enum.auto()
+
+
+def _nothing() -> None:
+    return
+
+
+class Call:
+    """One read or write. `on_done` is called once it has its `result`."""
+
+    __slots__ = ("id", "key", "lane", "on_done", "result", "unless_version", "write")
+
+    def __init__(self, key: bytes, unless_version: int | None = None, write: KeyWrite | None = None) -> None:
+        self.key: Final = key
+        self.unless_version: Final = unless_version
+        self.write: Final = write
+        self.on_done: Callable[[], None] = _nothing
+        self.result = _NO_RESULT
+        self.lane: _Lane | None = None
+        self.id = 0
+        """The id under which a broker has it now, or 0."""
+
+
+class _Lane:
+    """The calls of one kind for one partition."""
+
+    def __init__(self, topic: TopicView, partition: int, kind: Kind) -> None:
+        self.topic = topic
+        self.partition: Final = partition
+        self.kind: Final = kind
+        self.broker = topic.partitions[partition].leader
+        self.queue: OrderedDict[Call, None] = OrderedDict()
+        self.failures = 0
+        self.error: MillpondError | None = None
+        """Why the last attempt failed."""
+        self.retry_at = 0.0
+        self.writer_id = 0
+        self.round = ROUNDS_MAX
+        self.round_size = 0
+        self.undecided: dict[Call, int] = {}
+        """The writes of the current round that have no result, with their positions in it."""
+        self.again: list[Call] = []
+        """The writes of the current round that go into the next."""
+        self.is_lost = False
+        """Whether the results of the current round were lost, and the leader has yet to be asked."""
+        self.is_resolving = False
+
+    @property
+    def has_work(self) -> bool:
+        return self.is_lost if self.undecided else bool(self.queue)
+
+
+class Reads(NamedTuple):
+    """The reads of one partition in a message."""
+
+    topic_id: bytes
+    partition: int
+    first_id: int
+    calls: list[Call]
+
+
+class Writes(NamedTuple):
+    """A round in a message, or, without `writes`, the question what became of its `lost` writes."""
+
+    topic_id: bytes
+    partition: int
+    first_id: int
+    writer_id: int
+    round: int
+    writes: list[KeyWrite]
+    lost: int = 0
+
+
+class Message(NamedTuple):
+    """What to send to a broker."""
+
+    reads: list[Reads]
+    writes: list[Writes]
+    cancel: list[int]
+
+
+def check_indexed(topic: TopicView) -> None:
+    """Raise InvalidRequest unless the topic has a key index, or UnsupportedFormat if it cannot have one."""
+    if "key_index" not in topic.config:
+        raise UnsupportedFormat(what="a lazy table: some brokers have no key index yet; upgrade them")
+    if topic.config["key_index"] != "true":
+        raise InvalidRequest(
+            reason=f"a lazy table needs a key index; set key_index=true for topic {topic.name!r}"
+        )
+
+
+class Router:
+    """The calls of one client. Their callers bound them: each waits for its own, or withdraws them."""
+
+    def __init__(self, new_writer_id: Callable[[], int], jitter: Callable[[], float]) -> None:
+        self._new_writer_id = new_writer_id
+        self._jitter = jitter
+        self._lanes: dict[tuple[bytes, int, Kind], _Lane] = {}
+        # The lanes that may have work.
+        self._due: dict[_Lane, None] = {}
+        self._sent: dict[int, Call] = {}
+        # By broker, the reads that it need not answer any more.
+        self._cancelled: dict[int, list[int]] = {}
+        self._next_id = 1
+
+    # --- callers ----------------------------------------------------------------------------------------
+
+    def add(self, topic: TopicView, calls: Iterable[Call]) -> None:
+        """Queue calls for a topic of the current view. Raises UnsupportedFormat for an unknown hash."""
+        place, partitions = topic.key_placer, len(topic.partitions)
+        for call in calls:
+            kind = Kind.WRITE if call.write else Kind.READ if call.unless_version is None else Kind.WAIT
+            self._enqueue(call, topic, place(call.key, partitions), kind)
+
+    def _enqueue(self, call: Call, topic: TopicView, partition: int, kind: Kind) -> None:
+        if (lane := self._lanes.get((topic.topic_id, partition, kind))) is None:
+            lane = self._lanes[topic.topic_id, partition, kind] = _Lane(topic, partition, kind)
+        call.lane = lane
+        lane.queue[call] = self._due[lane] = None
+
+    def withdraw(self, call: Call, error: MillpondError) -> None:
+        """End a call that has no result with a copy of this error. A time-out gets the cause of the delay."""
+        if (lane := call.lane) is None:
+            return
+        error = copy(error)
+        error.outcome = Outcome.UNKNOWN if call in lane.undecided else Outcome.NOT_WRITTEN
+        if isinstance(error, OperationTimeout) and not (call.id and lane.kind is Kind.WAIT):
+            leaderless = NotLeader(topic=lane.topic.name, partition=lane.partition)
+            caused(error, leaderless if lane.broker is None else lane.error)
+        self._recall(call, lane)
+        self._finish(call, lane, KeyResult(0, KeyOutcome.FAILED, error=error))
+
+    def withdraw_all(self, error: MillpondError) -> None:
+        """End all calls with this error."""
+        self._fail_lanes(self._lanes.values(), error)
+
+    def _fail_lanes(self, lanes: Collection[_Lane], error: MillpondError) -> None:
+        calls = [call for call in self._sent.values() if call.lane in lanes]
+        for lane in lanes:
+            calls += (*lane.undecided, *lane.again, *lane.queue)
+        for call in calls:
+            self.withdraw(call, error)
+
+    def _recall(self, call: Call, lane: _Lane) -> None:
+        """Ignore the broker's answer to a call."""
+        if self._sent.pop(call.id, None) is not None and lane.kind is not Kind.WRITE:
+            assert lane.broker is not None, "it was sent there"
+            self._cancelled.setdefault(lane.broker, []).append(call.id)
+        call.id = 0
+
+    def _finish(self, call: Call, lane: _Lane, result: KeyResult) -> None:
+        lane.queue.pop(call, None)
+        call.lane, call.result = None, result
+        self._leave_round(call, lane)
+        call.on_done()
+
+    def _leave_round(self, call: Call, lane: _Lane) -> None:
+        if lane.undecided.pop(call, None) is not None and not lane.undecided:
+            for each in reversed(lane.again):
+                if each.lane is lane:
+                    lane.queue[each] = None
+                    lane.queue.move_to_end(each, last=False)
+            lane.again, lane.is_lost, lane.is_resolving = [], False, False
+            self._due[lane] = None
+
+    def _repeat(self, call: Call, lane: _Lane) -> None:
+        """Queue a call again that has certainly had no effect."""
+        if lane.kind is Kind.WRITE:
+            lane.again.append(call)
+            self._leave_round(call, lane)
+        else:
+            lane.queue[call] = self._due[lane] = None
+
+    # --- sending ----------------------------------------------------------------------------------------
+
+    def plan(self, now: float) -> tuple[list[int], float]:
+        """Return the brokers for which there is a message now, and when there may be one for others."""
+        self._due = {lane: None for lane in self._due if lane.has_work}
+        brokers, wake_at = dict.fromkeys(self._cancelled), math.inf
+        for lane in self._due:
+            if lane.retry_at > now:
+                wake_at = min(wake_at, lane.retry_at)
+            elif lane.broker is not None:
+                brokers[lane.broker] = None
+        return list(brokers), wake_at
+
+    def awaits(self, broker: int) -> bool:
+        """Whether the broker owes an answer."""
+        return any(call.lane is not None and call.lane.broker == broker for call in self._sent.values())
+
+    def take(self, broker: int, now: float) -> Message | None:
+        """Return the next message for a broker, which counts as sent, or None."""
+        cancelled = self._cancelled.pop(broker, [])
+        if cancelled[MESSAGE_CALLS_MAX:]:
+            self._cancelled[broker] = cancelled[MESSAGE_CALLS_MAX:]
+        message, count, size_bytes = Message([], [], cancelled[:MESSAGE_CALLS_MAX]), 0, 0
+        for lane in [lane for lane in self._due if lane.broker == broker and lane.retry_at <= now]:
+            if count + ROUND_WRITES_MAX > MESSAGE_CALLS_MAX or size_bytes >= MESSAGE_BYTES_MAX:
+                break
+            del self._due[lane]
+            if lane.has_work:
+                first_id = self._next_id
+                size_bytes += self._take_lane(lane, message)
+                count += self._next_id - first_id
+            if lane.has_work:
+                self._due[lane] = None  # behind the others
+        return message if count or message.cancel else None
+
+    def _take_lane(self, lane: _Lane, message: Message) -> int:
+        """Add calls of a lane to a message, and return their size."""
+        place, size_bytes = (lane.topic.topic_id, lane.partition, self._next_id), 0
+        if lane.is_lost:
+            lane.is_lost, lane.is_resolving = False, True
+            message.writes.append(Writes(*place, lane.writer_id, lane.round, [], lane.round_size))
+            self._number(lane.undecided, lane.round_size)
+            return 0
+        positions: dict[Call, int] = {}
+        for call in lane.queue:
+            size = len(call.key) + (len(call.write.value or b"") if call.write else 0)
+            if positions and (size_bytes + size > ROUND_BYTES_MAX or len(positions) == ROUND_WRITES_MAX):
+                break
+            positions[call] = len(positions)
+            size_bytes += size
+        for call in positions:
+            del lane.queue[call]
+        self._number(positions, len(positions))
+        if lane.kind is not Kind.WRITE:
+            message.reads.append(Reads(*place, list(positions)))
+            return size_bytes
+        lane.undecided, lane.round_size, lane.round = positions, len(positions), lane.round + 1
+        if lane.round >= ROUNDS_MAX:
+            lane.writer_id, lane.round = self._new_writer_id(), 0
+        writes = [call.write for call in positions if call.write]
+        message.writes.append(Writes(*place, lane.writer_id, lane.round, writes))
+        return size_bytes
+
+    def _number(self, positions: dict[Call, int], count: int) -> None:
+        for call, position in positions.items():
+            call.id = self._next_id + position
+            self._sent[call.id] = call
+        self._next_id += count
+
+    # --- results and failures ---------------------------------------------------------------------------
+
+    def answered(self, results: Iterable[KeyResult], now: float) -> None:
+        """Handle results. Those of calls that were withdrawn or sent elsewhere are ignored."""
+        for result in results:
+            for step in range(min(result.more, ROUND_WRITES_MAX) + 1):
+                if (call := self._sent.pop(result.id + step, None)) is not None:
+                    call.id = 0
+                    its = (
+                        KeyResult(0, result.outcome, result.version + step, error=result.error)
+                        if step
+                        else result
+                    )
+                    self._decide(call, its, now)
+
+    def _decide(self, call: Call, result: KeyResult, now: float) -> None:
+        lane = call.lane
+        assert lane is not None, "a call that was sent has no result yet"
+        if result.error is not None:
+            self._failed(call, lane, result.error, now)
+            return
+        lane.failures, lane.error = 0, None
+        if result.outcome is KeyOutcome.AGAIN:
+            self._repeat(call, lane)
+        elif result.outcome is KeyOutcome.LOCKED:  # a read waits for the end of the transaction
+            self._leave_round(call, lane)
+            self._enqueue(call, lane.topic, lane.partition, Kind.WAIT)
+        elif call.write and lane.kind is not Kind.WRITE:
+            self._enqueue(call, lane.topic, lane.partition, Kind.WRITE)
+        else:
+            self._finish(call, lane, result)
+
+    def _failed(self, call: Call, lane: _Lane, error: MillpondError, now: float) -> None:
+        is_unknown = lane.kind is Kind.WRITE and (lane.is_resolving or error.outcome is Outcome.UNKNOWN)
+        if not (error.retriable or isinstance(error, _BROKER_BEHIND)):
+            error = copy(error)
+            error.outcome = Outcome.UNKNOWN if is_unknown else Outcome.NOT_WRITTEN
+            self._finish(call, lane, KeyResult(0, KeyOutcome.FAILED, error=error))
+            return
+        self._back_off(lane, error, now)
+        if is_unknown:
+            self._lose_calls([lane])
+        else:
+            self._repeat(call, lane)
+
+    def _back_off(self, lane: _Lane, error: MillpondError, now: float) -> None:
+        lane.error = error
+        if lane.retry_at <= now:
+            lane.failures += 1
+            lane.retry_at = now + RETRY.delay_s(lane.failures, self._jitter())
+
+    def _lose_calls(self, lanes: Collection[_Lane]) -> None:
+        """Expect no more answers for these lanes."""
+        for call in [call for call in self._sent.values() if call.lane in lanes]:
+            assert call.lane is not None, "as was just seen"
+            self._recall(call, call.lane)
+            if call.lane.kind is not Kind.WRITE:
+                self._repeat(call, call.lane)
+        for lane in lanes:
+            lane.is_lost = bool(lane.undecided)
+            self._due[lane] = None
+
+    def lost(self, broker: int, error: MillpondError, now: float) -> None:
+        """The stream to a broker has ended, or could not be opened."""
+        lanes = dict.fromkeys(lane for lane in self._lanes.values() if lane.broker == broker)
+        if error.retriable:
+            self._lose_calls(lanes)
+            for lane in lanes:
+                self._back_off(lane, error, now)
+        else:
+            self._fail_lanes(lanes, error)
+        self._cancelled.pop(broker, None)
+
+    def follow(self, view: ClusterView) -> None:
+        """Send calls to new leaders, and fail those whose topic is gone or has lost its index."""
+        moved: dict[_Lane, int | None] = {}
+        for key, lane in list(self._lanes.items()):
+            topic = view.topics.get(lane.topic.name)
+            try:
+                if topic is None or topic.topic_id != lane.topic.topic_id:
+                    raise UnknownTopic(topic=lane.topic.name)
+                check_indexed(topic)
+            except MillpondError as error:
+                self._fail_lanes([self._lanes.pop(key)], error)
+                continue
+            lane.topic = topic
+            if (leader := topic.partitions[lane.partition].leader) != lane.broker:
+                moved[lane] = leader
+        if moved:
+            self._lose_calls(moved)
+        for lane, leader in moved.items():
+            lane.broker, lane.failures, lane.retry_at = leader, 0, 0.0

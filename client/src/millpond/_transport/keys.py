@@ -1,0 +1,214 @@
+"""Runs a client's `Router`: a stream to each broker that it has calls for, which all lazy tables share.
+
+The streams are tasks of the connection and not one of its children, so they serve a worker's handlers for as
+long as the worker takes to close.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from millpond._core.cluster_view import ClusterView, TopicView
+from millpond._core.keys.router import Call, Message, Router
+from millpond._core.retry import Deadline
+from millpond._streams.outbox import Messages, Outbox
+from millpond._transport.channel import WRITE_ERRORS
+from millpond._transport.connection import Connection
+from millpond._transport.convert import error_of
+from millpond._transport.producer import pipeline
+from millpond._transport.stream_pump import StreamPump
+from millpond._transport.tasks import Tasks
+from millpond.v1 import keys_pb2 as pb
+from millpond.wire.errors import ClientClosed, ClusterUnavailable, MillpondError, OperationTimeout
+from millpond.wire.keys import KeyOutcome, KeyResult
+
+KEYS: Final = pb.DESCRIPTOR.services_by_name["KeyService"]
+
+PING_SECONDS: Final = 2.0
+"""After this long without a response, a broker that owes one is asked for a sign of life."""
+PINGS_MAX: Final = 3
+"""After so many unanswered pings, the stream is replaced. A quota or a schema check delays fewer."""
+
+_OUTCOMES: Final = tuple(KeyOutcome)
+
+
+class _Stream:
+    """The stream to one broker."""
+
+    def __init__(self) -> None:
+        self.outbox: Outbox | None = None
+        """None until the broker is connected: a write that was taken may have been written (rule 8)."""
+        self.pings = 0
+        self.has_heard = False
+        self.is_ping_due = False
+
+
+class KeyStreams:
+    """Takes the calls of one client to the leaders of their partitions."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._loop = connection.loop
+        self._router = Router(pipeline.new_producer_id, random.random)
+        self._streams: dict[int, _Stream] = {}
+        self._view: ClusterView | None = None
+        """The view that the router has; None before the first call."""
+        self._is_send_due = False
+        self._timer: asyncio.TimerHandle | None = None
+
+    async def run(self, topic: TopicView, calls: Sequence[Call], deadline: Deadline, what: str) -> None:
+        """Wait until each call has its result, which is OperationTimeout at the deadline. `topic` is from the
+        current view.
+        """
+        if not calls:
+            return
+        done, left = self._loop.create_future(), len(calls)
+
+        def count_down() -> None:
+            nonlocal left
+            left -= 1
+            if not left and not done.done():
+                done.set_result(None)
+
+        def withdraw() -> None:
+            late = OperationTimeout(what=f"{what} in topic {topic.name!r}", timeout=deadline.timeout)
+            for call in calls:
+                self._router.withdraw(call, late)
+            self._send_soon()
+
+        for call in calls:
+            call.on_done = count_down
+        if self._view is None:
+            self._view_changed()
+        self._follow()
+        self._router.add(topic, calls)
+        self._send_soon()
+        timer = self._loop.call_at(deadline.at, withdraw)
+        try:
+            await done
+        finally:
+            timer.cancel()
+            if left:
+                withdraw()
+
+    def _view_changed(self, _changed: object = None) -> None:
+        if self._connection.closed:
+            self._router.withdraw_all(ClientClosed(what="client"))
+            if self._timer is not None:
+                self._timer.cancel()
+            return
+        self._connection.changed().add_done_callback(self._view_changed)
+        self._follow()
+
+    def _follow(self) -> None:
+        if self._view is not self._connection.view:
+            self._view = self._connection.view
+            self._router.follow(self._view)
+            self._send_soon()
+
+    # --- sending ----------------------------------------------------------------------------------------
+
+    def _send_soon(self) -> None:
+        """Send when the caller has returned to the event loop, so that calls of one turn share a message."""
+        if not self._is_send_due:
+            self._is_send_due = True
+            self._loop.call_soon(self._send)
+
+    def _send(self) -> None:
+        self._is_send_due = False
+        if self._connection.closed:
+            return
+        brokers, wake_at = self._router.plan(self._loop.time())
+        for broker in brokers:
+            if (stream := self._streams.get(broker)) is None:
+                stream = self._streams[broker] = _Stream()
+                running = self._connection.start(self._run_stream(broker, stream), f"keys-{broker}")
+                running.add_done_callback(partial(self._stream_ended, broker))
+            elif stream.outbox is not None:
+                stream.outbox.flush()
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None if math.isinf(wake_at) else self._loop.call_at(wake_at, self._send)
+
+    def _requests(self, broker: int, stream: _Stream) -> Messages:
+        while True:
+            if (message := self._router.take(broker, self._loop.time())) is not None:
+                yield _encode(message)
+            elif stream.is_ping_due:
+                stream.is_ping_due = False
+                yield pb.KeyRequest(ping=True).SerializeToString()
+            else:
+                yield None
+
+    # --- one stream -------------------------------------------------------------------------------------
+
+    async def _run_stream(self, broker: int, stream: _Stream) -> MillpondError | None:
+        try:
+            link = self._connection.link(broker)
+        except MillpondError as error:
+            return error
+        silence = ClusterUnavailable(tried={link.address: f"no answer within {PINGS_MAX * PING_SECONDS:g} s"})
+        async with StreamPump(Tasks("keys"), link, KEYS, "Use", partial(self._receive, stream)) as pump:
+            with suppress(*WRITE_ERRORS):  # the reader says why
+                try:
+                    async with asyncio.timeout(PINGS_MAX * PING_SECONDS):
+                        await pump.call.wait_for_connection()
+                except TimeoutError:
+                    return silence
+                stream.outbox = Outbox(self._requests(broker, stream))
+                pump.start_writer(stream.outbox)
+            while stream.outbox is not None and pump.is_running:
+                stream.has_heard = False
+                await pump.wait(timeout=PING_SECONDS)
+                stream.pings = 0 if stream.has_heard or not self._router.awaits(broker) else stream.pings + 1
+                if stream.pings > PINGS_MAX:
+                    return silence
+                stream.is_ping_due = stream.pings > 0
+                stream.outbox.flush()
+            return await pump.result()
+
+    def _receive(self, stream: _Stream, response: pb.KeyResponse) -> None:
+        stream.has_heard = True
+        self._router.answered(map(_decode, response.results), self._loop.time())
+        self._send_soon()  # after the callers that were just woken, whose next calls join the message
+
+    def _stream_ended(self, broker: int, task: asyncio.Task[MillpondError | None]) -> None:
+        del self._streams[broker]
+        error = None if task.cancelled() or task.exception() is not None else task.result()
+        if self._connection.closed:
+            error = ClientClosed(what="client")
+        ended = ClusterUnavailable(tried={f"broker {broker}": "the stream has ended"})
+        self._router.lost(broker, error or ended, self._loop.time())
+        self._send_soon()
+
+
+def _encode(message: Message) -> bytes:
+    request = pb.KeyRequest(cancel=message.cancel)
+    for topic_id, partition, first_id, calls in message.reads:
+        add_read = request.reads.add(topic_id=topic_id, partition=partition, first_id=first_id).reads.add
+        for call in calls:
+            add_read(key=call.key, unless_version=call.unless_version)
+    for each in message.writes:
+        add_write = request.writes.add(
+            topic_id=each.topic_id,
+            partition=each.partition,
+            first_id=each.first_id,
+            writer_id=each.writer_id,
+            round=each.round,
+            lost=each.lost,
+        ).writes.add
+        for key, value, if_version, ttl_ms in each.writes:
+            add_write(key=key, value=value, if_version=if_version, ttl_ms=ttl_ms)
+    return request.SerializeToString()
+
+
+def _decode(result: pb.KeyResult) -> KeyResult:
+    outcome = _OUTCOMES[result.outcome]
+    error = error_of(result.error) if outcome is KeyOutcome.FAILED else None
+    return KeyResult(result.id, outcome, result.version, result.expires_ms, result.value, result.more, error)

@@ -1,0 +1,162 @@
+"""The table of an embedded queue that is not loaded: `queue.table(lazy=True)`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+from typing import Final, Generic, Self
+
+from millpond._core.durations import Duration, in_seconds
+from millpond._core.keys.coding import Coding
+from millpond._core.keys.entries import Entry, Write, checked_version, outcomes_of
+from millpond._core.retry import Deadline
+from millpond._core.serdes import Key, Value
+from millpond.embedded.keys import Keys
+from millpond.embedded.shield import Arrivals
+from millpond.embedded.spool import POLL_SECONDS
+from millpond.wire.errors import MillpondError, OperationTimeout, Outcome, VersionConflict
+from millpond.wire.keys import ABSENT, KeyResult
+
+TIMEOUT_SECONDS: Final = 30.0
+"""The default `timeout`, as for a client of a cluster."""
+
+
+class LazyTable(Generic[Key, Value]):
+    """Reads and writes single keys of a queue, whose values stay on disk. Made by `queue.table(lazy=True)`.
+
+    It is thread-safe, and threads share their syncs. The methods are those of `millpond.LazyTable`, and
+    raise the errors of `Queue.produce`. `timeout` (30 seconds) limits the wait for a change, for
+    the index after the queue was opened, and the attempts of `update`.
+    """
+
+    def __init__(
+        self,
+        keys: Keys,
+        coding: Coding[Key, Value],
+        call: Callable[[Callable[[], list[KeyResult]]], list[KeyResult]],
+        *,
+        look: Callable[[], bool],
+        arrivals: Arrivals,
+        record_bytes_max: int,
+    ) -> None:
+        """`call` runs a function once other processes' records are in the logs; `look` polls for those."""
+        self._keys = keys
+        self._coding = coding
+        self._call = call
+        self._look = look
+        self._arrivals = arrivals
+        self._record_bytes_max = record_bytes_max
+
+    def get(self, key: Key, *, timeout: Duration | None = None) -> Entry[Value] | None:
+        """Return a key's entry, or None if it is absent. It reflects every write that has returned."""
+        return self._read([key], _deadline(timeout))[0]
+
+    def get_many(self, keys: Iterable[Key], *, timeout: Duration | None = None) -> list[Entry[Value] | None]:
+        """Return what `get` would for each key, in order."""
+        return self._read(keys, _deadline(timeout))
+
+    def _read(self, keys: Iterable[Key], deadline: Deadline) -> list[Entry[Value] | None]:
+        coded = [self._coding.key(key, self._record_bytes_max) for key in keys]
+        results = self._call(lambda: self._keys.read(coded, deadline))
+        return [
+            self._coding.entry(*each, self._keys.partition_of) for each in zip(coded, results, strict=True)
+        ]
+
+    def wait(self, key: Key, version: int, *, timeout: Duration | None = None) -> Entry[Value] | None:
+        """Return a key's entry as soon as its version is another than `version`. Raises OperationTimeout."""
+        checked_version(version, "version")
+        deadline = _deadline(timeout)
+        while True:
+            seen = self._arrivals.count
+            (entry,) = self._read([key], deadline)
+            if (ABSENT if entry is None else entry.version) != version:
+                return entry
+            expires_at = entry.expires_at if entry else None
+            while expires_at is None or time.time() < expires_at:
+                if not (left := deadline.left_s(time.monotonic())):
+                    raise _late("waiting for a change of a key", deadline)
+                if self._arrivals.wait(seen, min(left, POLL_SECONDS)) or self._look():
+                    break
+
+    def set(
+        self,
+        key: Key,
+        value: Value,
+        *,
+        if_version: int | None = None,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> int:
+        """Store a value, and return its version once it is durable. Raises VersionConflict."""
+        if value is None:
+            raise TypeError("a table cannot store None; use delete()")
+        return self._write_one(Write(key, value, if_version, ttl), _deadline(timeout))
+
+    def delete(self, key: Key, *, if_version: int | None = None, timeout: Duration | None = None) -> None:
+        """Remove a key, whether or not it exists. Raises VersionConflict."""
+        self._write_one(Write(key, None, if_version), _deadline(timeout))
+
+    def set_many(
+        self, writes: Iterable[Write[Key, Value]], *, timeout: Duration | None = None
+    ) -> list[int | VersionConflict]:
+        """Make several writes with one sync, and return each one's version or conflict, in order."""
+        return outcomes_of(self._write(list(writes), _deadline(timeout)))
+
+    def update(
+        self,
+        key: Key,
+        change: Callable[[Value | None], Value | None],
+        *,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> Value | None:
+        """Replace a key's value by `change(value)` atomically, and return the new value."""
+        deadline = _deadline(timeout)
+        (entry,) = self._read([key], deadline)
+        while True:
+            value = change(None if entry is None else entry.value)
+            write = Write(
+                key, value, ABSENT if entry is None else entry.version, None if value is None else ttl
+            )
+            try:
+                self._write_one(write, deadline)
+            except VersionConflict as conflict:
+                entry = conflict.current
+            else:
+                return value
+            if deadline.expired(time.monotonic()):
+                raise _late("updating a key", deadline)
+
+    def _write_one(self, write: Write[Key, Value], deadline: Deadline) -> int:
+        (result,) = self._write([write], deadline)
+        if isinstance(result, MillpondError):
+            raise result
+        return result
+
+    def _write(self, writes: list[Write[Key, Value]], deadline: Deadline) -> list[int | MillpondError]:
+        coded = [self._coding.write(write, self._record_bytes_max) for write in writes]
+        results = self._call(lambda: self._keys.write(coded, deadline))
+        return [
+            self._coding.outcome(write, each.key, result, self._keys.partition_of)
+            for write, each, result in zip(writes, coded, results, strict=True)
+        ]
+
+    def close(self) -> None:
+        """Do nothing, since the index belongs to the queue."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def _deadline(timeout: Duration | None) -> Deadline:
+    seconds = TIMEOUT_SECONDS if timeout is None else in_seconds(timeout)
+    if not seconds >= 0:
+        raise ValueError(f"timeout must be at least 0, not {timeout}")
+    return Deadline.after(time.monotonic(), seconds)
+
+
+def _late(what: str, deadline: Deadline) -> OperationTimeout:
+    return OperationTimeout(what=what, timeout=deadline.timeout, outcome=Outcome.NOT_WRITTEN)

@@ -1,0 +1,185 @@
+"""The table of a compacted topic that is not loaded: `client.table(…, lazy=True)`.
+
+Each call asks the leader of its key's partition, which has an index of the keys. So a read sees every
+acknowledged write, and a write can depend on the key's version (rules K1 to K6).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final, Generic, TypeVar
+
+from millpond._core.cluster_view import TopicView
+from millpond._core.durations import Duration
+from millpond._core.keys.coding import Coding
+from millpond._core.keys.entries import Entry, Write, checked_version, outcomes_of
+from millpond._core.keys.router import Call, check_indexed
+from millpond._core.retry import Deadline
+from millpond._core.serdes import Deserializer, Serializer
+from millpond._transport.connection import Connection
+from millpond._transport.keys import KeyStreams
+from millpond._transport.opening import Openable
+from millpond.wire.errors import MillpondError, VersionConflict
+from millpond.wire.keys import ABSENT
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+class LazyTable(Openable, Generic[K, V]):
+    """Reads and writes single keys of a topic with `key_index=true`. Made by `client.table(…, lazy=True)`.
+
+    It holds nothing, and needs no opening or closing; awaiting it or `async with` checks the topic at once.
+    Concurrent calls of a client share messages and batches.
+
+    key_serializer, value_serializer, value_deserializer: as for producers and consumers. Without them, keys
+        and values are bytes.
+
+    Calls retry until their `timeout`, by default the client's, and then raise OperationTimeout. They raise
+    InvalidRequest if the topic has no key index, and UnknownTopic. Writes take effect at once, even inside a
+    transaction. While an open transaction has written a key, reads and conditional writes of it wait.
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        streams: KeyStreams,
+        topic: str,
+        *,
+        key_serializer: Serializer[K] | None = None,
+        value_serializer: Serializer[V] | None = None,
+        value_deserializer: Deserializer[V] | None = None,
+    ) -> None:
+        if not isinstance(topic, str):
+            raise TypeError(f"topic must be a str, not {type(topic).__name__}")
+        self.topic: Final = topic
+        self._connection = connection
+        self._streams = streams
+        self._coding = Coding(topic, key_serializer, value_serializer, value_deserializer)
+
+    async def _open(self) -> None:
+        await self._topic(self._connection.deadline(None))
+
+    async def close(self, timeout: Duration | None = None) -> None:
+        """Do nothing, since the connections belong to the client."""
+
+    def __repr__(self) -> str:
+        return f"<LazyTable {self.topic}>"
+
+    async def _topic(self, deadline: Deadline) -> TopicView:
+        topic = await self._connection.topic(self.topic, deadline)
+        check_indexed(topic)
+        return topic
+
+    # --- reading ----------------------------------------------------------------------------------------
+
+    async def get(self, key: K, *, timeout: Duration | None = None) -> Entry[V] | None:
+        """Return a key's entry, or None if it is absent or has expired. It reflects every write that was
+        acknowledged to anybody before this call. Raises DeserializationError.
+        """
+        return (await self._read([key], None, self._connection.deadline(timeout)))[0]
+
+    async def get_many(self, keys: Iterable[K], *, timeout: Duration | None = None) -> list[Entry[V] | None]:
+        """Return what `get` would for each key, in order. The keys are not read at one instant."""
+        return await self._read(keys, None, self._connection.deadline(timeout))
+
+    async def wait(self, key: K, version: int, *, timeout: Duration | None = None) -> Entry[V] | None:
+        """Return a key's entry as soon as its version is another than `version`; None once it is deleted or
+        has expired. With ABSENT, wait until the key exists. Versions in between may be skipped.
+
+        The leader sends the change; nothing polls. Raises OperationTimeout if there is none in time.
+        """
+        checked_version(version, "version")
+        return (await self._read([key], version, self._connection.deadline(timeout)))[0]
+
+    async def _read(
+        self, keys: Iterable[K], unless_version: int | None, deadline: Deadline
+    ) -> list[Entry[V] | None]:
+        topic = await self._topic(deadline)
+        bytes_max = topic.record_bytes_max
+        calls = [Call(self._coding.key(key, bytes_max), unless_version) for key in keys]
+        what = "reading a key" if unless_version is None else "waiting for a change of a key"
+        await self._streams.run(topic, calls, deadline, what)
+        return [self._coding.entry(call.key, call.result, topic.partition_for) for call in calls]
+
+    # --- writing ----------------------------------------------------------------------------------------
+
+    async def set(
+        self,
+        key: K,
+        value: V,
+        *,
+        if_version: int | None = None,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> int:
+        """Store a value, and return its version once it is committed.
+
+        if_version: write only if the key has this version, or with ABSENT only if it does not exist.
+            Otherwise raise VersionConflict, whose `current` is the key's entry.
+        ttl: seconds after which the key expires, by the leader's clock. Without it, the key stays.
+
+        The write happens at most once, and a lost answer never turns it into a conflict. Only an error whose
+        `outcome` is unknown leaves a doubt. Also raises RecordTooLarge, TooManyKeys, and InvalidRecord for a
+        value that the topic's schema refuses.
+        """
+        if value is None:
+            raise TypeError("a table cannot store None; use delete()")
+        return await self._write_one(Write(key, value, if_version, ttl), self._connection.deadline(timeout))
+
+    async def delete(self, key: K, *, if_version: int | None = None, timeout: Duration | None = None) -> None:
+        """Remove a key, whether or not it exists. `if_version` and the errors are as in `set`."""
+        await self._write_one(Write(key, None, if_version), self._connection.deadline(timeout))
+
+    async def set_many(
+        self, writes: Iterable[Write[K, V]], *, timeout: Duration | None = None
+    ) -> list[int | VersionConflict]:
+        """Make several writes, each on its own, and return each one's version or conflict, in order.
+
+        Nothing is written if one is invalid or too large. If only some fail later for another reason than a
+        conflict, raises PartialDelivery, whose `result` is None at the indexes in `failed`.
+        """
+        return outcomes_of(await self._write(list(writes), self._connection.deadline(timeout)))
+
+    async def update(
+        self,
+        key: K,
+        change: Callable[[V | None], V | None],
+        *,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> V | None:
+        """Replace a key's value by `change(value)` atomically, and return the new value. None stands for an
+        absent key. `change` is called again after each conflict.
+        """
+        deadline = self._connection.deadline(timeout)
+        (entry,) = await self._read([key], None, deadline)
+        while True:
+            value = change(None if entry is None else entry.value)
+            write = Write(
+                key, value, ABSENT if entry is None else entry.version, None if value is None else ttl
+            )
+            try:
+                await self._write_one(write, deadline)
+            except VersionConflict as conflict:
+                entry = conflict.current
+            else:
+                return value
+
+    async def _write_one(self, write: Write[K, V], deadline: Deadline) -> int:
+        (result,) = await self._write([write], deadline)
+        if isinstance(result, MillpondError):
+            raise result
+        return result
+
+    async def _write(self, writes: list[Write[K, V]], deadline: Deadline) -> list[int | MillpondError]:
+        topic = await self._topic(deadline)
+        bytes_max, partition_of = topic.record_bytes_max, topic.partition_for
+        calls = [
+            Call(each.key, None, each) for each in [self._coding.write(write, bytes_max) for write in writes]
+        ]
+        await self._streams.run(topic, calls, deadline, "writing a key")
+        return [
+            self._coding.outcome(write, call.key, call.result, partition_of)
+            for write, call in zip(writes, calls, strict=True)
+        ]

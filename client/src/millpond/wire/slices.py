@@ -1,0 +1,71 @@
+"""Single keys, values and headers of a batch, without the cost of decoding all its records."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from itertools import accumulate, chain, pairwise, repeat
+
+from millpond.wire.batch import Batch, offsets_of, unpacked_body
+from millpond.wire.columns import locate_columns
+
+
+class Slices:
+    """The records of one batch by position. Raises CorruptBatch, and UnsupportedFormat for its codec."""
+
+    def __init__(self, batch: Batch) -> None:
+        self._header = header = batch.header
+        self._body = unpacked_body(batch)
+        self._layout = layout = locate_columns(header.attributes, header.record_count, self._body)
+        self.valueless = frozenset(layout.null_values)
+        """The positions of tombstones."""
+        self._key_ends: list[int] = []
+        self._value_ends: list[int] = []
+
+    def offsets(self) -> Sequence[int]:
+        """Return the offsets of all records. Raises CorruptBatch."""
+        return offsets_of(self._header, self._layout.offset_deltas or None)
+
+    def position_of(self, offset: int) -> int | None:
+        """Return the position of the record with this offset, or None if the batch has none."""
+        deltas = self._layout.offset_deltas or range(self._header.record_count)
+        delta = offset - self._header.base_offset
+        position = bisect_left(deltas, delta)
+        return position if position < len(deltas) and deltas[position] == delta else None
+
+    def keys(self) -> list[bytes | None]:
+        """Return all keys, with None for records that have none."""
+        layout = self._layout
+        if not layout.key_lengths:
+            return [None] * self._header.record_count
+        keys: list[bytes | None] = [*self._split(layout.key_lengths, layout.keys_at)]
+        for position in layout.null_keys:
+            keys[position] = None
+        return keys
+
+    def key(self, position: int) -> bytes:
+        """Return the key of a record that has one."""
+        if not self._key_ends:
+            self._key_ends += accumulate(self._layout.key_lengths, initial=self._layout.keys_at)
+        return self._body[self._key_ends[position] : self._key_ends[position + 1]]
+
+    def value(self, position: int) -> bytes:
+        """Return the value of a record that has one."""
+        if not self._value_ends:
+            self._value_ends += accumulate(self._layout.value_lengths, initial=self._layout.values_at)
+        return self._body[self._value_ends[position] : self._value_ends[position + 1]]
+
+    def header(self, name: bytes) -> dict[int, bytes]:
+        """Return the last value of the header with this name, by the position of each record that has it."""
+        layout = self._layout
+        if not layout.name_lengths:
+            return {}
+        positions = chain.from_iterable(map(repeat, range(len(layout.header_counts)), layout.header_counts))
+        names = self._split(layout.name_lengths, layout.names_at)
+        contents = self._split(layout.content_lengths, layout.contents_at)
+        pairs = zip(positions, names, contents, strict=True)
+        return {position: content for position, found, content in pairs if found == name}
+
+    def _split(self, lengths: Iterable[int], at: int) -> list[bytes]:
+        body = self._body
+        return [body[start:end] for start, end in pairwise(accumulate(lengths, initial=at))]
