@@ -105,7 +105,7 @@ PAGES: Final = (
                 "message",
                 shows=("id", "attempt", "error", "ack", "nack", "reject", "release", "outcome", "reason"),
             ),
-            Part("admin.queues.Backoff", made="millpond.Backoff"),
+            Part("_core.durations.Backoff", made="millpond.Backoff"),
             Part("receipts.Receipts", "client.receipts"),
             Part("receipts.Received", "message", own=True),
             Part("receipts.Outcome"),

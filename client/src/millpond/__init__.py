@@ -14,11 +14,10 @@ if TYPE_CHECKING:
     from millpond import sync as sync
     from millpond._core.consumer.arrow import ArrowRecords
     from millpond._core.consumer.record_batch import RecordBatch
-    from millpond._core.durations import Duration
+    from millpond._core.durations import Backoff, Duration
     from millpond._core.keys.entries import Entry, Write
     from millpond._core.serdes import Serde, SerdeContext
     from millpond._core.typed_json import Json
-    from millpond.admin.queues import Backoff
     from millpond.changes import Changes
     from millpond.client import Client, connect
     from millpond.consumer import Consumer
@@ -69,7 +68,7 @@ _AT_FIRST_USE = {
     "ABSENT": "millpond.wire.keys",
     "Ack": "millpond.producer",
     "ArrowRecords": "millpond._core.consumer.arrow",
-    "Backoff": "millpond.admin.queues",
+    "Backoff": "millpond._core.durations",
     "Changes": "millpond.changes",
     "Client": "millpond.client",
     "Consumer": "millpond.consumer",

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
 from numbers import Real
-from typing import Final, TypeAlias, overload
+from typing import Final, Self, TypeAlias, overload
 
 from millpond._core.timestamps import check_number
 from millpond.wire.errors import InvalidConfig
@@ -31,6 +31,47 @@ def in_seconds(duration: Duration | None) -> float | None: ...
 def in_seconds(duration: Duration | None) -> float | None:
     """Convert a timedelta to seconds. Anything else is returned unchanged, for the caller to check."""
     return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+class Backoff(tuple[float, ...]):
+    """Exponentially growing delays, accepted wherever a list of `retries` is. `Backoff(5.0, factor=2.0)` is
+    5, 10, 20 seconds and so on. Each delay is at most `maximum`, and their sum at most `total`.
+    """
+
+    __slots__ = ()
+
+    def __new__(
+        cls,
+        first: Duration = 5.0,
+        *,
+        factor: float = 2.0,
+        maximum: Duration = 3600.0,
+        total: Duration = 43_200.0,
+    ) -> Self:
+        """Compute the delays. Raises InvalidConfig, which names the invalid argument."""
+        first, maximum, total = in_seconds(first), in_seconds(maximum), in_seconds(total)
+        for key, value, least in (
+            ("first", first, 0.001),
+            ("factor", factor, 1.0),
+            ("maximum", maximum, 0.001),
+            ("total", total, 0.0),
+        ):
+            if not is_number(value) or value < least:
+                raise InvalidConfig(key=key, reason=f"{value!r} is not a number of at least {least:g}")
+        delays: list[float] = []
+        delay, left = min(first, maximum), total
+        while delay <= left:
+            if len(delays) == RETRIES_MAX:
+                raise InvalidConfig(key="total", reason=f"makes more than {RETRIES_MAX} retries")
+            delays.append(delay)
+            left -= delay
+            delay = min(delay * factor, maximum)
+        return super().__new__(cls, delays)
+
+
+def is_number(value: object) -> bool:
+    """Whether this is a finite int or float, and no bool."""
+    return isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value)
 
 
 def waits_of(retries: Retries | None) -> tuple[float, ...] | None:

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import base64
-import math
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from types import EllipsisType
-from typing import Any, Literal, Self
+from typing import Any, Literal
 
 from millpond._core.as_dict import AsDict
-from millpond._core.durations import RETRIES_MAX, Duration, Retries, in_seconds, waits_of
+from millpond._core.durations import Backoff as Backoff  # noqa: PLC0414 - programs import it from here
+from millpond._core.durations import Duration, Retries, in_seconds, is_number, waits_of
 from millpond._transport.admin import queues as calls
 from millpond._transport.connection import Connection
 from millpond.wire.companions import DEAD_LETTERS, PRIORITIES
@@ -19,42 +19,6 @@ from millpond.wire.errors import InvalidConfig
 from millpond.wire.names import check_group_name
 
 Order = Literal["none", "key", "strict"]
-
-
-class Backoff(tuple[float, ...]):
-    """Exponentially growing delays, accepted wherever a list of `retries` is. `Backoff(5.0, factor=2.0)` is
-    5, 10, 20 seconds and so on. Each delay is at most `maximum`, and their sum at most `total`.
-    """
-
-    __slots__ = ()
-
-    def __new__(
-        cls,
-        first: Duration = 5.0,
-        *,
-        factor: float = 2.0,
-        maximum: Duration = 3600.0,
-        total: Duration = 43_200.0,
-    ) -> Self:
-        """Compute the delays. Raises InvalidConfig, which names the invalid argument."""
-        first, maximum, total = in_seconds(first), in_seconds(maximum), in_seconds(total)
-        for key, value, least in (
-            ("first", first, 0.001),
-            ("factor", factor, 1.0),
-            ("maximum", maximum, 0.001),
-            ("total", total, 0.0),
-        ):
-            if not _is_number(value) or value < least:
-                raise InvalidConfig(key=key, reason=f"{value!r} is not a number of at least {least:g}")
-        delays: list[float] = []
-        delay, left = min(first, maximum), total
-        while delay <= left:
-            if len(delays) == RETRIES_MAX:
-                raise InvalidConfig(key="total", reason=f"makes more than {RETRIES_MAX} retries")
-            delays.append(delay)
-            left -= delay
-            delay = min(delay * factor, maximum)
-        return super().__new__(cls, delays)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -287,17 +251,13 @@ def _encode_setting(key: str, value: Any) -> str:
         return str(value).lower()
     if key in ("order", "webhook", "webhook_secret"):
         return str(value)
-    if not _is_number(value) or (key == "depth" and value != int(value)):
+    if not is_number(value) or (key == "depth" and value != int(value)):
         raise InvalidConfig(key=key, reason=f"{value!r} is not a valid number for this setting")
     return str(int(value)) if key == "depth" else repr(float(value))
 
 
 def _encode_as_ms(key: str, duration: Duration) -> str:
     seconds = in_seconds(duration)
-    if not _is_number(seconds) or seconds < 0:
+    if not is_number(seconds) or seconds < 0:
         raise InvalidConfig(key=key, reason=f"{seconds!r} is not a number of seconds")
     return str(round(1000 * seconds))
-
-
-def _is_number(value: object) -> bool:
-    return isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value)
