@@ -22,6 +22,7 @@ import grpc.aio
 
 import millpond
 import millpond.worker
+from millpond import _system
 from millpond._transport import own_loop, process
 from millpond._transport.connection import Connection
 from millpond._transport.producer import pipeline
@@ -142,7 +143,7 @@ def _using(library: ModuleType) -> list[ModuleType]:
         for name, module in sys.modules.items()
         if name.startswith("millpond.")
         and vars(module).get(library.__name__) is library
-        and module not in (own_loop, process)
+        and module not in (_system, own_loop, process)
     ]
 
 
