@@ -1,0 +1,115 @@
+"""The key index against a dictionary, for any log (rule K1)."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from millpond.wire.batch import Batch, Producer, encode_batch
+from millpond.wire.companions import EXPIRES
+from millpond.wire.record import Headers
+from millpond_broker.core.keys.index import STEP_RECORDS, KeyIndex, digest_of
+from millpond_broker.core.keys.slots import NEVER, Slots
+from millpond_broker.core.storage.producer_state import Producers
+from millpond_broker.core.transactions.log import Transaction, marker
+
+
+class Log:
+    """Batches in memory, with the state of their producers."""
+
+    def __init__(self):
+        self.batches, self.producers, self.end = [], Producers(), 0
+
+    def append(self, batch):
+        self.batches.append(Batch(batch.header._replace(base_offset=self.end), batch.data))
+        self.producers.observe(self.batches[-1].header)
+        self.end = self.batches[-1].header.next_offset
+
+    def apply_to(self, index):
+        index.feed(
+            [each for each in self.batches if each.header.base_offset >= index.end],
+            self.producers.transactions,
+        )
+        while index.is_busy:
+            index.work(1)
+        return index
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_slots_hold_what_a_dictionary_would_while_they_grow_and_expire(seed):
+    random, slots, model = Random(seed), Slots(), {}
+    digests = [digest_of(b"%d" % number) for number in range(3000)]
+    for version in range(1, 10_000):
+        digest = random.choice(digests)
+        if random.random() < 0.2:
+            slots.remove(digest)
+            model.pop(digest, None)
+        else:
+            model[digest] = version, random.choice((NEVER, random.randrange(1000)))
+            slots.put(digest, *model[digest])
+    assert slots.count == len(model)
+    assert [slots.get(digest) for digest in digests] == [model.get(digest, (0, NEVER)) for digest in digests]
+    for now_ms in (10, 10, 500):
+        found = [version for step in slots.expired(now_ms) for version in step]
+        assert sorted(found) == sorted(version for version, at in model.values() if at <= now_ms)
+        assert slots.next_expiry_ms == min(at for _, at in model.values())
+
+
+def test_bytes_that_span_two_slots_are_not_taken_for_a_key():
+    slots = Slots()
+    slots.put(b"a" * 16, 1, 2)
+    assert slots.get((1).to_bytes(8, "little") + (2).to_bytes(8, "little")) == (0, NEVER)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_an_index_has_the_latest_committed_record_however_late_it_reads_the_log(seed):
+    random, log, following = Random(seed), Log(), KeyIndex(0)
+    keys, records, outcomes, epochs = (b"a", b"b", b"c"), [], {None: True}, {1: 0, 2: 0}
+    for _ in range(60):
+        producer_id = random.choice((None, 1, 2))
+        name = producer_id and Transaction(producer_id, epochs[producer_id])
+        if name and random.random() < 0.4:
+            outcomes[name] = random.random() < 0.5
+            epochs[producer_id] += 1
+            log.append(marker(name, is_committed=outcomes[name]))
+        else:
+            key, value = random.choice(keys), random.choice((b"v", b"v", None))
+            records.append((key, log.end + 1 if value else 0, name))
+            producer = Producer(*name, 0) if name else Producer()
+            log.append(encode_batch([value], 0, keys=[key], producer=producer, is_transactional=bool(name)))
+        for index in (log.apply_to(following), log.apply_to(KeyIndex(0))):
+            for key in keys:
+                its = [
+                    (version, name)
+                    for found, version, name in records
+                    if found == key and outcomes.get(name, True)
+                ]
+                version, name = its[-1] if its else (0, None)
+                assert index.is_locked(digest_of(key)) == (name not in outcomes)
+                assert name not in outcomes or index.slots.get(digest_of(key))[0] == version
+
+
+def test_a_large_batch_is_applied_in_steps():
+    log, index, keys = Log(), KeyIndex(0), [b"%d" % number for number in range(4 * STEP_RECORDS)]
+    log.append(encode_batch(keys, 0, keys=keys))
+    index.feed(log.batches, log.producers.transactions)
+    index.work(1)
+    assert (index.is_busy, index.end, 0 < index.slots.count <= STEP_RECORDS) == (True, 0, True)
+
+
+def test_a_key_expires_by_its_last_valid_header_unless_a_transaction_has_written_it():
+    log, texts = (
+        Log(),
+        {
+            b"due": [b"99", b"5"],
+            b"later": [b"11"],
+            b"odd": [b"-1"],
+            b"huge": [b"9" * 5000],
+            b"locked": [b"5"],
+        },
+    )
+    headers = [Headers([("other", b"1"), *((EXPIRES, text) for text in each)]) for each in texts.values()]
+    log.append(encode_batch([b"v"] * len(texts), 0, keys=list(texts), headers=headers))
+    log.append(encode_batch([b"v"], 0, keys=[b"locked"], producer=Producer(1, 0, 0), is_transactional=True))
+    assert log.apply_to(KeyIndex(0)).expired_among([*texts, b"absent"], 10) == [b"due"]
