@@ -526,17 +526,24 @@ class _LeaseHolder:
         self.place: Final = place
         self.failures: int = lease.failures
         self.is_last: bool = lease.is_last
+        self.is_redriven = False
         self._group = group
         self._taker = taker
         self._ticket = lease.ticket
 
+    def defer(self, message: Message[Any, Any]) -> None:
+        """Free the message's slot."""
+        assert isinstance(message, Job), "it was made here"
+        slot, message.slot = message.slot, 0
+        if slot:
+            self._taker.begun.pop(slot, None)
+            self._group.running.end(slot)
+            self._taker.arrivals.notify()
+
     def settle(self, message: Message[Any, Any]) -> None:
         """Free the message's slot, and pass its outcome to the group's thread."""
         assert isinstance(message, Job), "it was made here"
-        if message.slot:
-            self._taker.begun.pop(message.slot, None)
-            self._group.running.end(message.slot)
-            self._taker.arrivals.notify()
+        self.defer(message)
         self._group.settle(self._taker, self._ticket, message)
 
     def receipt(self, message: Message[Any, Any]) -> NoReturn:

@@ -28,6 +28,10 @@ class _FakeLease:
     def __init__(self, failures: int, *, is_last: bool) -> None:
         self.failures = failures
         self.is_last = is_last
+        self.is_redriven = False
+
+    def defer(self, message: Message[Any, Any]) -> None:
+        """Do nothing: there is no worker to tell."""
 
     def settle(self, message: Message[Any, Any]) -> None:
         """Do nothing: there is no broker to tell."""

@@ -40,6 +40,8 @@ class Inbox:
         """Messages with an outcome other than ack."""
         self.leases: deque[Lease] = deque()
         """Leases with newly acknowledged messages."""
+        self.deferred: deque[Message[Any, Any]] = deque()
+        """Messages that their handlers have deferred, until their outcomes are collected."""
         self._wake = wake
         self.is_woken = False
         """Whether `wake` was called since messages were collected last."""
@@ -120,6 +122,16 @@ class Lease:
     def held(self) -> list[Range]:
         """Ranges without a durable outcome."""
         return list(self._durable.missing(self.start, self.end))
+
+    @property
+    def is_redriven(self) -> bool:
+        """Whether the message is a redriven dead letter."""
+        return self.partition.is_redriven
+
+    def defer(self, message: Message[Any, Any]) -> None:
+        """Make room for another message, although this one has no outcome. May be called in any thread."""
+        self._inbox.deferred.append(message)
+        self._inbox.wake()
 
     def settle(self, message: Message[Any, Any]) -> None:
         """Queue a message's outcome to be sent to the broker. May be called in any thread."""

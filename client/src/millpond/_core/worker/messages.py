@@ -46,6 +46,10 @@ class Holder(Protocol):
 
     failures: int
     is_last: bool
+    is_redriven: bool
+
+    def defer(self, message: Message[Any, Any]) -> None:
+        """Stop counting a message as in work, although it has no outcome yet. May be called in any thread."""
 
     def settle(self, message: Message[Any, Any]) -> None:
         """Accept the outcome that was set on a message. May be called in any thread."""
@@ -76,6 +80,8 @@ class Message(Record[K, V], Generic[K, V]):
     bad: MillpondError | None = None
     expires_at: float | None = None
     """When the message expires, on the clock of the event loop."""
+    is_deferred = False
+    """Whether `defer` was called."""
 
     @property
     def error(self) -> MillpondError | None:
@@ -96,6 +102,20 @@ class Message(Record[K, V], Generic[K, V]):
     def is_last_attempt(self) -> bool:
         """Whether a failure of this attempt is final, so that the message is not retried."""
         return self.lease.is_last
+
+    @property
+    def is_redriven(self) -> bool:
+        """Whether the message was a dead letter, and has been redriven."""
+        return self.lease.is_redriven
+
+    def defer(self) -> None:
+        """Keep the message when the handler returns, and settle it later, for example once a batch of results
+        is stored. It no longer counts towards `concurrency`, so limit how many you defer. Those that are
+        unsettled when the worker closes go back to the queue. Raises InvalidRequest in a pool's process.
+        """
+        if self.outcome is None and not self.is_deferred:
+            self.lease.defer(self)
+            self.is_deferred = True
 
     def ack(self) -> Settlement:
         """Mark the message as done, so that it is never delivered again. Takes effect at once; await the
@@ -145,7 +165,8 @@ class Message(Record[K, V], Generic[K, V]):
         if self.outcome is not None:
             return
         if error is None:
-            self.ack()
+            if not self.is_deferred:
+                self.ack()
         elif isinstance(error, Exception):
             self.nack(reason=reason_of(error))
         else:  # cancelled, or the program ends

@@ -166,8 +166,8 @@ class Prefetcher:
 
     @property
     def working(self) -> int:
-        """The number of messages that the program has taken and not settled."""
-        return self._taken - self._settled
+        """The number of messages that the program has taken, and neither settled nor deferred."""
+        return self._taken - self._settled - len(self.inbox.deferred)
 
     def give_back(self, now: float, *, all_of_them: bool = False) -> None:
         """Release messages that have waited too long for a handler. Keep those that handlers will start soon
@@ -208,6 +208,10 @@ class Prefetcher:
         """Collect the outcomes that handlers gave. Consecutive equal outcomes of a lease are merged."""
         self.inbox.is_woken = self.inbox.is_hurried = False
         self._collect_acknowledged()
+        deferred = self.inbox.deferred
+        for _ in range(len(deferred)):
+            if (message := deferred.popleft()).outcome is None:
+                deferred.append(message)
         messages = self.inbox.messages
         found: dict[tuple[Any, ...], list[int]] = {}
         last: tuple[Any, ...] | None = None

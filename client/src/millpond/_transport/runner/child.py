@@ -25,7 +25,7 @@ from millpond._core.worker.messages import Message, reason_of, reply_of
 from millpond._transport.own_loop import run_to_end
 from millpond._transport.runner import forks, running
 from millpond._transport.runner.failures import described
-from millpond._transport.runner.frames import READ_BYTES, Frames, Setup, frame
+from millpond._transport.runner.frames import READ_BYTES, Frames, LeaseFacts, Setup, frame
 from millpond._transport.runner.handlers import Handlers, Work
 from millpond._transport.runner.job import finished, is_asynchronous
 from millpond._transport.runner.waiters import Waiters
@@ -47,22 +47,24 @@ class _Message(Message[Any, Any]):
 class _RemoteLease:
     """A proxy for a message's lease, which the worker's process holds."""
 
-    def __init__(
-        self, child: _Child, number: int, failures: int, is_last: bool, receipt: Receipt | None
-    ) -> None:
+    def __init__(self, child: _Child, number: int, facts: LeaseFacts) -> None:
         self.number = number
-        self.failures = failures
-        self.is_last = is_last
+        self.failures = facts.failures
+        self.is_last = facts.is_last
+        self.is_redriven = facts.is_redriven
         self._child = child
-        self._receipt = receipt
+        self._facts = facts
+
+    def defer(self, message: Message[Any, Any]) -> None:
+        raise InvalidRequest(reason=f"message {message.id} cannot be deferred in a process of a pool")
 
     def settle(self, message: Message[Any, Any]) -> None:
         self._child.send("settle", self.number, message.outcome, message.delay, message.reason)
 
     def receipt(self, message: Message[Any, Any]) -> Receipt:
-        if self._receipt is None:
+        if self._facts.receipt is None:
             raise InvalidRequest(reason=f"message {message.id} does not come from a cluster")
-        return self._receipt
+        return self._facts.receipt
 
     async def settled(self, _message: Message[Any, Any]) -> None:
         await asyncio.wrap_future(self._child.ask("durable", self.number))
@@ -207,7 +209,7 @@ class _Child:
             return
         message = tuple.__new__(_Message, (*record, headers or NO_HEADERS))
         vars(message).update(facts)
-        message.lease = _RemoteLease(self, number, *holder)
+        message.lease = _RemoteLease(self, number, holder)
         self._ready.append(message)
 
 

@@ -12,6 +12,8 @@ import struct
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
+from millpond._core.receipts import Receipt
+
 _LENGTH: Final = struct.Struct(">Q")
 READ_BYTES: Final = 1 << 18
 
@@ -27,6 +29,15 @@ class Setup(NamedTuple):
     limit_s: float | None
     has_requests: bool
     tells_memory: bool
+
+
+class LeaseFacts(NamedTuple):
+    """What a process knows of a message's lease, which the worker holds."""
+
+    failures: int
+    is_last: bool
+    is_redriven: bool
+    receipt: Receipt | None
 
 
 def frame(*items: object) -> bytes:

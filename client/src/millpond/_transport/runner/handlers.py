@@ -218,7 +218,8 @@ class Handlers:
         except asyncio.CancelledError:
             message.release()
             raise
-        message.ack()
+        if error is not None or not message.is_deferred:
+            message.ack()
 
     def _fail(self, message: Message[Any, Any], error: BaseException) -> None:
         """Fail the message of a handler that has raised. A message that cannot be deserialized is not

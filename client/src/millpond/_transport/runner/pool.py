@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from millpond._core.worker.messages import Message, RemoteFailure, Verdict
 from millpond._transport.runner.failures import DescribedError, Failures
+from millpond._transport.runner.frames import LeaseFacts
 from millpond._transport.runner.handlers import Handlers, Slot, Source, Work
 from millpond._transport.runner.job import log_job
 from millpond._transport.runner.spawning import Process, setup_of
@@ -325,7 +326,7 @@ def _pickle_message(message: Message[Any, Any]) -> bytes:
     except InvalidRequest:
         receipt = None
     facts = {"own_id": message.id, "expires_at": message.expires_at, "trace": getattr(message, "trace", None)}
-    holder = message.lease.failures, message.lease.is_last, receipt
+    holder = LeaseFacts(message.lease.failures, message.lease.is_last, message.is_redriven, receipt)
     found = (*message[:6],), message.headers or None, facts, holder
     return pickle.dumps(found, pickle.HIGHEST_PROTOCOL)
 

@@ -86,7 +86,7 @@ class TaskHandlers(Handlers):
                 else:
                     if message[6] is not NO_HEADERS or process.forks != forks:
                         await self._on_handler_ended(slot, message, result, None)
-                    elif message.outcome is None:
+                    elif message.outcome is None and not message.is_deferred:
                         message.ack()
                 slot.message = None
                 if is_cancelled() or slot.overdue is not None or _context_differs(fresh):
@@ -117,7 +117,7 @@ class TaskHandlers(Handlers):
             await self._reply_and_ack(message, result, error)
         elif error is not None:
             self._fail(message, error)
-        else:
+        elif not message.is_deferred:
             message.ack()
 
     def _stop(self, slot: Slot, message: Message[Any, Any]) -> None:

@@ -154,7 +154,7 @@ class ThreadHandlers(Handlers):
                     end_forked_child(error)
                 if not claims.pop(claim, False):
                     break  # its time was over
-                if error is None and message[6] is NO_HEADERS:
+                if error is None and message[6] is NO_HEADERS and not message.is_deferred:
                     message.ack()
                 else:
                     self._settle_or_reply(message, result, error)
@@ -186,10 +186,10 @@ class ThreadHandlers(Handlers):
         if self._expects_reply(message):
             with suppress(RuntimeError, CancelledError):  # the worker has ended
                 self._run_on_loop(self._reply_and_ack(message, result, error))
-        elif error is None:
-            message.ack()
-        else:
+        elif error is not None:
             self._fail(message, error)
+        elif not message.is_deferred:
+            message.ack()
 
     def _run_on_loop(self, work: Coroutine[Any, Any, Any]) -> Any:
         thread = threading.get_ident()
