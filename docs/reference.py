@@ -103,8 +103,12 @@ PAGES: Final = (
             Part(
                 "_core.worker.messages.Message",
                 "message",
-                shows=("id", "attempt", "error", "ack", "nack", "reject", "release", "outcome", "reason"),
+                shows=(
+                    *("id", "attempt", "error", "ack", "nack", "reject", "release", "outcome", "reason"),
+                    *("defer", "is_redriven", "is_cancelled"),
+                ),
             ),
+            Part("runner.Runner", "runner", made="millpond.Runner"),
             Part("_core.durations.Backoff", made="millpond.Backoff"),
             Part("receipts.Receipts", "client.receipts"),
             Part("receipts.Received", "message", own=True),

@@ -86,6 +86,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond.tracing": _SDK,
         "millpond.receipts": _SDK,
         "millpond.worker": _SDK,
+        "millpond.runner": _SDK,
         "millpond.table": _SDK,
         "millpond.lazy_table": _SDK,
         "millpond.schedules": _SDK,

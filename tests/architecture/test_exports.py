@@ -31,6 +31,8 @@ PUBLIC = [
     "Producer",
     "Record",
     "RecordBatch",
+    "RemoteFailure",
+    "Runner",
     "Scheduled",
     "SendResult",
     "Serde",

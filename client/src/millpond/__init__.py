@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from millpond.consumer import Consumer
     from millpond.lazy_table import LazyTable
     from millpond.producer import Ack, Delivery, Producer, SendResult
+    from millpond.runner import RemoteFailure, Runner
     from millpond.schedules import Scheduled
     from millpond.table import Table
     from millpond.transaction import Transaction
@@ -50,6 +51,8 @@ __all__ = [
     "Producer",
     "Record",
     "RecordBatch",
+    "RemoteFailure",
+    "Runner",
     "Scheduled",
     "SendResult",
     "Serde",
@@ -80,6 +83,8 @@ _AT_FIRST_USE = {
     "Message": "millpond.worker",
     "Producer": "millpond.producer",
     "RecordBatch": "millpond._core.consumer.record_batch",
+    "RemoteFailure": "millpond.runner",
+    "Runner": "millpond.runner",
     "Scheduled": "millpond.schedules",
     "SendResult": "millpond.producer",
     "Serde": "millpond._core.serdes",

@@ -31,16 +31,21 @@ class Surroundings:
         """Return the span that the caller is in. The program's own spans take precedence over those of
         messages.
         """
-        if (api := _opentelemetry_api()) is not None:
-            context = api.get_current_span().get_span_context()
-            if context.is_valid:
-                return TraceContext(
-                    f"{context.trace_id:032x}",
-                    f"{context.span_id:016x}",
-                    bool(context.trace_flags & 1),
-                    passed_on(context.trace_state.to_header().encode()) if context.trace_state else b"",
-                )
-        return _current.get()
+        return current_trace()
+
+
+def current_trace() -> TraceContext | None:
+    """Return the context of the program's OpenTelemetry span, or else of the message being handled."""
+    if (api := _opentelemetry_api()) is not None:
+        context = api.get_current_span().get_span_context()
+        if context.is_valid:
+            return TraceContext(
+                f"{context.trace_id:032x}",
+                f"{context.span_id:016x}",
+                bool(context.trace_flags & 1),
+                passed_on(context.trace_state.to_header().encode()) if context.trace_state else b"",
+            )
+    return _current.get()
 
 
 def _opentelemetry_api() -> Any:

@@ -531,6 +531,10 @@ class _LeaseHolder:
         self._taker = taker
         self._ticket = lease.ticket
 
+    def is_cancelled(self, message: Message[Any, Any]) -> bool:
+        """Whether the message was cancelled while this worker held it."""
+        return False
+
     def defer(self, message: Message[Any, Any]) -> None:
         """Free the message's slot."""
         assert isinstance(message, Job), "it was made here"

@@ -2,49 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, TypeVar
 
-from millpond._core.worker.messages import Message
-from millpond.wire.errors import InvalidRequest
+from millpond._core.worker.messages import LocalHolder, Message
 from millpond.wire.record import NO_HEADERS, Headers
 
 K = TypeVar("K")
 V = TypeVar("V")
 
 TIMESTAMP: Final = 1_700_000_000_000
-
-
-class _CompletedAwaitable:
-    """An awaitable that completes at once, since a test message's outcome is not stored."""
-
-    def __await__(self) -> Any:
-        return iter(())
-
-
-class _FakeLease:
-    """A stand-in for the lease of a test message."""
-
-    def __init__(self, failures: int, *, is_last: bool) -> None:
-        self.failures = failures
-        self.is_last = is_last
-        self.is_redriven = False
-
-    def defer(self, message: Message[Any, Any]) -> None:
-        """Do nothing: there is no worker to tell."""
-
-    def settle(self, message: Message[Any, Any]) -> None:
-        """Do nothing: there is no broker to tell."""
-
-    def receipt(self, message: Message[Any, Any]) -> NoReturn:
-        """Raise InvalidRequest: no broker knows the message."""
-        raise InvalidRequest(reason=f"message {message.id} does not come from a cluster")
-
-    def settled(self, _message: Message[Any, Any]) -> Awaitable[None]:
-        return _CompletedAwaitable()
-
-    def wait(self, message: Message[Any, Any], timeout: float | None) -> None:
-        """Return at once: there is nothing to store."""
 
 
 def message(
@@ -66,5 +32,5 @@ def message(
     made: Message[K | None, V] = Message(
         topic, 0, 0, TIMESTAMP, key, value, NO_HEADERS if headers is None else Headers(headers)
     )
-    made.lease = _FakeLease(attempt - 1, is_last=is_last_attempt)
+    made.lease = LocalHolder(attempt - 1, is_last=is_last_attempt)
     return made

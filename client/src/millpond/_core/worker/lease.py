@@ -78,6 +78,7 @@ class Lease:
         "_inbox",
         "_lost",
         "_waiting",
+        "cancelled",
         "end",
         "failures",
         "is_last",
@@ -105,6 +106,8 @@ class Lease:
         """The offset in `partition` minus the message's. A redriven dead letter has its original offset."""
         self.is_suspect = False
         """Whether several workers have died with these messages."""
+        self.cancelled: tuple[int, ...] = ()
+        """The offsets that the broker has reported as cancelled."""
         self.left = end - start
         """The number of messages without a durable outcome."""
         self._inbox = inbox
@@ -127,6 +130,10 @@ class Lease:
     def is_redriven(self) -> bool:
         """Whether the message is a redriven dead letter."""
         return self.partition.is_redriven
+
+    def is_cancelled(self, message: Message[Any, Any]) -> bool:
+        """Whether the broker has reported the message as cancelled."""
+        return message[2] + self.shift in self.cancelled
 
     def defer(self, message: Message[Any, Any]) -> None:
         """Make room for another message, although this one has no outcome. May be called in any thread."""

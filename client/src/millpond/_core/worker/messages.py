@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Awaitable, Generator
 from enum import StrEnum
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Protocol, Self, TypeVar
 
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.receipts import Receipt
 from millpond._core.timestamps import seconds
 from millpond._core.typed_json import Json, is_model
-from millpond.wire.errors import MillpondError
+from millpond.wire.errors import InvalidRequest, MillpondError
 from millpond.wire.record import Record
 
 if TYPE_CHECKING:  # with defaults, a bare `Message` is a complete annotation
@@ -46,7 +46,13 @@ class Holder(Protocol):
 
     failures: int
     is_last: bool
-    is_redriven: bool
+
+    @property
+    def is_redriven(self) -> bool:
+        """Whether the message is a redriven dead letter."""
+
+    def is_cancelled(self, message: Message[Any, Any]) -> bool:
+        """Whether somebody has cancelled the message. May be called in any thread."""
 
     def defer(self, message: Message[Any, Any]) -> None:
         """Stop counting a message as in work, although it has no outcome yet. May be called in any thread."""
@@ -62,6 +68,44 @@ class Holder(Protocol):
 
     def wait(self, message: Message[Any, Any], timeout: float | None) -> None:
         """The same as `settled`, for a thread without an event loop. Raises TimeoutError."""
+
+
+class _Completed:
+    """An awaitable that completes at once."""
+
+    def __await__(self) -> Any:
+        return iter(())
+
+
+class LocalHolder:
+    """A `Holder` for a message that comes from no queue, so that there is nothing to store."""
+
+    is_redriven = False
+
+    def __init__(self, failures: int = 0, *, is_last: bool = False) -> None:
+        self.failures = failures
+        self.is_last = is_last
+
+    def is_cancelled(self, _message: Message[Any, Any], /) -> bool:
+        """Return False: nobody can cancel the message."""
+        return False
+
+    def defer(self, message: Message[Any, Any]) -> None:
+        """Do nothing: there is no worker to tell."""
+
+    def settle(self, message: Message[Any, Any]) -> None:
+        """Do nothing: there is no broker to tell."""
+
+    def receipt(self, message: Message[Any, Any]) -> NoReturn:
+        """Raise InvalidRequest: no broker knows the message."""
+        raise InvalidRequest(reason=f"message {message.id} does not come from a cluster")
+
+    def settled(self, _message: Message[Any, Any]) -> Awaitable[None]:
+        """Return an awaitable that completes at once."""
+        return _Completed()
+
+    def wait(self, message: Message[Any, Any], timeout: float | None) -> None:
+        """Return at once."""
 
 
 class Message(Record[K, V], Generic[K, V]):
@@ -107,6 +151,13 @@ class Message(Record[K, V], Generic[K, V]):
     def is_redriven(self) -> bool:
         """Whether the message was a dead letter, and has been redriven."""
         return self.lease.is_redriven
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether somebody has cancelled the message, so that the handler should stop. Whatever its outcome,
+        the message is then neither retried nor a dead letter.
+        """
+        return self.lease.is_cancelled(self)
 
     def defer(self) -> None:
         """Keep the message when the handler returns, and settle it later, for example once a batch of results
@@ -182,7 +233,7 @@ class Message(Record[K, V], Generic[K, V]):
 
 
 class RemoteFailure(Exception):
-    """An exception of a handler in another process. Its text is the whole reason."""
+    """An exception that was raised in another process. Its text is that exception's type and text."""
 
 
 def reason_of(error: BaseException) -> str:

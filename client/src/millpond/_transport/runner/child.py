@@ -54,6 +54,14 @@ class _RemoteLease:
         self.is_redriven = facts.is_redriven
         self._child = child
         self._facts = facts
+        self.was_cancelled = False
+
+    def is_cancelled(self, _message: Message[Any, Any]) -> bool:
+        return self.was_cancelled
+
+    def note(self, *items: object) -> None:
+        """Pass something to the `Work.hear` of the worker's process."""
+        self._child.send("note", self.number, *items)
 
     def defer(self, message: Message[Any, Any]) -> None:
         raise InvalidRequest(reason=f"message {message.id} cannot be deferred in a process of a pool")
@@ -104,6 +112,8 @@ class _Child:
         self._sending = threading.Lock()
         self._ready: deque[_Message] = deque()
         self._questions: dict[int, Future[None]] = {}
+        self._leases: dict[int, _RemoteLease] = {}
+        """The leases of the jobs that have not ended, by number."""
         self._asked = 0
 
     async def run(self, handler: Any, arounds: tuple[Any, ...], on_start: Any) -> None:
@@ -153,6 +163,7 @@ class _Child:
         try:
             yield
         finally:
+            del self._leases[message.lease.number]
             self.send(
                 "ended", message.lease.number, _system.memory_bytes() if self._setup.tells_memory else 0
             )
@@ -193,12 +204,19 @@ class _Child:
         for what, *items in self._frames.add(data):
             if what == "job":
                 self._add_job(*items)
+            elif what == "cancel":
+                self._cancel_job(handlers, *items)
             elif what == "ping":
                 self.send("pong", *items)
             elif (answer := self._questions.pop(items[0])).set_running_or_notify_cancel():
                 answer.set_result(None) if items[1] is None else answer.set_exception(items[1])
         self._waiters.wake(len(self._ready))
         handlers.progress()
+
+    def _cancel_job(self, handlers: Handlers, number: int) -> None:
+        if (lease := self._leases.get(number)) is not None:
+            lease.was_cancelled = True
+            handlers.stop_cancelled()
 
     def _add_job(self, number: int, data: bytes) -> None:
         try:
@@ -209,7 +227,7 @@ class _Child:
             return
         message = tuple.__new__(_Message, (*record, headers or NO_HEADERS))
         vars(message).update(facts)
-        message.lease = _RemoteLease(self, number, holder)
+        message.lease = self._leases[number] = _RemoteLease(self, number, holder)
         self._ready.append(message)
 
 

@@ -1,8 +1,8 @@
 """The messages between a worker and a process of its pool: pickled tuples with a length prefix.
 
-To the process: its setup, ("job", number, pickled message), ("answer", number, error or None), and ("ping",).
-From it: ("ready",), ("unable", traceback), ("pong",), and about the job with a number: "settle", "failed",
-"ended", and the questions "reply" and "durable".
+To the process: its setup, ("job", number, pickled message), ("cancel", number), ("answer", number, error or
+None), and ("ping",). From it: ("ready",), ("unable", traceback), ("pong",), and about the job with a number:
+"settle", "failed", "ended", "note", and the questions "reply" and "durable".
 """
 
 from __future__ import annotations

@@ -91,6 +91,8 @@ class Work:
     pool: Pool | None = None
     tell: Callable[[Message[Any, Any], BaseException], None] = field(default_factory=lambda: Failures().tell)
     """Logs a failure. Called in any thread."""
+    hear: Callable[..., None] | None = None
+    """Called with a message, and the note that its handler has sent from a process of the pool."""
 
 
 @dataclass(slots=True, eq=False)
@@ -102,6 +104,8 @@ class Slot:
     began: float = 0.0
     overdue: Message[Any, Any] | None = None
     """The message that exceeded the time limit. Its handler may still be running."""
+    cancelled: Message[Any, Any] | None = None
+    """The message whose handler was told to stop, because the message was cancelled."""
     task: asyncio.Task[None] | None = None
     thread: int | None = None
     done: int = 0
@@ -157,6 +161,17 @@ class Handlers:
         """Describe the handlers that are running past their time limit. May be called in any thread."""
         overdue = [(slot.name, slot.message, slot.overdue) for slot in (*self.slots, *self._abandoned)]
         return [f"{name} is still at message {now.id}" for name, now, late in overdue if now and now is late]
+
+    def stop_cancelled(self) -> None:
+        """Stop the handlers of messages that were cancelled."""
+        for slot in list(self.slots):
+            message = slot.message
+            if message and message is not slot.cancelled and message.outcome is None and message.is_cancelled:
+                slot.cancelled = message
+                self._cancel(slot)
+
+    def _cancel(self, slot: Slot) -> None:
+        """Stop a cancelled message's handler. A thread cannot be stopped, and only sees the flag."""
 
     # --- time limits ------------------------------------------------------------------------------------
 

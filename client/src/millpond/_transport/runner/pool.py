@@ -46,6 +46,8 @@ class _Job(Slot):
     """Whether the handler has returned. Its outcome arrives later."""
     has_failed: bool = False
     """Whether the handler failed. The outcome may not show it: failed requests are acknowledged."""
+    is_to_be_killed: bool = False
+    """Whether the message was cancelled, and only the end of the process can stop its handler."""
 
 
 class _Child:
@@ -134,7 +136,9 @@ class ProcessHandlers(Handlers):
             message = job.message
             assert message is not None, "a job has one"
             self._leave(job)
-            if len(jobs) + len(child.strays) > 1:
+            if message.is_cancelled:
+                message.release()
+            elif len(jobs) + len(child.strays) > 1:
                 if message.outcome is None:
                     self._suspects.append(message)
                     continue
@@ -162,7 +166,7 @@ class ProcessHandlers(Handlers):
         if not child.is_retired:
             child.is_retired = True
             self._start_child()
-        if not child.jobs and child.process is not None:
+        if child.process is not None and all(job.is_to_be_killed for job in child.jobs.values()):
             child.process.kill() if child.has_hung_jobs else child.process.end()
 
     def _kill(self, child: _Child) -> None:
@@ -189,6 +193,9 @@ class ProcessHandlers(Handlers):
             self._send_job(child, message)
 
     def _send_job(self, child: _Child, message: Message[Any, Any]) -> None:
+        if message.is_cancelled:  # while it waited to run alone
+            message.release()
+            return
         try:
             data = b"" if message.bad is not None else _pickle_message(message)
         except Exception as error:  # the program's own value
@@ -219,6 +226,9 @@ class ProcessHandlers(Handlers):
                     if memory_bytes > (self._pool.memory_bytes_max or math.inf):
                         self._retire(child)
                     self._end_job_if_settled(child, job)
+            case "note", (number, *note):
+                if (job := child.jobs.get(number)) is not None and self._work.hear is not None:
+                    self._work.hear(job.message, *note)
             case "failed", (message_id, attempt, DescribedError() as failure):
                 self._failures.log_remote_failure(message_id, attempt, failure)
             case (("durable" | "reply"), (question, number, *reply)):
@@ -274,6 +284,19 @@ class ProcessHandlers(Handlers):
         child.send("answer", question, error)
 
     # --- time limits and the end ------------------------------------------------------------------------
+
+    def _cancel(self, slot: Slot) -> None:
+        assert isinstance(slot, _Job), "there are no others"
+        assert slot.child is not None, "it was given to one"
+        slot.child.send("cancel", slot.number)
+        self._tasks.start(self._kill_cancelled_job(slot.child, slot), "cancel")
+
+    async def _kill_cancelled_job(self, child: _Child, job: _Job) -> None:
+        """Kill the process of a cancelled job that does not end, as soon as its other jobs have."""
+        await asyncio.sleep(CANCEL_SECONDS if child.cancels else 0.0)
+        if job in self.slots:
+            job.is_to_be_killed = child.has_hung_jobs = True
+            self._retire(child)
 
     def _stop(self, slot: Slot, message: Message[Any, Any]) -> None:
         assert isinstance(slot, _Job), "there are no others"

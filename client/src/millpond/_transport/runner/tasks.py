@@ -113,12 +113,19 @@ class TaskHandlers(Handlers):
         ):
             message.release()
             raise error
+        elif is_cancelled and message is slot.cancelled:
+            message.release()
+            return
         if self._expects_reply(message):
             await self._reply_and_ack(message, result, error)
         elif error is not None:
             self._fail(message, error)
         elif not message.is_deferred:
             message.ack()
+
+    def _cancel(self, slot: Slot) -> None:
+        assert slot.task is not None, "handlers are tasks"
+        slot.task.cancel()
 
     def _stop(self, slot: Slot, message: Message[Any, Any]) -> None:
         assert slot.task is not None, "handlers are tasks"

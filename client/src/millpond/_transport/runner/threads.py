@@ -140,6 +140,10 @@ class ThreadHandlers(Handlers):
         failure: BaseException | None = None
         try:
             while (message := self._next_message()) is not None:
+                if message.is_cancelled:  # while it was in the inbox
+                    message.release()
+                    slot.done += 1
+                    continue
                 claims[claim := id(message)] = True
                 slot.began = self._loop.time()
                 slot.message = message

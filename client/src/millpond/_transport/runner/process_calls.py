@@ -1,0 +1,190 @@
+"""Runs the calls of a `Runner` in the workers' pool of processes, where each call is a message."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from collections import deque
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from itertools import count
+from typing import Any
+
+from millpond._core.worker.messages import LocalHolder, Message, RemoteFailure, reason_of
+from millpond._transport.runner.calls import Call, send_note
+from millpond._transport.runner.failures import described
+from millpond._transport.runner.handlers import Work
+from millpond._transport.runner.job import finished, is_asynchronous
+from millpond._transport.runner.pool import ProcessHandlers
+from millpond._transport.tracing import current_trace, in_trace
+from millpond.wire.errors import ClientClosed
+from millpond.wire.record import NO_HEADERS
+
+
+class _CallLease(LocalHolder):
+    """Ties a message to its call, which ends when the pool settles the message."""
+
+    def __init__(self, call: Call, end: Callable[[Message[Any, Any]], None]) -> None:
+        super().__init__()
+        self.call = call
+        self._end = end
+        self.ended = asyncio.Event()
+        self.outcome: tuple[Any, BaseException | None] | None = None
+        self.is_stopped = False
+
+    def is_cancelled(self, _message: Message[Any, Any]) -> bool:
+        return self.is_stopped
+
+    def settle(self, message: Message[Any, Any]) -> None:
+        self.call.done.get_loop().call_soon(self._end, message)  # after `Work.tell`, which follows a failure
+
+
+class ProcessCalls:
+    """Gives calls to a pool, as its `Source`. The processes start at the first call."""
+
+    is_over = is_shared = False
+
+    def __init__(self, work: Work) -> None:
+        handler = partial(_run_async if is_asynchronous(work.handler) else _run_plain, work.handler)
+        self._handlers = ProcessHandlers(
+            self, replace(work, handler=handler, arounds=(in_trace,), tell=self._fail, hear=self._hear)
+        )
+        self._has_started = False
+        self._numbers = count()
+        self._waiting: deque[Message[Any, Any]] = deque()
+        """Calls without a process. Their callers wait, which bounds them."""
+        self._running: dict[Call, _CallLease] = {}
+
+    def add(self, call: Call) -> None:
+        """Start a call, or let it wait for a process."""
+        value = call.argument, call.on_note is not None
+        message: Message[Any, Any] = Message("call", 0, next(self._numbers), 0, None, value, NO_HEADERS)
+        message.lease = _CallLease(call, self._end)
+        vars(message)["trace"] = current_trace()
+        self._waiting.append(message)
+        if not self._has_started:
+            self._has_started = True
+            self._handlers.start()
+        self.failed() if self._handlers.failure else self._handlers.progress()
+
+    async def cancel(self, call: Call) -> None:
+        """Stop a call, and wait until it no longer runs."""
+        if (lease := self._running.get(call)) is not None:
+            self._stop(lease)
+            await lease.ended.wait()
+
+    async def close(self) -> None:
+        """Fail the unfinished calls, and end the processes."""
+        self._fail_waiting(ClientClosed(what="runner"))
+        for call in self._running:
+            call.end(None, ClientClosed(what="runner"))
+        await self._handlers.finish(0.0)
+
+    def _stop(self, lease: _CallLease) -> None:
+        lease.is_stopped = True
+        self._handlers.stop_cancelled()
+
+    def _stop_overdue(self, call: Call) -> None:
+        lease = self._running[call]
+        lease.outcome = None, call.time_limit_error()
+        self._stop(lease)
+
+    def _fail_waiting(self, error: BaseException | None) -> None:
+        while self._waiting:
+            _lease_of(self._waiting.popleft()).call.end(None, error)
+
+    def _end(self, message: Message[Any, Any]) -> None:
+        lease = _lease_of(message)
+        del self._running[lease.call]
+        lease.call.end(*(lease.outcome or (None, RemoteFailure(message.reason))))
+        lease.ended.set()
+
+    # --- for the pool -----------------------------------------------------------------------------------
+
+    @property
+    def has_ready(self) -> bool:
+        return bool(self._waiting)
+
+    def take(self) -> Message[Any, Any] | None:
+        while self._waiting:
+            message = self._waiting.popleft()
+            lease = _lease_of(message)
+            if not lease.call.done.done():
+                self._running[lease.call] = lease
+                lease.call.begin(self._stop_overdue)
+                return message
+        return None
+
+    async def wait(self) -> None:
+        raise AssertionError("a pool never waits for messages")
+
+    def wake_all(self) -> None:
+        """Do nothing: nobody waits."""
+
+    def failed(self) -> None:
+        self._fail_waiting(self._handlers.failure)
+
+    def _fail(self, message: Message[Any, Any], error: BaseException) -> None:
+        _lease_of(message).outcome = None, error
+
+    def _hear(self, message: Message[Any, Any], kind: str, data: Any) -> None:
+        lease = _lease_of(message)
+        if lease.is_stopped:
+            return
+        if kind == "error":
+            reason, trace = data
+            lease.outcome = None, (failure := RemoteFailure(reason))
+            failure.add_note(trace)
+            return
+        try:
+            value = pickle.loads(data)  # noqa: S301 - from our own child
+        except Exception as error:  # the program's own value
+            lease.outcome = None, error
+            self._stop(lease)
+            return
+        if kind == "result":
+            lease.outcome = value, None
+        elif lease.call.on_note is not None:
+            lease.call.done.get_loop().call_soon(lease.call.on_note, value)
+
+
+def _lease_of(message: Message[Any, Any]) -> _CallLease:
+    assert isinstance(message.lease, _CallLease), "it was made here"
+    return message.lease
+
+
+# --- in the processes -----------------------------------------------------------------------------------
+
+
+def _run_plain(function: Callable[[Any], Any], message: Any) -> None:
+    try:
+        _send(message, "result", function(_argument_of(message)))
+    except BaseException as error:  # raised in the caller
+        _send_error(message, error)
+
+
+async def _run_async(function: Callable[[Any], Any], message: Any) -> None:
+    try:
+        _send(message, "result", await finished(function(_argument_of(message))))
+    except BaseException as error:  # raised in the caller, unless that has cancelled the call
+        if message.is_cancelled:
+            raise
+        _send_error(message, error)
+
+
+def _argument_of(message: Any) -> Any:
+    """Return a call's argument, and direct the notes of the current context to its caller."""
+    argument, wants_notes = message.value
+    if wants_notes:
+        send_note.set(partial(_send, message, "note"))
+    return argument
+
+
+def _send(message: Any, kind: str, value: Any) -> None:
+    # Pickled apart from the frame, so that a value which the parent cannot load fails only its call.
+    message.lease.note(kind, pickle.dumps(value, pickle.HIGHEST_PROTOCOL))
+
+
+def _send_error(message: Any, error: BaseException) -> None:
+    message.lease.note("error", (reason_of(error), described(error).traceback))

@@ -1,0 +1,35 @@
+"""Functions and handlers that tests run in the processes of a pool."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+
+from millpond import Runner
+from millpond._transport.tracing import current_trace
+
+
+def act(what):
+    if what == "fail":
+        raise ValueError("no such thing")
+    if what == "crash":
+        os._exit(3)
+    if what == "hang":
+        Runner.note(os.getpid())
+        threading.Event().wait(600)
+    if what == "trace":
+        return current_trace().trace_id
+    return threading.Lock() if what == "lock" else os.getpid()
+
+
+async def wait(path):
+    Runner.note(os.getpid())
+    try:
+        await asyncio.Event().wait()
+    finally:
+        path.touch()
+
+
+def refuse():
+    raise LookupError("no model")
