@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 from tests.sim.mixed import keepers
 from tests.sim.mixed.model import Model, Team
 from tests.sim.mixed.readers import Hand, Member, Reporter, Tabler
+from tests.sim.mixed.registers import Keyholder
 from tests.sim.mixed.stage import Program, Stage, Troupe
 from tests.sim.mixed.transactors import Transactor
 from tests.sim.mixed.writers import Scheduler, Writer
@@ -106,6 +107,13 @@ def _retained(stage: Stage) -> None:
             config["cleanup_policy"] = "both"
 
 
+def _indexed(stage: Stage) -> None:
+    """Such a topic has no retention. Growth and trims are tried, and refused."""
+    config = stage.topics[TOPICS[-1]]["config"]
+    config.pop("retention_bytes", None)
+    config |= {"cleanup_policy": "compact", "key_index": "true"}
+
+
 def _chore(name: str, chore: keepers.Chore, seconds: float) -> Feature:
     return Feature(name, partial(keepers.Keeper, name=name, chore=chore, seconds=seconds))
 
@@ -124,6 +132,7 @@ FEATURES: Final = (
     _chore("deletion", keepers.remake, 5.0),
     Feature("backup", keepers.Archivist),
     Feature("restore", needs=("backup",)),
+    Feature("keys", lambda stage: _cast(stage, "keyholder", Keyholder, 2, 3), _indexed, ("compaction",)),
 )
 NAMES: Final = tuple(feature.name for feature in FEATURES)
 

@@ -35,6 +35,8 @@ Readers, tables, backups and replicas:
                         each replica has the latest value of each key, and none of a deleted one
     not-erased          and no other, after `topic compact` or `compaction_lag_ms_max`
 
+Single keys are linearizable registers: see `registers`.
+
 Programs name what they see themselves: see `transactors`, `readers` and `inspection`.
 """
 

@@ -11,10 +11,13 @@ import enum
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from millpond.wire.errors import MillpondError, Outcome
 from tests.sim.cluster.world import Anomaly
+
+EXPIRING: Final = (b"x0", b"x1", b"x2")
+"""The keys that only lazy tables write. They expire, and are deleted again and again."""
 
 
 class Told(enum.Enum):
@@ -213,6 +216,32 @@ class Team:
         return "queues" if self.is_queue else "groups"
 
 
+@dataclass(eq=False)
+class KeyCall:
+    """A read, a wait or a write of a lazy table. `topic` is None unless it is certain which one was asked."""
+
+    who: str
+    key: bytes
+    topic: Topic | None
+    began_at: float
+    ended_at: float = inf
+    named: int | None = None
+    """The version of its condition, or the one whose end it waits for."""
+    write: Write | None = None
+    deletes: bool = False
+    ttl: float | None = None
+    written: int = 0
+    """The version that its write has got."""
+    shown: Any = None
+    """The entry that it has got, perhaps in a conflict. An absent key has one with the version 0."""
+    has_waited: bool = False
+    """Whether it has waited until its time was up, in a program that nothing has held up."""
+
+    def __repr__(self) -> str:
+        shown = "" if self.shown is None else f", shown version {self.shown.version}"
+        return f"<{self.who} for {self.key.decode()} from {self.began_at:.3f} to {self.ended_at:.3f}{shown}>"
+
+
 class Model:
     """The history of every log, and what every program did and was told."""
 
@@ -222,6 +251,7 @@ class Model:
         self.acts: list[Act] = []
         self.writes: dict[bytes, Write] = {}
         self.teams: list[Team] = []
+        self.key_calls: list[KeyCall] = []
         self.given: dict[Entry, str] = {}
         """Whatever a reader was given, with one who was."""
         self.owed_until = inf

@@ -28,11 +28,15 @@ from millpond._transport.producer.transactional import Transactional
 from millpond.table import Table
 from millpond.transaction import Transaction
 from millpond.wire.errors import InvalidRequest, ProducerFenced
+from millpond.wire.keys import KeyOutcome, KeyResult
 from millpond_broker.core.groups import rebalance
+from millpond_broker.core.keys import index
+from millpond_broker.core.keys.writes import Round
 from millpond_broker.core.metadata import topics
 from millpond_broker.core.storage.compaction import Compaction
 from millpond_broker.core.transactions import machine, state
 from millpond_broker.core.transactions.log import LogTransactions
+from millpond_broker.keys.leader import PartitionKeys
 from millpond_broker.replication.partition import Partition
 from millpond_broker.schedules.target_writer import TargetWriter
 from millpond_broker.serving import admin_topics, fetch
@@ -43,10 +47,12 @@ from tests.sim.mixed.stories import (
     Story,
     a_disk_is_slow,
     a_week_passes,
+    connections_of_programs_break,
     coordinators_die_as_they_decide,
     members_come_and_go,
     story,
     the_backup_is_slow,
+    the_leader_of_the_keys_is_cut_off,
 )
 
 Change = tuple[Any, str, Any]
@@ -508,4 +514,97 @@ PROGRAMS: Final = (
     ),
 )
 
-MUTANTS: Final = (*TRANSACTIONS, *GROUPS, *ENDS, *COMPACTION, *PROGRAMS)
+# --- each key is a register -----------------------------------------------------------------------------
+
+
+def _nothing_was_written(_round: Any, _producers: Any, first_id: int, count: int) -> list[KeyResult]:
+    return [KeyResult(first_id, KeyOutcome.AGAIN, more=count - 1)]
+
+
+_BUSY_KEYS: Final = story(
+    "keys", seconds=1, keyholders=2, keyholder_rests=0.02, keys_live=0.1, keys_are="read written", writers=0
+)
+_LOCKED_KEYS: Final = story(
+    "transactions",
+    "keys",
+    keyholders=2,
+    keyholder_rests=0.05,
+    keys_are="read written",
+    writers=0,
+    transactors=2,
+    transactor_rests=0.02,
+    aborts=0.5,
+)
+
+KEYS: Final = (
+    Mutant(
+        "a leader answers reads without a roll call (rule K2)",
+        ("stale-key",),
+        ((Partition, "confirm", lambda _self, answer: answer.settle(None)),),
+        story(
+            "keys",
+            seconds=3,
+            partitions=1,
+            replicas=3,
+            keyholders=5,
+            keys_are="read",
+            reads_within=0.1,
+            keyholder_rests=0.05,
+            writers=2,
+            writer_rests=0.1,
+            then=the_leader_of_the_keys_is_cut_off,
+        ),
+    ),
+    Mutant(
+        "a read does not wait until its record is committed (rule K2)",
+        ("uncommitted-key", "stale-key"),
+        ((PartitionKeys, "_end_of", lambda _self, _results: 0),),
+        _BUSY_KEYS,
+    ),
+    Mutant(
+        "a key in an open transaction is not locked (rule K3)",
+        ("lost-update", "stale-key"),
+        ((index.KeyIndex, "is_locked", lambda _self, _digest: False),),
+        _LOCKED_KEYS,
+    ),
+    Mutant(
+        "the index takes the records of an aborted transaction (rule K1)",
+        ("aborted-read", "lost-update"),
+        ((index, "is_commit_marker", lambda _header: True),),
+        _LOCKED_KEYS,
+    ),
+    Mutant(
+        "writes whose results were lost are sent again (rule K4)",
+        ("refused-write", "duplicate"),
+        ((Round, "results", _nothing_was_written),),
+        story(
+            "keys",
+            seconds=1,
+            keyholders=2,
+            keyholder_rests=0.02,
+            keys_are="written",
+            writers=0,
+            then=connections_of_programs_break,
+        ),
+    ),
+    Mutant(
+        "only the background task deletes expired keys (rule K5)",
+        ("expired-key",),
+        (
+            around(
+                PartitionKeys,
+                "_delete_expired",
+                lambda sound, self, keys, now_ms: isinstance(keys, list) and sound(self, keys, now_ms),
+            ),
+        ),
+        _BUSY_KEYS,
+    ),
+    Mutant(
+        "a waiting read is not woken by a producer's record",
+        ("missed-change",),
+        ((PartitionKeys, "wake", _nothing),),
+        story("keys", seconds=3, keyholders=4, keys_are="awaited", writer_rests=0.2),
+    ),
+)
+
+MUTANTS: Final = (*TRANSACTIONS, *GROUPS, *ENDS, *COMPACTION, *PROGRAMS, *KEYS)

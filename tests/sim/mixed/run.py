@@ -28,6 +28,7 @@ from tests.sim.mixed import features, judge
 from tests.sim.mixed.inspection import Inspector
 from tests.sim.mixed.keepers import Founder
 from tests.sim.mixed.model import Told
+from tests.sim.mixed.registers import wrong_with_keys
 from tests.sim.mixed.stage import Phase, Stage
 
 RUN_SECONDS: Final = 8.0
@@ -134,6 +135,8 @@ class Run:
     def _judge(self) -> None:
         is_calm = not self._nemesis.mix.kinds and self._plan.story is None
         for anomaly in judge.wrong(self.stage.model, is_calm=is_calm):
+            raise anomaly
+        for anomaly in wrong_with_keys(self.stage.model, is_calm=is_calm):
             raise anomaly
 
     def _until(self, seconds: float, done: Callable[[], bool], what: str) -> None:

@@ -110,3 +110,33 @@ def members_come_and_go(stage: Stage) -> None:
     """Every second, so that partitions move."""
     for second, change in enumerate(("join", "leave", "join", "leave"), start=1):
         stage.world.loop.call_later(second, stage.troupes[-1].change, (change,))
+
+
+def connections_of_programs_break(stage: Stage) -> None:
+    """Those to one broker, several times a second, so that requests and answers are lost."""
+
+    def break_some() -> None:
+        if stage.phase is Phase.BUSY:
+            for program in stage.programs:
+                stage.world.network.break_between(
+                    program.host_id, stage.random.choice(list(stage.world.hosts))
+                )
+            stage.world.loop.call_later(0.1, break_some)
+
+    stage.world.loop.call_later(0.1, break_some)
+
+
+def the_leader_of_the_keys_is_cut_off(stage: Stage) -> None:
+    """From the other brokers, but not from the programs. It is fenced while it still has its lease."""
+    world = stage.world
+
+    def cut() -> None:
+        leader = stage.model.living(stage.compacted[0])[0].image.partitions[0].leader
+        for other in world.hosts.keys() - {leader}:
+            for pair in (leader, other), (other, leader):
+                world.network.break_between(*pair)
+            for pair in (leader, other), (other, leader):
+                world.network.cut(*pair)
+                world.loop.call_later(4.0, world.network.mend, *pair)
+
+    world.loop.call_later(0.4, cut)

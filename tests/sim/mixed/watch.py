@@ -26,7 +26,7 @@ from tests.sim.cluster.invariants import Invariants
 from tests.sim.cluster.process import BrokerHost
 from tests.sim.cluster.world import Anomaly, World
 from tests.sim.loop import OWNER
-from tests.sim.mixed.model import Entry, Log, Model, Part, Topic, name_of
+from tests.sim.mixed.model import EXPIRING, Act, Entry, Log, Model, Part, Topic, Write, name_of
 
 ANYWHERE = 1 << 62
 LEASE_SECONDS = 3.0
@@ -200,12 +200,23 @@ class Watch:
             part = log.open.setdefault(_name(header), Part(header.base_offset))
         for record in decode_batch(batch).records(log.topic.name, log.number):
             write = self._model.writes.get(name_of(record.key or b"", record.value))
+            if record.key in EXPIRING:
+                log.topic.features.add("keys")
+                write = write or self._deletion(log, record)
             if write is None or record.key is None or write.topic != log.topic.name:
                 raise Anomaly("phantom-write", f"{log} has {record}, which nobody has sent there")
             entry = Entry(log, record.offset, record.key, record.value, write, part, self._model.now())
             log.entries[entry.offset] = entry
             log.by_key.setdefault(entry.key, []).append(entry)
             self._trace_back(entry)
+
+    def _deletion(self, log: Log, record: Any) -> Write | None:
+        """The write of a tombstone for a key that may have several. `registers` judges who has caused it."""
+        backup = log.topic.restored_from
+        if backup is not None and (origin := backup.entries.get((log.number, record.offset))) is not None:
+            return origin.write
+        name, act = name_of(record.key, None), Act("a deletion", is_transaction=False)
+        return Write(name, log.topic.name, act, self._model.now()) if record.value is None else None
 
     def _trace_back(self, entry: Entry) -> None:
         log, backup = entry.log, entry.log.topic.restored_from
