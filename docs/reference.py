@@ -139,7 +139,15 @@ PAGES: Final = (
             Part("admin.trace.MessageTraces", ADMIN, title="Where a message is", own=True),
             Part("admin.traces.TraceSearch", ADMIN, title="Recorded traces"),
         ),
-        ("admin.groups", "admin.queues", "admin.queue_contents", "schedules", "admin.trace", "admin.traces"),
+        (
+            "admin.groups",
+            "admin.queues",
+            "admin.queue_contents",
+            "_core.queue_messages",
+            "schedules",
+            "admin.trace",
+            "admin.traces",
+        ),
     ),
     Page(
         "admin-rights",

@@ -8,11 +8,16 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from millpond.wire.companions import DEAD_LETTERS
-from millpond.wire.errors import BrokerNotReady, InvalidRequest
+from millpond.wire.errors import BrokerNotReady, InvalidRequest, UnsupportedFormat
 from millpond.wire.ranges import Range
 from millpond_broker.coordinators.outbox import Outbox
 from millpond_broker.coordinators.transaction_inquiry import Ask
-from millpond_broker.core.metadata.commands import RECEIPTS_LEVEL, TRANSACTIONS_LEVEL, SetQueue
+from millpond_broker.core.metadata.commands import (
+    RECEIPTS_LEVEL,
+    SINGLE_MESSAGES_LEVEL,
+    TRANSACTIONS_LEVEL,
+    SetQueue,
+)
 from millpond_broker.core.queues import receiving
 from millpond_broker.core.queues.administration import (
     Description,
@@ -43,6 +48,7 @@ from millpond_broker.queues.metrics import QueueGauges
 from millpond_broker.queues.rates import Rates
 from millpond_broker.queues.receipt_calls import ReceiptCall
 from millpond_broker.queues.registry import QueueRegistry
+from millpond_broker.queues.single_messages import Found, SingleMessages
 from millpond_broker.queues.transactions import TransactionalMessages
 from millpond_broker.queues.webhooks import Webhooks
 from millpond_broker.queues.worker_stream import CHUNK_BYTES, Leased, WorkSession
@@ -123,6 +129,7 @@ class WorkQueues:
             died=self._webhooks.died,
         )
         self._joined = TransactionalMessages(self._dispatchers, clock, ask_transactions)
+        self._single = SingleMessages(self._dispatchers, clock)
         self.restoring: Final = Restoring(partitions, self.registry.ask, self._dispatchers)
         """Reads and restores queues for backups."""
         self.backlogs = Backlogs(metadata, partitions, self._dispatchers, clock)
@@ -164,6 +171,20 @@ class WorkQueues:
         self._check_feature_level()
         table = await self._dispatchers.view(*queue)
         return list_records(table, state, self._clock.now_ms(), start, limit, reason=reason)
+
+    async def find(self, queue: Queue, key: bytes) -> Found | None:
+        """Return the newest message with this key, and its state; None if the partition has none."""
+        self._check_single_messages_level()
+        return await self._single.find(queue.group, self._partitions.find(queue.topic_id, queue.number), key)
+
+    def has_letters(self, topic_id: bytes) -> bool:
+        """Whether a topic has a topic of dead letters."""
+        image = self._metadata.image
+        return topic_id in image.topics and image.topics[topic_id].name + DEAD_LETTERS in image.topic_ids
+
+    def _check_single_messages_level(self) -> None:
+        if self._metadata.image.feature_level < SINGLE_MESSAGES_LEVEL:
+            raise UnsupportedFormat(what="this is available once all brokers have been upgraded")
 
     async def change(self, queue: Queue, settle: Sequence[Range], reopen: Sequence[Range]) -> Changed:
         """Settle messages, and reopen settled ones. The change is durable when this returns."""

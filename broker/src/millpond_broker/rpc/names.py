@@ -47,6 +47,7 @@ NAMES: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "JoinGroup": ("group", "topics"),
         "LedPartition": ("topic",),
         "ListSchemasRequest": ("subject",),
+        "FindWorkRequest": ("group",),
         "ListWorkRequest": ("group",),
         "Queue": ("topic", "group"),
         "QueueDefaults": ("pattern",),

@@ -14,11 +14,12 @@ import grpc
 
 from millpond._streams.outbox import Messages
 from millpond.v1 import queues_pb2 as pb
+from millpond.wire.batch import encode_batch
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.ranges import Range
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
-from millpond_broker.core.queues.administration import State
+from millpond_broker.core.queues.administration import Listed, State
 from millpond_broker.core.queues.leases import Settled, Settlement, Terms, Verdict
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.queues.flush_timer import AWAITED_MS, NEEDED_MS
@@ -57,6 +58,7 @@ _VERDICTS: Final = {
 _OfQueue = (
     pb.DescribeWorkRequest
     | pb.ListWorkRequest
+    | pb.FindWorkRequest
     | pb.ChangeWorkRequest
     | pb.ReceiveRequest
     | pb.SettleRequest
@@ -71,6 +73,9 @@ _STATES: Final = {
     pb.WORK_STATE_LEASED: State.LEASED,
     pb.WORK_STATE_WAITING: State.WAITING,
     pb.WORK_STATE_DEAD: State.DEAD,
+}
+_STATE_NUMBERS: Final = {state: number for number, state in _STATES.items()} | {
+    State.SETTLED: pb.WORK_STATE_SETTLED
 }
 
 
@@ -96,6 +101,7 @@ class QueueService:
             "Work": bidi(self._work),
             "Describe": unary(pb.DescribeWorkRequest, self._describe),
             "List": unary(pb.ListWorkRequest, self._list),
+            "Find": unary(pb.FindWorkRequest, self._find),
             "Change": unary(pb.ChangeWorkRequest, self._change),
             "Receive": unary(pb.ReceiveRequest, self._receive),
             "Settle": unary(pb.SettleRequest, self._settle),
@@ -147,18 +153,28 @@ class QueueService:
         found = await self._broker.queues().list_records(
             _queue_of(request), state, start, request.limit, reason=request.reason
         )
-        return pb.ListWorkResponse(
-            messages=[
-                pb.ListedWork(
-                    offset=each.offset,
-                    failures=each.failures,
-                    reason=each.reason,
-                    due_ms=each.due_ms,
-                    worker_id=each.worker,
-                )
-                for each in found
-            ]
+        return pb.ListWorkResponse(messages=map(_encode_listed, found))
+
+    async def _find(self, request: pb.FindWorkRequest) -> pb.FindWorkResponse:
+        if seconds := read_wait_seconds():
+            await asyncio.sleep(seconds)
+        queues = self._broker.queues()
+        found = await queues.find(_queue_of(request), request.key)
+        if found is None:
+            return pb.FindWorkResponse()
+        message, located = found
+        batch = encode_batch(
+            [message.value], message.timestamp, keys=[message.key], headers=[message.headers]
         )
+        response = pb.FindWorkResponse(
+            state=_STATE_NUMBERS[located.state],
+            message=_encode_listed(located.listed),
+            batches=bytes(batch.data),
+            begun=located.has_begun,
+            has_letters=queues.has_letters(request.topic_id),
+        )
+        has_read([response])
+        return response
 
     async def _change(self, request: pb.ChangeWorkRequest) -> pb.ChangeWorkResponse:
         settle, reopen = map(_decode_ranges, (request.settle, request.reopen))
@@ -212,6 +228,16 @@ def _queue_of(request: _OfQueue) -> Queue:
     if not request.group:
         raise InvalidRequest(reason="a queue needs a group")
     return Queue(request.group, request.topic_id, request.partition)
+
+
+def _encode_listed(listed: Listed) -> pb.ListedWork:
+    return pb.ListedWork(
+        offset=listed.offset,
+        failures=listed.failures,
+        reason=listed.reason,
+        due_ms=listed.due_ms,
+        worker_id=listed.worker,
+    )
 
 
 def _encode_worker(worker: str, leased: int, terms: Terms) -> pb.ConnectedWorker:

@@ -14,9 +14,11 @@ from typing import Any, Final, Literal, NamedTuple
 from millpond._core.as_dict import AsDict
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.queue_lanes import dead_letter, dead_letters, lanes, place_of
+from millpond._core.queue_messages import MessageStatus, checked_key
 from millpond._core.retry import Deadline
 from millpond._core.timestamps import milliseconds
 from millpond._transport.admin import queues as settings
+from millpond._transport.admin import single_messages
 from millpond._transport.admin import work as calls
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
@@ -221,6 +223,19 @@ class QueueContents(QueueAdmin):
         ]
         return sorted(messages, key=lambda message: message.record.timestamp)
 
+    async def find_message(
+        self, topic: str, group: str, *, key: bytes, timeout: Duration | None = None
+    ) -> MessageStatus | None:
+        """Return the message with this key and its state, in any priority or among the dead letters; None if
+        there is none. Of several, it is the newest of its partition, and an unsettled one if any is.
+
+        It finds every message that was acknowledged before the call, however many wait, and also before the
+        group's first worker. Raises UnknownTopic.
+        """
+        check_group_name(group)
+        deadline = self._connection.deadline(timeout)
+        return await single_messages.find(self._connection, topic, group, checked_key(key), deadline)
+
     async def redrive(
         self,
         topic: str,
@@ -230,18 +245,26 @@ class QueueContents(QueueAdmin):
         reason: str | None = None,
         limit: int | None = None,
         id: str | None = None,  # noqa: A002 - as messages call it
+        key: bytes | None = None,
         dry_run: bool = False,
         timeout: Duration | None = None,
     ) -> int:
         """Redeliver dead letters to the group's workers: all, or those dead-lettered `since` a time, with
         this text in their `reason`, or with this `id`. Other groups do not receive them, and nothing is
-        copied. A message that fails for good again is a dead letter as before.
+        copied. A message that fails for good again is a dead letter as before. `key` takes the message that
+        `find_message` returns, without reading the other dead letters, and goes with no other filter.
 
         Returns the number of messages; with `dry_run` nothing is changed. Raises UnknownTopic and
         UnknownGroup.
         """
         timeout = in_seconds(timeout)
         wanted = self._make_filter(group, since, reason, id, limit=limit, timeout=timeout)
+        if key is not None:
+            if (since, reason, limit, id) != (None, None, None, None):
+                raise InvalidConfig(key="key", reason="cannot be combined with since, reason, limit or id")
+            return await single_messages.redrive(
+                self._connection, topic, group, checked_key(key), wanted.deadline, dry_run=dry_run
+            )
         found = await self._find_messages(topic, ("dead",), wanted)
         return await self._settle_or_redrive(found, wanted, reopen=True, dry_run=dry_run)
 

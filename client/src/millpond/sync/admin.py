@@ -72,6 +72,7 @@ class Admin:
     describe_queue = _as_blocking(asyncio_admin.Admin.describe_queue)
     delete_queue = _as_blocking(asyncio_admin.Admin.delete_queue)
     peek = _as_blocking(asyncio_admin.Admin.peek)
+    find_message = _as_blocking(asyncio_admin.Admin.find_message)
     trace = _as_blocking(asyncio_admin.Admin.trace)
     list_traces = _as_blocking(asyncio_admin.Admin.list_traces)
     describe_trace = _as_blocking(asyncio_admin.Admin.describe_trace)

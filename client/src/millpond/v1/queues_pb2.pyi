@@ -30,6 +30,7 @@ class WorkState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     WORK_STATE_LEASED: _ClassVar[WorkState]
     WORK_STATE_WAITING: _ClassVar[WorkState]
     WORK_STATE_DEAD: _ClassVar[WorkState]
+    WORK_STATE_SETTLED: _ClassVar[WorkState]
 ORDER_NONE: Order
 ORDER_KEY: Order
 ORDER_STRICT: Order
@@ -44,6 +45,7 @@ WORK_STATE_READY: WorkState
 WORK_STATE_LEASED: WorkState
 WORK_STATE_WAITING: WorkState
 WORK_STATE_DEAD: WorkState
+WORK_STATE_SETTLED: WorkState
 
 class WorkRequest(_message.Message):
     __slots__ = ("worker", "start", "credit", "settlements", "ping", "done", "revoke", "awaited")
@@ -316,6 +318,32 @@ class ListedWork(_message.Message):
     due_ms: int
     worker_id: str
     def __init__(self, offset: _Optional[int] = ..., failures: _Optional[int] = ..., reason: _Optional[str] = ..., due_ms: _Optional[int] = ..., worker_id: _Optional[str] = ...) -> None: ...
+
+class FindWorkRequest(_message.Message):
+    __slots__ = ("group", "topic_id", "partition", "key")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    topic_id: bytes
+    partition: int
+    key: bytes
+    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., key: _Optional[bytes] = ...) -> None: ...
+
+class FindWorkResponse(_message.Message):
+    __slots__ = ("state", "message", "batches", "begun", "has_letters")
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    BATCHES_FIELD_NUMBER: _ClassVar[int]
+    BEGUN_FIELD_NUMBER: _ClassVar[int]
+    HAS_LETTERS_FIELD_NUMBER: _ClassVar[int]
+    state: WorkState
+    message: ListedWork
+    batches: bytes
+    begun: bool
+    has_letters: bool
+    def __init__(self, state: _Optional[_Union[WorkState, str]] = ..., message: _Optional[_Union[ListedWork, _Mapping]] = ..., batches: _Optional[bytes] = ..., begun: bool = ..., has_letters: bool = ...) -> None: ...
 
 class ChangeWorkRequest(_message.Message):
     __slots__ = ("group", "topic_id", "partition", "settle", "reopen")

@@ -32,6 +32,8 @@ class State(Enum):
     """Waiting for its next attempt."""
     DEAD = auto()
     """Waiting to be posted as a dead letter. In a dead-letter topic: neither reopened nor finished."""
+    SETTLED = auto()
+    """Done, expired, purged or posted as a dead letter. Such records are found, but not listed."""
 
 
 class ConnectedWorker(NamedTuple):
@@ -74,6 +76,14 @@ class Listed(NamedTuple):
     due_ms: int = 0
     """When the record may be leased again; 0: it does not wait."""
     worker: str = ""
+
+
+class Located(NamedTuple):
+    """The state of one record. `has_begun`: it is leased, and does not wait behind others in its worker."""
+
+    state: State
+    listed: Listed
+    has_begun: bool = False
 
 
 def _no_hidden_offsets(_start: int, _end: int) -> int:
@@ -129,6 +139,37 @@ def list_records(
     """List records in this state from offset `start` on, whose latest failure's reason contains `reason`."""
     found = _list_in_state(table, state, now_ms, start, has_failed=bool(reason))
     return list(islice((each for each in found if reason in each.reason), min(limit, LISTED_MAX)))
+
+
+def locate(table: LeaseTable, offset: int, now_ms: int) -> Located:
+    """Return the state of one record, including changes that are not stored yet."""
+    entry = table.changes.latest_redelivery(offset) or Redelivery(0)
+    if (ended := _ended_state(table, offset)) is not None:
+        return Located(ended, Listed(offset))
+    listed = Listed(offset, entry.failures, entry.reason)
+    if entry.is_dead:
+        return Located(State.DEAD, listed)
+    if offset in table.receipts:
+        return Located(State.LEASED, listed, has_begun=True)
+    if entry.due_ms > now_ms and not entry.is_out:  # also if an ordered worker holds it already
+        return Located(State.WAITING, listed._replace(due_ms=entry.due_ms))
+    for name, worker in table.workers.items():
+        if any(offset in held.left for held in worker.held.values()):
+            has_begun = offset in table.possibly_started_offsets(worker, now_ms)
+            return Located(State.LEASED, listed._replace(worker=name), has_begun)
+    return Located(State.READY, listed)
+
+
+def _ended_state(table: LeaseTable, offset: int) -> State | None:
+    """Return SETTLED, or DEAD for a dead letter that can be redriven; None if the record is open."""
+    changes, steps = table.changes, list(table.changes.unstored_steps())
+    if offset in changes.progress.finished or any(offset in part for step in steps for part in step.finished):
+        return State.SETTLED
+    if any(offset in step.reopened for step in steps):
+        return None
+    if changes.settled_in(Range(offset, offset + 1)):
+        return State.DEAD if table.is_closed else State.SETTLED
+    return State.DEAD if table.is_closed and offset >= table.next_offset else None
 
 
 def change(

@@ -524,7 +524,7 @@ class LeaseTable:
 
     def _free_dead_workers_records(self, worker: Worker, now_ms: int, reason: str) -> None:
         """Free a dead worker's records. Only those that it may have started count a failure (rule Q6)."""
-        can_have_begun = self._possibly_started_offsets(worker, now_ms)
+        can_have_begun = self.possibly_started_offsets(worker, now_ms)
         for held in worker.held.values():
             tried = AttemptHistory(
                 held.lease.failures, held.lease.deaths, worker.terms.retries_s, worker.terms.may_dead_letter
@@ -535,7 +535,8 @@ class LeaseTable:
                 for untouched in can_have_begun.missing(*part):
                     self._give_back(held, untouched)
 
-    def _possibly_started_offsets(self, worker: Worker, now_ms: int) -> OffsetSet:
+    def possibly_started_offsets(self, worker: Worker, now_ms: int) -> OffsetSet:
+        """Return the records of a worker that do not wait behind its others (rule Q6)."""
         if self.is_in_order:
             is_strict = "strict" in (self.settings.order, worker.terms.order)
             offsets = begun(

@@ -162,6 +162,13 @@ class PendingChanges:
                 settled.add(max(start, records.start), min(end, records.end))
         return list(settled)
 
+    def is_unstored(self, offset: int) -> bool:
+        """Whether a step that is not stored yet settles a record, or changes its `Redelivery`."""
+        return any(
+            offset in step.again or any(offset in part for part in step.settled)
+            for step in self.unstored_steps()
+        )
+
     @property
     def has_changes(self) -> bool:
         """Whether a step is pending or being stored."""

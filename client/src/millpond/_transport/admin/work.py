@@ -47,10 +47,10 @@ async def describe(
 ) -> dict[TopicPartition, pb.DescribeWorkResponse]:
     """Return a group's progress in these partitions, counting the messages before an offset, or all."""
     requests = {
-        key: pb.DescribeWorkRequest(**_queue_request_fields(connection, group, key), end=end)
+        key: pb.DescribeWorkRequest(**queue_request_fields(connection, group, key), end=end)
         for key, end in ends.items()
     }
-    return await _ask_leaders(connection, "Describe", requests, deadline)
+    return await ask_leaders(connection, "Describe", requests, deadline)
 
 
 async def list_page(
@@ -66,13 +66,13 @@ async def list_page(
 ) -> list[Listed]:
     """List the messages in this state from offset `start` on. A page shorter than `limit` is the last."""
     request = pb.ListWorkRequest(
-        **_queue_request_fields(connection, group, key),
+        **queue_request_fields(connection, group, key),
         state=_STATES[state],
         after=start - 1 if start else None,
         limit=limit,
         reason=reason,
     )
-    answers = await _ask_leaders(connection, "List", {key: request}, deadline)
+    answers = await ask_leaders(connection, "List", {key: request}, deadline)
     return [
         Listed(each.offset, each.failures, each.reason, each.due_ms, each.worker_id)
         for each in answers[key].messages
@@ -95,8 +95,8 @@ async def change(
         for key, parts in waiting.items():
             some = [pb.OffsetRange(start=start, end=end) for start, end in parts[:RANGES_MAX]]
             named: dict[str, Any] = {"reopen" if reopen else "settle": some}
-            requests[key] = pb.ChangeWorkRequest(**_queue_request_fields(connection, group, key), **named)
-        answers = await _ask_leaders(connection, "Change", requests, deadline)
+            requests[key] = pb.ChangeWorkRequest(**queue_request_fields(connection, group, key), **named)
+        answers = await ask_leaders(connection, "Change", requests, deadline)
         changed += sum(answer.reopened if reopen else answer.settled for answer in answers.values())
         waiting = {key: parts[RANGES_MAX:] for key, parts in waiting.items() if parts[RANGES_MAX:]}
     return changed
@@ -107,19 +107,20 @@ async def begin(
 ) -> None:
     """Store a group's start offsets in the partitions that it has never read."""
     requests = {
-        key: pb.SettleRequest(**_queue_request_fields(connection, group, key), begin=offset)
+        key: pb.SettleRequest(**queue_request_fields(connection, group, key), begin=offset)
         for key, offset in offsets.items()
         if offset
     }
-    await _ask_leaders(connection, "Settle", requests, deadline)
+    await ask_leaders(connection, "Settle", requests, deadline)
 
 
-def _queue_request_fields(connection: Connection, group: str, key: TopicPartition) -> dict[str, Any]:
+def queue_request_fields(connection: Connection, group: str, key: TopicPartition) -> dict[str, Any]:
+    """Return the fields by which a request names a group's queue in a partition."""
     topic_id = connection.view.topics[key.topic].topic_id
     return {"group": group, "topic_id": topic_id, "partition": key.partition}
 
 
-async def _ask_leaders(
+async def ask_leaders(
     connection: Connection, method: str, requests: Mapping[TopicPartition, Any], deadline: Deadline
 ) -> dict[TopicPartition, Any]:
     """Send each request to the leader of its partition, waiting for failovers until the deadline."""

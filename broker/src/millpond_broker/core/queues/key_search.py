@@ -1,0 +1,116 @@
+"""Finds the newest message with a key in a partition that is not compacted (rule Q14).
+
+The index is one array of key hashes by offset. Searching a million of them takes a few milliseconds, and
+needs no hash table that would have to be kept up to date while nobody asks.
+"""
+
+from __future__ import annotations
+
+import sys
+from array import array
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, NamedTuple
+from zlib import crc32
+
+from millpond.wire.batch import Batch, decode_batch
+from millpond.wire.compacted import keys_of
+from millpond.wire.errors import InvalidRequest
+from millpond.wire.header import Attributes
+from millpond.wire.record import Record
+from millpond_broker.core.queues.lease_table import LeaseTable
+
+HASH_BYTES: Final = 4
+SETTLED_MAX: Final = 1_000_000
+"""How many records before a group's first unsettled one can be found."""
+INDEXED_MAX: Final = 16_000_000
+"""How many of a partition's newest records can be found, which limits an index to 64 MB."""
+READ_BYTES: Final = 128 << 10
+"""How much of the log is indexed in one step: some milliseconds' work if each record is a batch."""
+
+Message = Record[bytes | None, bytes | None]
+
+
+class Log(NamedTuple):
+    """The committed records of a partition."""
+
+    name: tuple[str, int]
+    start: int
+    end: int
+    read: Callable[[int, int], Sequence[Batch]]
+    """Given an offset and a size limit, returns batches from the one with that offset on; aborted ones are
+    empty.
+    """
+
+
+class KeySearch:
+    """The hashes of the keys of one group's messages in one partition, extended at each search."""
+
+    def __init__(self, group: str) -> None:
+        self._group = group.encode()
+        self._start = 0
+        """The offset of the first hash."""
+        self._hashes = bytearray()
+
+    @property
+    def _end(self) -> int:
+        return self._start + len(self._hashes) // HASH_BYTES
+
+    def search(self, key: bytes, log: Log, table: LeaseTable) -> Iterator[Message | None]:
+        """Yield None after each step of work, and last the newest message with this key, if there is one.
+        Searches may take turns. Raises InvalidRequest if there are too many messages to know.
+        """
+        wanted = max(log.start, table.changes.progress.head - SETTLED_MAX if table.has_letters else 0)
+        self._drop_before(max(wanted, log.end - INDEXED_MAX))
+        while self._end < log.end and (batches := log.read(self._end, READ_BYTES)):
+            for batch in batches:
+                self._add(batch)
+            yield None
+        before = self._end
+        while (offset := self._last_before(key, before)) is not None:
+            message, before = _read_message(log, offset), offset
+            if message is not None and message.key == key and self._is_for_group(message, table):
+                yield message
+                return
+            yield None
+        if log.end - INDEXED_MAX > max(log.start, table.changes.progress.head):
+            raise InvalidRequest(reason=f"only the newest {INDEXED_MAX} messages of a partition can be found")
+
+    def _is_for_group(self, message: Message, table: LeaseTable) -> bool:
+        return table.has_letters or message.headers.get("millpond-dead-group") == self._group
+
+    def _drop_before(self, offset: int) -> None:
+        if offset > self._start:
+            del self._hashes[: (offset - self._start) * HASH_BYTES]
+            self._start = offset
+
+    def _add(self, batch: Batch) -> None:
+        header, end = batch.header, self._end
+        hashes = array("I", bytes(HASH_BYTES * max(0, header.next_offset - end)))
+        if header.record_count and not header.attributes & Attributes.CONTROL:
+            keys, _, offsets = keys_of(batch)
+            for offset, key in zip(offsets, keys or (), strict=False):
+                if key is not None and offset >= end:
+                    hashes[offset - end] = _hash_of(key)
+        self._hashes += hashes
+
+    def _last_before(self, key: bytes, offset: int) -> int | None:
+        """Return the last offset before this one whose key has the same hash."""
+        wanted, end = _hash_of(key).to_bytes(HASH_BYTES, sys.byteorder), (offset - self._start) * HASH_BYTES
+        while end > 0 and (at := self._hashes.rfind(wanted, 0, end)) >= 0:
+            if at % HASH_BYTES == 0:
+                return self._start + at // HASH_BYTES
+            end = at + HASH_BYTES - 1  # these were parts of two hashes
+        return None
+
+
+def _read_message(log: Log, offset: int) -> Message | None:
+    """Return the message at an offset; None if there is none."""
+    for batch in log.read(offset, 1)[:1]:
+        for message in decode_batch(batch).records(*log.name) if batch.header.record_count else ():
+            if message.offset == offset:
+                return message
+    return None
+
+
+def _hash_of(key: bytes) -> int:
+    return crc32(key) or 1  # 0 stands for an offset without a key

@@ -1,0 +1,84 @@
+"""Calls about one message of a queue in a partition that this broker leads (rule Q14)."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+from millpond.wire.batch import Batch, parse_batch
+from millpond.wire.errors import BrokerNotReady, InvalidRequest, OffsetOutOfRange
+from millpond_broker.core.queues.administration import Located, State, locate
+from millpond_broker.core.queues.key_search import KeySearch, Log, Message
+from millpond_broker.core.queues.lease_table import LeaseTable
+from millpond_broker.core.queues.leases import Changed
+from millpond_broker.queues.dispatcher import Dispatchers
+from millpond_broker.queues.receipt_calls import ReceiptCall
+from millpond_broker.replication.partition import Partition
+from millpond_broker.system import Clock
+
+SEARCHES_MAX: Final = 4
+"""For how many groups a partition keeps an index. The one that was not asked about for longest is dropped."""
+
+
+class Found(NamedTuple):
+    """A message and its state."""
+
+    message: Message
+    located: Located
+
+
+class SingleMessages:
+    """Finds messages by their keys."""
+
+    def __init__(self, dispatchers: Dispatchers, clock: Clock) -> None:
+        self._dispatchers = dispatchers
+        self._clock = clock
+        self._searches: WeakKeyDictionary[object, dict[str, KeySearch]] = WeakKeyDictionary()
+        """By leadership and group. Under another leader, the log may be truncated."""
+
+    async def find(self, group: str, partition: Partition, key: bytes) -> Found | None:
+        """Return the newest message with a key. A state that ends the message is durable."""
+        log, leader = partition.leading()
+        if log.options.compaction is not None:
+            raise InvalidRequest(reason=f"topic {partition.name.topic!r} is compacted, and has no queues")
+        await partition.confirm_leadership()
+        queue = group, partition.topic_id, partition.name.partition
+        table = await self._dispatchers.view(*queue)
+        bounds, _ = partition.offsets(None)
+        searches = self._searches.setdefault(leader, {})
+        search = searches.pop(group, None) or KeySearch(group)
+        searches[group] = search
+        if len(searches) > SEARCHES_MAX:
+            del searches[next(iter(searches))]
+        records = Log(partition.name, bounds.log_start, bounds.high_watermark, partial(_read, partition))
+        message = None
+        try:
+            for message in search.search(key, records, table):
+                if message is None:
+                    await asyncio.sleep(0)
+        except OffsetOutOfRange:
+            raise BrokerNotReady(reason="retention has removed messages during the search") from None
+        if message is None:
+            return None
+        located = locate(table, message.offset, self._clock.now_ms())
+        if located.state in (State.SETTLED, State.DEAD) and table.changes.is_unstored(message.offset):
+            async with ReceiptCall(self._dispatchers.of(*queue)) as call:
+                table = await call.wait_for_table()
+                located = locate(table, message.offset, self._clock.now_ms())
+                await _wait_until_stored(call, table)
+        return Found(message, located)
+
+
+def _read(partition: Partition, offset: int, bytes_max: int) -> list[Batch]:
+    stored = partition.read(offset, bytes_max)
+    if partition.aborted_among(stored):
+        return [parse_batch(data) for data in partition.without_aborted(stored)]
+    return [each.batch for each in stored]
+
+
+async def _wait_until_stored(call: ReceiptCall, table: LeaseTable) -> None:
+    """Wait until all changes so far are stored."""
+    table.changes.pending.answers.append(Changed(call.caller, 0, 0))
+    (await call.answers()).clear()

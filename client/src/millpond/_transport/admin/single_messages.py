@@ -1,0 +1,107 @@
+"""Calls about one message of a queue, which is found by its key (rule Q14)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from millpond._core.queue_lanes import dead_letter, dead_letters, lanes
+from millpond._core.queue_messages import MessageState, MessageStatus, newest, with_letter
+from millpond._core.retry import Deadline
+from millpond._transport.admin.metadata import catch_up
+from millpond._transport.admin.work import ask_leaders, change, queue_request_fields
+from millpond._transport.connection import Connection
+from millpond.v1 import queues_pb2 as pb
+from millpond.wire.batch import decode_batch, parse_batch
+from millpond.wire.companions import DEAD_LETTERS
+from millpond.wire.errors import OperationTimeout
+from millpond.wire.record import Record, TopicPartition
+
+POSTING_SECONDS: Final = 0.02
+"""The pause between two checks of whether a dead letter has reached its topic."""
+
+_STATES: Final[Mapping[int, MessageState]] = {
+    pb.WORK_STATE_READY: "ready",
+    pb.WORK_STATE_LEASED: "leased",
+    pb.WORK_STATE_WAITING: "waiting",
+    pb.WORK_STATE_DEAD: "dead",
+    pb.WORK_STATE_SETTLED: "settled",
+}
+
+
+async def find(
+    connection: Connection, topic: str, group: str, key: bytes, deadline: Deadline
+) -> MessageStatus | None:
+    """Return the newest message with this key, in any priority or among the dead letters.
+
+    The dead letters are asked last, because a message is settled only after its letter is posted (rule Q9).
+    """
+    await connection.topic(topic, deadline)
+    names: list[str] = []
+    answers: dict[TopicPartition, pb.FindWorkResponse] = {}
+    found = None
+    while names != (names := lanes(topic, connection.view.topics)):
+        answers = await _ask(connection, names, group, key, deadline)
+        found = newest([_status_of(connection, *each) for each in answers.items()])
+        if found is not None and found.state != "settled":
+            return found
+        await catch_up(connection, deadline)  # the first message of a priority has created a topic
+        await connection.topic(topic, deadline)
+    expected = {place.topic + DEAD_LETTERS for place, answer in answers.items() if answer.has_letters}
+    await connection.until(lambda view: expected <= view.topics.keys(), deadline, "waiting for metadata")
+    answers = await _ask(connection, dead_letters(topic, connection.view.topics), group, key, deadline)
+    return with_letter(found, [_status_of(connection, *each) for each in answers.items()])
+
+
+async def redrive(
+    connection: Connection, topic: str, group: str, key: bytes, deadline: Deadline, *, dry_run: bool
+) -> int:
+    """Redrive the newest message with this key if it is dead, and return how many that were."""
+    while (found := await find(connection, topic, group, key, deadline)) and found.state == "dead":
+        letter = found.record
+        if dry_run:
+            return 1
+        if letter.topic not in lanes(topic, connection.view.topics):
+            ranges = {TopicPartition(letter.topic, letter.partition): [(letter.offset, letter.offset + 1)]}
+            return await change(connection, group, ranges, deadline, reopen=True)
+        if connection.left_s(deadline) <= POSTING_SECONDS:
+            raise OperationTimeout(what=f"posting the dead letter of {found.id}", timeout=deadline.timeout)
+        await asyncio.sleep(POSTING_SECONDS)
+    return 0
+
+
+async def _ask(
+    connection: Connection, topics: Iterable[str], group: str, key: bytes, deadline: Deadline
+) -> dict[TopicPartition, pb.FindWorkResponse]:
+    """Ask all partitions, since a producer may have chosen any. Return the answers that have a message."""
+    known = connection.view.topics
+    places = [TopicPartition(name, each) for name in topics for each in range(len(known[name].partitions))]
+    requests = {
+        place: pb.FindWorkRequest(**queue_request_fields(connection, group, place), key=key)
+        for place in places
+    }
+    answers = await ask_leaders(connection, "Find", requests, deadline)
+    return {place: answer for place, answer in answers.items() if answer.state}
+
+
+def _status_of(connection: Connection, place: TopicPartition, answer: pb.FindWorkResponse) -> MessageStatus:
+    listed, state = answer.message, _STATES[answer.state]
+    (stored,) = decode_batch(parse_batch(answer.batches)).records(*place)
+    record = Record(*place, listed.offset, stored.timestamp, stored.key, stored.value, stored.headers)
+    attempts, reason = listed.failures, listed.reason
+    letter = (
+        dead_letter(record, connection.view.full_name("")) if place.topic.endswith(DEAD_LETTERS) else None
+    )
+    if letter is not None and state == "dead":
+        attempts, reason = letter.attempts, letter.reason
+    return MessageStatus(
+        id=f"{place.topic}-{place.partition}-{listed.offset}" if letter is None else letter.id,
+        state=state,
+        attempts=attempts,
+        reason=reason,
+        due=listed.due_ms or None,
+        worker=listed.worker_id,
+        record=record,
+        has_begun=answer.begun,
+    )
