@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
+from pathlib import Path
 
 from millpond import Runner
 from millpond._transport.tracing import current_trace
@@ -33,3 +34,8 @@ async def wait(path):
 
 def refuse():
     raise LookupError("no model")
+
+
+def hang(message):
+    Path(message.value.decode()).write_text(str(os.getpid()))
+    threading.Event().wait(600)

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
 from functools import partial
 
 import pytest
 
 from millpond.errors import InvalidConfig, UnknownTopic
+from tests.integration.client import runner_functions
+from tests.integration.client.test_runner import is_alive
 from tests.support.waiting import until
 
 
@@ -84,3 +88,103 @@ async def test_wrong_questions_are_refused(client, name):
         await client.admin.find_message(name, name, key="job")
     with pytest.raises(InvalidConfig, match="cannot be combined"):
         await client.admin.redrive(name, name, key=b"job", reason="no")
+
+
+# --- cancelling ----------------------------------------------------------------------------------------
+
+
+async def cancel(client, name, key, wait=60):
+    result = await client.admin.cancel_message(name, name, key=key, wait=wait, timeout=90)
+    return result and (result.state, result.may_have_run)
+
+
+async def is_in_state(client, name, key, state):
+    return (await client.admin.find_message(name, name, key=key)).state == state
+
+
+async def test_a_message_that_waits_is_cancelled_and_one_that_has_ended_is_not(client, name):
+    await client.admin.create_topic(name, partitions=1)
+    await send(client, name, b"first", b"done", b"dead", b"failed")
+    assert await cancel(client, name, b"first") == ("cancelled", False)
+    async with client.worker(name, group=name) as worker:
+        done = await take(worker)
+        assert (done.key, done.is_cancelled) == (b"done", False)
+        await done.ack()
+        await (await take(worker)).reject("no")
+        await (await take(worker)).nack(delay=3600)
+    assert await cancel(client, name, b"done") == ("settled", True)
+    assert await cancel(client, name, b"dead") == ("dead", True)
+    assert await cancel(client, name, b"failed") == ("cancelled", True)
+    assert await cancel(client, name, b"other") is None
+    assert await client.admin.redrive(name, name, key=b"dead") == 1
+    assert await cancel(client, name, b"dead") == ("cancelled", True)
+    assert await is_in_state(client, name, b"dead", "settled")
+
+
+async def test_a_prefetched_message_never_begins_and_its_key_goes_on(client, name):
+    """With an order, a worker keeps what it has prefetched."""
+    await client.admin.create_topic(name, partitions=1)
+    await send(client, name, b"a", b"b", b"c")
+    async with client.worker(name, group=name, order="strict", concurrency=5) as worker:
+        first = await take(worker)
+        await until(partial(is_in_state, client, name, b"b", "leased"))
+        assert await cancel(client, name, b"b") == ("cancelled", False)
+        first.ack()
+        assert (await take(worker)).key == b"c"
+
+
+async def test_a_coroutine_is_cancelled_and_the_worker_goes_on(client, name, caplog):
+    seen = []
+
+    async def handle(message):
+        seen.append(message.key)
+        try:
+            await asyncio.Event().wait() if message.key == b"a" else None
+        finally:
+            seen.append(message.is_cancelled)
+
+    await client.admin.create_topic(name, partitions=1)
+    await send(client, name, b"a", b"b")
+    async with client.worker(name, group=name, retries=0) as worker:
+        running = asyncio.create_task(worker.run(handle))
+        await until(lambda: seen)
+        assert await cancel(client, name, b"a") == ("cancelled", True)
+        await until(lambda: len(seen) == 4)
+    await running
+    assert seen == [b"a", True, b"b", False]
+    assert await is_in_state(client, name, b"a", "settled")
+    assert "has failed" not in caplog.text
+
+
+async def test_a_thread_sees_a_flag_and_its_failure_then_makes_no_dead_letter(client, name):
+    held, go = [], threading.Event()
+
+    def handle(message):
+        held.append(message)
+        go.wait(90)
+        raise ValueError("stopped half-way")
+
+    await client.admin.create_topic(name, partitions=1)
+    await send(client, name, b"a")
+    async with client.worker(name, group=name, retries=0) as worker:
+        running = asyncio.create_task(worker.run(handle))
+        await until(lambda: held)
+        assert await cancel(client, name, b"a", wait=0) == ("running", True)
+        assert (await client.admin.find_message(name, name, key=b"a")).is_cancelled
+        await until(lambda: held[0].is_cancelled)
+        go.set()
+        await until(partial(is_in_state, client, name, b"a", "settled"))
+    await running
+
+
+async def test_a_process_is_killed(client, name, tmp_path):
+    path = tmp_path / "pid"
+    await client.admin.create_topic(name, partitions=1)
+    async with client.producer() as producer:
+        await producer.send(name, bytes(path), key=b"a")
+    async with client.worker(name, group=name) as worker:
+        running = asyncio.create_task(worker.run(runner_functions.hang, run_in="process"))
+        pid = int(await until(lambda: path.exists() and path.read_text()))
+        assert await cancel(client, name, b"a") == ("cancelled", True)
+        assert not is_alive(pid)
+    await running

@@ -180,6 +180,7 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     "QueueService/Describe": _queue(queues_pb2.DescribeWorkRequest),
     "QueueService/List": _queue(queues_pb2.ListWorkRequest, state=queues_pb2.WORK_STATE_READY, limit=1),
     "QueueService/Find": _queue(queues_pb2.FindWorkRequest, key=b"k"),
+    "QueueService/Cancel": _queue(queues_pb2.CancelWorkRequest, offset=1 << 40),
     "QueueService/Change": _queue(queues_pb2.ChangeWorkRequest),
     "QueueService/Receive": _queue(queues_pb2.ReceiveRequest, messages_max=0),
     "QueueService/Settle": _queue(queues_pb2.SettleRequest),

@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 
 from millpond.wire.errors import BrokerNotReady, MillpondError, NotLeader, Outcome
 from millpond_broker.core.metadata.commands import LETTERS_LEVEL, RECEIPTS_LEVEL
+from millpond_broker.core.queues.cancelling import to_be_stopped
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.machine import Key, Loaded, LoadProgress, ReadProgress, StoreProgress
 from millpond_broker.core.queues.messages import Request
@@ -317,6 +318,7 @@ class Dispatcher:
                     self._has_room_at = 0.0
                 table.advance(bounds.log_start, bounds.high_watermark)
                 self.interrupt()
+                self._tell_cancelled(table)
                 table.tick(now, self._clock.now_ms())
                 has_letters = table.letters.has_next
                 if self._takers or table.changes.has_changes or has_letters or len(table.receipts):
@@ -345,6 +347,11 @@ class Dispatcher:
             self._stop()  # a worker that connects while the tasks end gets no messages
             for task in working:
                 task.cancel()
+
+    def _tell_cancelled(self, table: LeaseTable) -> None:
+        for worker, ticket, offset in to_be_stopped(table) if table.changes.cancelled else ():
+            if (taker := self._takers.get(worker)) is not None:
+                taker.cancelled(ticket, offset)
 
     async def _wait_for_lease(self, table: LeaseTable) -> None:
         """Lease nothing until a controller answers this broker again. If the leadership lasts, no other

@@ -35,6 +35,9 @@ class Taker(Protocol):
     def settled(self, answer: Answer) -> None:
         """Notify the worker that an outcome, or another change that it requested, is stored."""
 
+    def cancelled(self, ticket: int, offset: int) -> None:
+        """Notify the worker that a message which it holds was cancelled. This may be repeated."""
+
     def end(self, error: MillpondError) -> None:
         """End the subscription with this error."""
 

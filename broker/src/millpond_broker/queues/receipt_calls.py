@@ -72,6 +72,9 @@ class ReceiptCall:
         self._answers.append(answer)
         self._changed.set()
 
+    def cancelled(self, ticket: int, offset: int) -> None:
+        """Do nothing: a call holds no lease of a worker."""
+
     def end(self, error: MillpondError) -> None:
         self._error = error
         self._changed.set()

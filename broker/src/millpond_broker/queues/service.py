@@ -48,7 +48,7 @@ from millpond_broker.queues.metrics import QueueGauges
 from millpond_broker.queues.rates import Rates
 from millpond_broker.queues.receipt_calls import ReceiptCall
 from millpond_broker.queues.registry import QueueRegistry
-from millpond_broker.queues.single_messages import Found, SingleMessages
+from millpond_broker.queues.single_messages import Cancelled, Found, SingleMessages
 from millpond_broker.queues.transactions import TransactionalMessages
 from millpond_broker.queues.webhooks import Webhooks
 from millpond_broker.queues.worker_stream import CHUNK_BYTES, Leased, WorkSession
@@ -176,6 +176,12 @@ class WorkQueues:
         """Return the newest message with this key, and its state; None if the partition has none."""
         self._check_single_messages_level()
         return await self._single.find(queue.group, self._partitions.find(queue.topic_id, queue.number), key)
+
+    async def cancel(self, queue: Queue, offset: int, wait_s: float) -> Cancelled:
+        """Cancel a message, and wait up to `wait_s` for its holder to stop. Durable when this returns."""
+        self._check_single_messages_level()
+        partition = self._partitions.find(queue.topic_id, queue.number)
+        return await self._single.cancel(queue.group, partition, offset, wait_s)
 
     def has_letters(self, topic_id: bytes) -> bool:
         """Whether a topic has a topic of dead letters."""

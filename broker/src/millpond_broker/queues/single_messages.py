@@ -1,4 +1,4 @@
-"""Calls about one message of a queue in a partition that this broker leads (rule Q14)."""
+"""Calls about one message of a queue in a partition that this broker leads (rules Q14 and Q15)."""
 
 from __future__ import annotations
 
@@ -10,16 +10,20 @@ from weakref import WeakKeyDictionary
 from millpond.wire.batch import Batch, parse_batch
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, OffsetOutOfRange
 from millpond_broker.core.queues.administration import Located, State, locate
+from millpond_broker.core.queues.cancelling import cancel, is_held
 from millpond_broker.core.queues.key_search import KeySearch, Log, Message
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed
 from millpond_broker.queues.dispatcher import Dispatchers
+from millpond_broker.queues.flush_timer import AWAITED_MS
 from millpond_broker.queues.receipt_calls import ReceiptCall
 from millpond_broker.replication.partition import Partition
 from millpond_broker.system import Clock
 
 SEARCHES_MAX: Final = 4
 """For how many groups a partition keeps an index. The one that was not asked about for longest is dropped."""
+POLL_SECONDS: Final = 0.01
+"""The time between two checks of whether the holder of a cancelled message has let go of it."""
 
 
 class Found(NamedTuple):
@@ -29,8 +33,16 @@ class Found(NamedTuple):
     located: Located
 
 
+class Cancelled(NamedTuple):
+    """What has become of a message that was to be cancelled. READY: it is still doubtful (rule Q3)."""
+
+    state: State
+    is_cancelled: bool
+    never_ran: bool
+
+
 class SingleMessages:
-    """Finds messages by their keys."""
+    """Finds messages by their keys, and cancels them."""
 
     def __init__(self, dispatchers: Dispatchers, clock: Clock) -> None:
         self._dispatchers = dispatchers
@@ -69,6 +81,34 @@ class SingleMessages:
                 located = locate(table, message.offset, self._clock.now_ms())
                 await _wait_until_stored(call, table)
         return Found(message, located)
+
+    async def cancel(self, group: str, partition: Partition, offset: int, wait_s: float) -> Cancelled:
+        """Cancel a message, and wait up to `wait_s` until nobody holds it. The answer is durable."""
+        dispatcher = self._dispatchers.of(group, partition.topic_id, partition.name.partition)
+        async with ReceiptCall(dispatcher) as call:
+            table, bounds = await call.wait_for_table(), partition.stable_bounds()
+            if offset >= partition.bounds().log_end:
+                raise InvalidRequest(reason=f"{partition.name} has no offset {offset}")
+            if offset >= bounds.high_watermark:
+                raise BrokerNotReady(reason="the message is in or behind an open transaction")
+            table.advance(bounds.log_start, bounds.high_watermark)
+            is_cancelled = cancel(table, offset, self._clock.now_ms())
+            dispatcher.interrupt()
+            dispatcher.flush_timer.hurry(AWAITED_MS)
+            dispatcher.look()
+            until = self._clock.monotonic() + wait_s
+            while (state := self._state_of(table, offset)) in (State.LEASED, State.READY):
+                if self._clock.monotonic() >= until or dispatcher.table is not table:
+                    break
+                await asyncio.sleep(POLL_SECONDS)
+            answer = Cancelled(state, is_cancelled, offset in table.changes.never_ran)
+            await _wait_until_stored(call, table)
+            return answer
+
+    def _state_of(self, table: LeaseTable, offset: int) -> State:
+        if offset in table.doubtful:
+            return State.READY
+        return State.LEASED if is_held(table, offset) else locate(table, offset, self._clock.now_ms()).state
 
 
 def _read(partition: Partition, offset: int, bytes_max: int) -> list[Batch]:

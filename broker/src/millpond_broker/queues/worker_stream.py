@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
-from millpond.wire.ranges import Range
+from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.access.quotas import Hold
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Answer, Lease, Settled, Settlement, Terms, Verdict
@@ -84,6 +84,8 @@ class WorkMessage(NamedTuple):
     """Handles, with how many messages were removed before the first worker of the group came. This field is
     sent only together with other content.
     """
+    cancelled: Sequence[tuple[int, int, int]] = ()
+    """The handle, ticket and offset of each message that the worker is to stop."""
 
 
 NOTHING: Final = WorkMessage()
@@ -115,6 +117,8 @@ class PartitionWork:
         self.is_ready = False
         self.knows_redriven = False
         """Whether the worker has been notified that dead letters were redriven."""
+        self._told = OffsetSet()
+        """The cancelled messages that the worker has been notified of."""
         self.sent: Final = SentBatches(dispatcher.partition)
 
     @property
@@ -153,6 +157,14 @@ class PartitionWork:
         assert isinstance(answer, Settled), "it settles, and nothing else"
         self.session.settled(answer)
 
+    def cancelled(self, ticket: int, offset: int) -> None:
+        if offset not in self._told and (table := self.dispatcher.table) is not None:
+            self._told = OffsetSet(
+                part for told in self._told for part in table.changes.cancelled.within(*told)
+            )
+            self._told.add(offset, offset + 1)
+            self.session.cancelled(self, ticket, offset)
+
     def end(self, error: MillpondError) -> None:
         self.session.end(self, error)
 
@@ -185,6 +197,7 @@ class WorkSession:
         self._is_redriven = is_redriven
         self._redriven: list[int] = []
         self._missed: list[tuple[int, int]] = []
+        self._cancelled: list[tuple[int, int, int]] = []
         self._error: MillpondError | None = None
         self._input_ended = self._is_done = False
         self.wake: Callable[[], None] = lambda: None
@@ -351,6 +364,11 @@ class WorkSession:
         self._settled.append(answer)
         self.wake()
 
+    def cancelled(self, work: PartitionWork, ticket: int, offset: int) -> None:
+        """Queue the notice that a message was cancelled."""
+        self._cancelled.append((work.handle, ticket, offset))
+        self.wake()
+
     def end(self, work: PartitionWork, error: MillpondError) -> None:
         """End the subscription to a partition with this error."""
         if self._works.pop(work.handle, None) is not None:
@@ -373,9 +391,11 @@ class WorkSession:
         if self._error is not None:
             raise self._error
         leased = self._lease_from_ready_partitions() if self._ready else []
-        if not (leased or self._settled or self._ended or self._pong or self._redriven):
+        if not (leased or self._settled or self._ended or self._pong or self._redriven or self._cancelled):
             return None if self._input_ended else NOTHING
         message = WorkMessage(leased, self._settled, self._ended, self._pong, self._redriven, self._missed)
+        if self._cancelled:
+            message, self._cancelled = message._replace(cancelled=self._cancelled), []
         if self._settled or self._ended:
             self._has_room.set()
         self._settled, self._ended, self._pong, self._redriven, self._missed = [], [], 0, [], []

@@ -21,6 +21,7 @@ NAMES: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "AcknowledgeInTransactionRequest": ("group",),
         "AcknowledgedMessages": ("group",),
         "AlterTopicRequest": ("name",),
+        "CancelWorkRequest": ("group",),
         "ChangeWorkRequest": ("group",),
         "ChangeSchemaSettingsRequest": ("subject",),
         "CheckSchemaRequest": ("subject",),

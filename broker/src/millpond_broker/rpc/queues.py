@@ -59,6 +59,7 @@ _OfQueue = (
     pb.DescribeWorkRequest
     | pb.ListWorkRequest
     | pb.FindWorkRequest
+    | pb.CancelWorkRequest
     | pb.ChangeWorkRequest
     | pb.ReceiveRequest
     | pb.SettleRequest
@@ -102,6 +103,7 @@ class QueueService:
             "Describe": unary(pb.DescribeWorkRequest, self._describe),
             "List": unary(pb.ListWorkRequest, self._list),
             "Find": unary(pb.FindWorkRequest, self._find),
+            "Cancel": unary(pb.CancelWorkRequest, self._cancel),
             "Change": unary(pb.ChangeWorkRequest, self._change),
             "Receive": unary(pb.ReceiveRequest, self._receive),
             "Settle": unary(pb.SettleRequest, self._settle),
@@ -171,10 +173,18 @@ class QueueService:
             message=_encode_listed(located.listed),
             batches=bytes(batch.data),
             begun=located.has_begun,
+            cancelled=located.is_cancelled,
             has_letters=queues.has_letters(request.topic_id),
         )
         has_read([response])
         return response
+
+    async def _cancel(self, request: pb.CancelWorkRequest) -> pb.CancelWorkResponse:
+        wait_s = min(request.wait_ms / 1000, GATED_WAIT_SECONDS_MAX)
+        found = await self._broker.queues().cancel(_queue_of(request), request.offset, wait_s)
+        return pb.CancelWorkResponse(
+            state=_STATE_NUMBERS[found.state], cancelled=found.is_cancelled, never_ran=found.never_ran
+        )
 
     async def _change(self, request: pb.ChangeWorkRequest) -> pb.ChangeWorkResponse:
         settle, reopen = map(_decode_ranges, (request.settle, request.reopen))
@@ -303,6 +313,7 @@ def _decode_settlement(message: pb.Settlement) -> Settlement:
         verdict,
         message.delay_ms / 1000 if message.HasField("delay_ms") else None,
         message.reason,
+        is_unstarted=message.unstarted,
     )
 
 
@@ -321,6 +332,8 @@ def _encode_response(message: WorkMessage) -> pb.WorkResponse:
         response.settled.extend(map(_encode_settled, message.settled))
     for handle, error in message.ended:
         response.ended.add(handle=handle, error=error_detail(error))
+    for handle, ticket, offset in message.cancelled:
+        response.cancelled.add(handle=handle, ticket=ticket, offset=offset)
     if message.redriven or message.missed:
         response.redriven.extend(message.redriven)
         response.missed.update(dict(message.missed))
@@ -341,6 +354,7 @@ def _encode_leased(leased: Leased) -> pb.LeasedMessages:
         last=lease.is_last,
         order=_ORDER_NUMBERS[lease.order],
         ttl_ms=leased.ttl_ms,
+        fresh=lease.is_fresh,
     )
 
 

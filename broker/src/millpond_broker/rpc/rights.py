@@ -120,6 +120,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "QueueService/Describe": MethodRights((_topic(_DESCRIBE, "topic_id"), _group(_DESCRIBE))),
         "QueueService/List": MethodRights(_CONSUME_RIGHTS),
         "QueueService/Find": MethodRights(_CONSUME_RIGHTS),
+        "QueueService/Cancel": MethodRights(_CONSUME_RIGHTS),
         "QueueService/Change": MethodRights((_group(_ADMINISTER), _topic(_READ, "topic_id"))),
         "QueueService/Receive": MethodRights(_CONSUME_RIGHTS),
         "QueueService/Settle": MethodRights(_CONSUME_RIGHTS, note=_DEAD_LETTER_NOTE),

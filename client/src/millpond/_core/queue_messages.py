@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Literal
 
+from millpond._core.durations import Duration
+from millpond._core.timestamps import seconds
 from millpond.wire.record import Record
 
 MessageState = Literal["ready", "leased", "waiting", "dead", "settled"]
@@ -14,7 +17,8 @@ MessageState = Literal["ready", "leased", "waiting", "dead", "settled"]
 class MessageStatus:
     """A message that was found by its key. The fields are those of `QueueMessage`, but the `state` can also
     be "settled": the message is done, or was cancelled, purged or expired. `has_begun` says that the message
-    is leased, and as far as the broker knows not merely prefetched.
+    is leased, and as far as the broker knows not merely prefetched. `is_cancelled` says that its holder has
+    yet to stop.
     """
 
     id: str
@@ -25,6 +29,37 @@ class MessageStatus:
     worker: str
     record: Record[bytes | None, bytes | None]
     has_begun: bool = False
+    is_cancelled: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class Cancellation:
+    """The result of cancelling a message.
+
+    state: "cancelled" if the message is settled now. "running" if its holder was told and has not stopped
+        yet; it will be neither retried nor a dead letter. "settled" or "dead" if it had ended before.
+    may_have_run: False if no handler has ever begun the message, and none will. After a worker or a broker
+        was lost, it is also True if that cannot be known.
+    """
+
+    state: Literal["cancelled", "running", "settled", "dead"]
+    may_have_run: bool
+
+
+def cancellation_of(state: MessageState, *, is_cancelled: bool, never_ran: bool) -> Cancellation:
+    """Return the result for a message that is in this state after the attempt to cancel it."""
+    if state == "dead":
+        return Cancellation(state="dead", may_have_run=True)
+    if state == "settled":
+        return Cancellation(state="cancelled" if is_cancelled else "settled", may_have_run=not never_ran)
+    return Cancellation(state="running", may_have_run=True)
+
+
+def checked_wait(wait: Duration) -> float:
+    """Return the seconds to wait for the holder of a cancelled message. Raises TypeError and ValueError."""
+    if not 0 <= (wait_s := seconds(wait, "wait")) < math.inf:
+        raise ValueError(f"wait must be at least 0 seconds, and finite, not {wait}")
+    return wait_s
 
 
 def checked_key(key: bytes) -> bytes:

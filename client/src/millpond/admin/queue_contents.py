@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, NamedTuple
 from millpond._core.as_dict import AsDict
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.queue_lanes import dead_letter, dead_letters, lanes, place_of
-from millpond._core.queue_messages import MessageStatus, checked_key
+from millpond._core.queue_messages import Cancellation, MessageStatus, checked_key, checked_wait
 from millpond._core.retry import Deadline
 from millpond._core.timestamps import milliseconds
 from millpond._transport.admin import queues as settings
@@ -235,6 +235,22 @@ class QueueContents(QueueAdmin):
         check_group_name(group)
         deadline = self._connection.deadline(timeout)
         return await single_messages.find(self._connection, topic, group, checked_key(key), deadline)
+
+    async def cancel_message(
+        self, topic: str, group: str, *, key: bytes, wait: Duration = 2.0, timeout: Duration | None = None
+    ) -> Cancellation | None:
+        """Cancel the message that `find_message` returns, for this group; None if there is none.
+
+        A message that has not begun never does. If it is in work, `message.is_cancelled` becomes true, an
+        `async` handler is cancelled, and a process of a pool is killed. The call waits up to `wait` seconds
+        for the handler to end. Just after a fail-over, it may take ten seconds to learn whether a worker has
+        the message. Raises UnknownTopic.
+        """
+        check_group_name(group)
+        deadline = self._connection.deadline(timeout)
+        return await single_messages.cancel(
+            self._connection, topic, group, checked_key(key), wait_s=checked_wait(wait), deadline=deadline
+        )
 
     async def redrive(
         self,

@@ -339,7 +339,7 @@ class Group:
         """Release the messages that a worker has not started."""
         while taker.ready:
             with suppress(IndexError):
-                taker.ready.popleft().release()
+                taker.ready.popleft().put_back()
 
     def _disconnect(self, taker: Taker, now_ms: int) -> None:
         self._takers.remove(taker)
@@ -351,7 +351,9 @@ class Group:
         assert job.outcome is not None, "it was settled"
         records = Range(job.offset, job.offset + 1)
         verdict = Verdict[job.outcome.name]
-        settlement = Settlement((taker, job), ticket, records, verdict, job.delay, job.reason)
+        settlement = Settlement(
+            (taker, job), ticket, records, verdict, job.delay, job.reason, is_unstarted=job.is_unstarted
+        )
         self._tables[job.lease.place].settle(taker.name, settlement, now_ms)
 
     # --- messages -------------------------------------------------------------------------------------
@@ -530,6 +532,11 @@ class _LeaseHolder:
         self._group = group
         self._taker = taker
         self._ticket = lease.ticket
+        self._is_fresh = lease.is_fresh
+
+    def may_have_run(self) -> bool:
+        """Whether a handler may have begun the messages before. A lease lasts as long as the process."""
+        return not self._is_fresh
 
     def is_cancelled(self, message: Message[Any, Any]) -> bool:
         """Whether the message was cancelled while this worker held it."""

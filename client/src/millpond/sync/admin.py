@@ -73,6 +73,7 @@ class Admin:
     delete_queue = _as_blocking(asyncio_admin.Admin.delete_queue)
     peek = _as_blocking(asyncio_admin.Admin.peek)
     find_message = _as_blocking(asyncio_admin.Admin.find_message)
+    cancel_message = _as_blocking(asyncio_admin.Admin.cancel_message)
     trace = _as_blocking(asyncio_admin.Admin.trace)
     list_traces = _as_blocking(asyncio_admin.Admin.list_traces)
     describe_trace = _as_blocking(asyncio_admin.Admin.describe_trace)

@@ -120,7 +120,7 @@ class HeldMessages(_message.Message):
     def __init__(self, ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ...) -> None: ...
 
 class Settlement(_message.Message):
-    __slots__ = ("number", "handle", "ticket", "start", "end", "verdict", "delay_ms", "reason")
+    __slots__ = ("number", "handle", "ticket", "start", "end", "verdict", "delay_ms", "reason", "unstarted")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     TICKET_FIELD_NUMBER: _ClassVar[int]
@@ -129,6 +129,7 @@ class Settlement(_message.Message):
     VERDICT_FIELD_NUMBER: _ClassVar[int]
     DELAY_MS_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
+    UNSTARTED_FIELD_NUMBER: _ClassVar[int]
     number: int
     handle: int
     ticket: int
@@ -137,10 +138,11 @@ class Settlement(_message.Message):
     verdict: Verdict
     delay_ms: int
     reason: str
-    def __init__(self, number: _Optional[int] = ..., handle: _Optional[int] = ..., ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., verdict: _Optional[_Union[Verdict, str]] = ..., delay_ms: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
+    unstarted: bool
+    def __init__(self, number: _Optional[int] = ..., handle: _Optional[int] = ..., ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., verdict: _Optional[_Union[Verdict, str]] = ..., delay_ms: _Optional[int] = ..., reason: _Optional[str] = ..., unstarted: bool = ...) -> None: ...
 
 class WorkResponse(_message.Message):
-    __slots__ = ("leased", "settled", "ended", "pong", "redriven", "missed")
+    __slots__ = ("leased", "settled", "ended", "pong", "redriven", "missed", "cancelled")
     class MissedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -154,16 +156,28 @@ class WorkResponse(_message.Message):
     PONG_FIELD_NUMBER: _ClassVar[int]
     REDRIVEN_FIELD_NUMBER: _ClassVar[int]
     MISSED_FIELD_NUMBER: _ClassVar[int]
+    CANCELLED_FIELD_NUMBER: _ClassVar[int]
     leased: _containers.RepeatedCompositeFieldContainer[LeasedMessages]
     settled: _containers.RepeatedCompositeFieldContainer[Settled]
     ended: _containers.RepeatedCompositeFieldContainer[WorkEnded]
     pong: int
     redriven: _containers.RepeatedScalarFieldContainer[int]
     missed: _containers.ScalarMap[int, int]
-    def __init__(self, leased: _Optional[_Iterable[_Union[LeasedMessages, _Mapping]]] = ..., settled: _Optional[_Iterable[_Union[Settled, _Mapping]]] = ..., ended: _Optional[_Iterable[_Union[WorkEnded, _Mapping]]] = ..., pong: _Optional[int] = ..., redriven: _Optional[_Iterable[int]] = ..., missed: _Optional[_Mapping[int, int]] = ...) -> None: ...
+    cancelled: _containers.RepeatedCompositeFieldContainer[CancelledMessage]
+    def __init__(self, leased: _Optional[_Iterable[_Union[LeasedMessages, _Mapping]]] = ..., settled: _Optional[_Iterable[_Union[Settled, _Mapping]]] = ..., ended: _Optional[_Iterable[_Union[WorkEnded, _Mapping]]] = ..., pong: _Optional[int] = ..., redriven: _Optional[_Iterable[int]] = ..., missed: _Optional[_Mapping[int, int]] = ..., cancelled: _Optional[_Iterable[_Union[CancelledMessage, _Mapping]]] = ...) -> None: ...
+
+class CancelledMessage(_message.Message):
+    __slots__ = ("handle", "ticket", "offset")
+    HANDLE_FIELD_NUMBER: _ClassVar[int]
+    TICKET_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    handle: int
+    ticket: int
+    offset: int
+    def __init__(self, handle: _Optional[int] = ..., ticket: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class LeasedMessages(_message.Message):
-    __slots__ = ("handle", "ticket", "start", "end", "failures", "deaths", "batches", "wait_ms", "ttl_ms", "last", "order")
+    __slots__ = ("handle", "ticket", "start", "end", "failures", "deaths", "batches", "wait_ms", "ttl_ms", "last", "order", "fresh")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     TICKET_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
@@ -175,6 +189,7 @@ class LeasedMessages(_message.Message):
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
     ORDER_FIELD_NUMBER: _ClassVar[int]
+    FRESH_FIELD_NUMBER: _ClassVar[int]
     handle: int
     ticket: int
     start: int
@@ -186,7 +201,8 @@ class LeasedMessages(_message.Message):
     ttl_ms: int
     last: bool
     order: Order
-    def __init__(self, handle: _Optional[int] = ..., ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., failures: _Optional[int] = ..., deaths: _Optional[int] = ..., batches: _Optional[bytes] = ..., wait_ms: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., last: bool = ..., order: _Optional[_Union[Order, str]] = ...) -> None: ...
+    fresh: bool
+    def __init__(self, handle: _Optional[int] = ..., ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., failures: _Optional[int] = ..., deaths: _Optional[int] = ..., batches: _Optional[bytes] = ..., wait_ms: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., last: bool = ..., order: _Optional[_Union[Order, str]] = ..., fresh: bool = ...) -> None: ...
 
 class Settled(_message.Message):
     __slots__ = ("number", "lost", "unknown", "dead")
@@ -332,18 +348,44 @@ class FindWorkRequest(_message.Message):
     def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., key: _Optional[bytes] = ...) -> None: ...
 
 class FindWorkResponse(_message.Message):
-    __slots__ = ("state", "message", "batches", "begun", "has_letters")
+    __slots__ = ("state", "message", "batches", "begun", "has_letters", "cancelled")
     STATE_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
     BEGUN_FIELD_NUMBER: _ClassVar[int]
     HAS_LETTERS_FIELD_NUMBER: _ClassVar[int]
+    CANCELLED_FIELD_NUMBER: _ClassVar[int]
     state: WorkState
     message: ListedWork
     batches: bytes
     begun: bool
     has_letters: bool
-    def __init__(self, state: _Optional[_Union[WorkState, str]] = ..., message: _Optional[_Union[ListedWork, _Mapping]] = ..., batches: _Optional[bytes] = ..., begun: bool = ..., has_letters: bool = ...) -> None: ...
+    cancelled: bool
+    def __init__(self, state: _Optional[_Union[WorkState, str]] = ..., message: _Optional[_Union[ListedWork, _Mapping]] = ..., batches: _Optional[bytes] = ..., begun: bool = ..., has_letters: bool = ..., cancelled: bool = ...) -> None: ...
+
+class CancelWorkRequest(_message.Message):
+    __slots__ = ("group", "topic_id", "partition", "offset", "wait_ms")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    WAIT_MS_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    topic_id: bytes
+    partition: int
+    offset: int
+    wait_ms: int
+    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., wait_ms: _Optional[int] = ...) -> None: ...
+
+class CancelWorkResponse(_message.Message):
+    __slots__ = ("state", "cancelled", "never_ran")
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    CANCELLED_FIELD_NUMBER: _ClassVar[int]
+    NEVER_RAN_FIELD_NUMBER: _ClassVar[int]
+    state: WorkState
+    cancelled: bool
+    never_ran: bool
+    def __init__(self, state: _Optional[_Union[WorkState, str]] = ..., cancelled: bool = ..., never_ran: bool = ...) -> None: ...
 
 class ChangeWorkRequest(_message.Message):
     __slots__ = ("group", "topic_id", "partition", "settle", "reopen")

@@ -30,5 +30,8 @@ the `LeaseTable`:
 | settled  | `Progress.head`, `settled` | final, unless an administrator reopens it (rule Q10)              |
 | reopened | `Progress.reopened`        | waiting, once it has a new ticket                                 |
 
-The rules Q0 to Q13 are in docs/internals/protocol.md.
+A message that is cancelled (`cancelling`) while it is leased, out or doubtful is settled where it would
+otherwise wait or die.
+
+The rules Q0 to Q15 are in docs/internals/protocol.md.
 """

@@ -84,6 +84,7 @@ class Located(NamedTuple):
     state: State
     listed: Listed
     has_begun: bool = False
+    is_cancelled: bool = False
 
 
 def _no_hidden_offsets(_start: int, _end: int) -> int:
@@ -143,9 +144,13 @@ def list_records(
 
 def locate(table: LeaseTable, offset: int, now_ms: int) -> Located:
     """Return the state of one record, including changes that are not stored yet."""
-    entry = table.changes.latest_redelivery(offset) or Redelivery(0)
     if (ended := _ended_state(table, offset)) is not None:
         return Located(ended, Listed(offset))
+    return _locate_open(table, offset, now_ms)._replace(is_cancelled=offset in table.changes.cancelled)
+
+
+def _locate_open(table: LeaseTable, offset: int, now_ms: int) -> Located:
+    entry = table.changes.latest_redelivery(offset) or Redelivery(0)
     listed = Listed(offset, entry.failures, entry.reason)
     if entry.is_dead:
         return Located(State.DEAD, listed)
@@ -238,6 +243,7 @@ def _reopen(table: LeaseTable, records: OffsetSet) -> int:
         found.discard(*part)
     for part in found:
         changes.pending.reopened.add(*part)
+        changes.never_ran.clear()
     return found.count
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from millpond_broker.core.coordination import EventCodec
-from millpond_broker.core.metadata.commands import RECEIPTS_LEVEL
+from millpond_broker.core.metadata.commands import RECEIPTS_LEVEL, SINGLE_MESSAGES_LEVEL
 
 
 class ProgressLoaded(NamedTuple):
@@ -74,6 +74,17 @@ class ProgressExtended(NamedTuple):
     epochs: tuple[int, ...] = ()
 
 
+class ProgressMarked(NamedTuple):
+    """Further fields of redeliveries that are stored already, or earlier in the same batch."""
+
+    group: str
+    topic_id: str
+    partition: int
+    offsets: tuple[int, ...]
+    are_fresh: tuple[bool, ...]
+    are_cancelled: tuple[bool, ...]
+
+
 class ProgressDeleted(NamedTuple):
     """A queue's progress was deleted, together with its group or topic."""
 
@@ -92,9 +103,10 @@ CODEC: Final = EventCodec(
         "progress-loaded": ProgressLoaded,
         "progress-changed": ProgressChanged,
         "progress-extended": ProgressExtended,
+        "progress-marked": ProgressMarked,
         "progress-deleted": ProgressDeleted,
         "load-reached": LoadReached,
     },
-    levels={"progress-extended": RECEIPTS_LEVEL},
+    levels={"progress-extended": RECEIPTS_LEVEL, "progress-marked": SINGLE_MESSAGES_LEVEL},
 )
 """The names of the events are stored, and must not change."""

@@ -17,7 +17,7 @@ from millpond_broker.core.queues.order import SUSPECT_DEATHS, begun
 from millpond_broker.core.queues.outcomes import Outcomes
 from millpond_broker.core.queues.pending_changes import Death, PendingChanges
 from millpond_broker.core.queues.pending_dead_letters import Letters
-from millpond_broker.core.queues.progress import Change, Progress, Redelivery
+from millpond_broker.core.queues.progress import NEVER_LEASED, Change, Progress, Redelivery
 from millpond_broker.core.queues.receipts import Receipts
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
 from millpond_broker.core.queues.waiting import Waiting
@@ -39,8 +39,6 @@ Q13).
 """
 REOPENED_MAX: Final = 1_000
 """The most reopened records that get a ticket in one step."""
-
-_NEVER_LEASED: Final = Redelivery(0)
 
 
 class LeaseTable:
@@ -243,8 +241,8 @@ class LeaseTable:
                 self.doubtful.discard(offset, offset + 1)
                 held = worker.held.get(ticket)
                 if held is None:
-                    failures, deaths = (0, 0) if before is None else (before.failures, before.deaths)
-                    lease = Lease(ticket, records, failures, deaths)
+                    known = before or NEVER_LEASED
+                    lease = Lease(ticket, records, known.failures, known.deaths, is_fresh=known.is_fresh)
                     held = worker.held[ticket] = Held(lease, OffsetSet())
                 held.left.add(offset, offset + 1)
 
@@ -392,7 +390,9 @@ class LeaseTable:
             )
             is_last = self.outcomes.is_last(tried)
             ticket = self.changes.new_ticket()
-            lease = Lease(ticket, records, entry.failures, entry.deaths, wait_s, is_last, order)
+            lease = Lease(
+                ticket, records, entry.failures, entry.deaths, wait_s, is_last, order, entry.is_fresh
+            )
             known.held[lease.ticket] = Held(lease, OffsetSet([records]), now + wait_s)
             leases.append(lease)
         self.look_ahead(now)
@@ -416,7 +416,7 @@ class LeaseTable:
             break
         if end > start:
             self._advance_next_offset(end)
-            picked.append((Range(start, end), _NEVER_LEASED, 0.0))
+            picked.append((Range(start, end), NEVER_LEASED, 0.0))
         return picked
 
     def look_ahead(self, now: float) -> None:
@@ -462,6 +462,8 @@ class LeaseTable:
         parts = held.left.pop(settlement.records)
         self._remove_lease_if_empty(known, held)
         tried = AttemptHistory(held.lease.failures, held.lease.deaths, known.terms.retries_s)
+        if settlement.is_unstarted and held.lease.is_fresh:
+            tried = tried._replace(is_fresh=True)
         self.outcomes.conclude(settlement, parts, tried, now_ms)
 
     def take_back(self, ticket: int, records: Range) -> list[tuple[Range, AttemptHistory]]:
@@ -498,8 +500,9 @@ class LeaseTable:
         if self.doubtful and now >= self._doubtful_until:
             for part in self.doubtful:
                 for offset in range(*part):
-                    before = self._progress.again.get(offset, _NEVER_LEASED)
-                    self.changes.pending.again[offset] = before._replace(ticket=self.changes.new_ticket())
+                    before = self._progress.again.get(offset, NEVER_LEASED)
+                    entry = before._replace(ticket=self.changes.new_ticket(), is_fresh=False)
+                    self.changes.set_redelivery(Range(offset, offset + 1), entry)
             self.doubtful = OffsetSet()
         if self._progress.reopened and self.workers:
             self.look_ahead(now)
@@ -587,7 +590,7 @@ class LeaseTable:
                 continue
             if entry.is_dead:
                 self.letters.add(offset, entry)
-            elif not entry.is_out:
+            elif not (entry.is_out or entry.is_cancelled):
                 self.waiting.add(offset, now + (entry.due_ms - now_ms) / 1000)
         self._advance_next_offset(self._progress.head)
         self.advance(self.log_start, self.high_watermark)

@@ -42,6 +42,8 @@ class Lease(NamedTuple):
     """Whether a failure of this attempt is final."""
     order: str = "none"
     """The order that the worker is to keep."""
+    is_fresh: bool = False
+    """Whether it is certain that no earlier lease of these records was begun (rule Q15)."""
 
 
 class Settlement(NamedTuple):
@@ -56,6 +58,8 @@ class Settlement(NamedTuple):
     reason: str = ""
     may_dead_letter: bool = True
     """Whether the caller has the right to make dead letters."""
+    is_unstarted: bool = False
+    """With RELEASE: whether no handler has begun the records under this lease."""
 
 
 class Settled(NamedTuple):
@@ -97,6 +101,8 @@ class AttemptHistory(NamedTuple):
     """None: as the queue's settings say."""
     may_dead_letter: bool = True
     """Whether the holder of the lease has the right to make dead letters."""
+    is_fresh: bool = False
+    """Whether it is certain that no handler has begun the record, not even under this lease."""
 
 
 @dataclass(slots=True, eq=False)

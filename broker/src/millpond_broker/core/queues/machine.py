@@ -23,6 +23,9 @@ ROWS_MAX: Final = 50
 RANGES_MAX: Final = 10_000
 """The maximum number of ranges of offsets in one event of a snapshot."""
 
+_UNMARKED: Final = Redelivery._fields.index("is_fresh")
+"""How many fields of a redelivery are stored without a `ProgressMarked`."""
+
 Key = tuple[str, str, int]
 """Group, topic id and partition."""
 
@@ -170,6 +173,10 @@ class QueueMachine:
         progress.hand_out(event.are_out)
         progress.join(event.joined, zip(event.producer_ids, event.epochs, strict=True))
 
+    def _apply_marked(self, event: e.ProgressMarked) -> None:
+        progress = self._stored[event[:3]].progress
+        progress.apply(Change(again=_with_marks(progress.again, event)))
+
     def _apply_deleted(self, event: e.ProgressDeleted) -> None:
         for key in [key for key in self._stored if key[:2] == event]:
             del self._stored[key]
@@ -181,6 +188,7 @@ class QueueMachine:
         e.ProgressLoaded: _apply_loaded,
         e.ProgressChanged: _apply_changed,
         e.ProgressExtended: _apply_extended,
+        e.ProgressMarked: _apply_marked,
         e.ProgressDeleted: _apply_deleted,
         e.LoadReached: _apply_load_reached,
     }
@@ -211,11 +219,11 @@ def _snapshot_events(copies: Sequence[tuple[Key, _StoredProgress]], load: int) -
             yield from changed(key, stored.step, Change(reopened=whole.reopened[at : at + RANGES_MAX]))
 
 
-def changed(key: Key, step: int, change: Change) -> list[e.ProgressChanged | e.ProgressExtended]:
-    """Encode a change as events: a `ProgressChanged`, and a `ProgressExtended` if the change needs it."""
+def changed(key: Key, step: int, change: Change) -> list[Event]:
+    """Encode a change as events: a `ProgressChanged`, and others if the change needs them."""
     offsets = tuple(offset for offset, _ in change.again)
     *columns, are_out, transactions = (
-        zip(*(entry for _, entry in change.again), strict=True) if offsets else [()] * len(Redelivery._fields)
+        zip(*(entry[:_UNMARKED] for _, entry in change.again), strict=True) if offsets else [()] * _UNMARKED
     )
     starts = tuple(part.start for part in change.settled)
     ends = tuple(part.end for part in change.settled)
@@ -239,10 +247,27 @@ def changed(key: Key, step: int, change: Change) -> list[e.ProgressChanged | e.P
         tuple(joined[1] for joined in transactions if joined),
     )
     is_extended = rest != e.ProgressExtended(*key)
-    return [event._replace(posting=posting), *([rest] if is_extended else [])]
+    return [event._replace(posting=posting), *([rest] if is_extended else []), *_marks(key, change.again)]
 
 
-def change_of(event: e.ProgressChanged, rest: e.ProgressExtended | None = None) -> Change:
+def _marks(key: Key, again: Sequence[tuple[int, Redelivery]]) -> list[e.ProgressMarked]:
+    """Return the event for those redeliveries that need one, if any does."""
+    rows = [(offset, entry.is_fresh, entry.is_cancelled) for offset, entry in again if entry.is_cancelled]
+    return [e.ProgressMarked(*key, *zip(*rows, strict=True))] if rows else []
+
+
+def _with_marks(again: Mapping[int, Redelivery], event: e.ProgressMarked) -> list[tuple[int, Redelivery]]:
+    """Return the marked redeliveries, except those that the same step has settled."""
+    return [
+        (offset, again[offset]._replace(is_fresh=is_fresh, is_cancelled=is_cancelled))
+        for offset, is_fresh, is_cancelled in zip(*event[3:], strict=True)
+        if offset in again
+    ]
+
+
+def change_of(
+    event: e.ProgressChanged, rest: e.ProgressExtended | None = None, marks: e.ProgressMarked | None = None
+) -> Change:
     """Decode a change from its events: the inverse of `changed`."""
     columns = event.tickets, event.due_ms, event.failures, event.deaths, event.reasons, event.are_dead
     again = dict(zip(event.again, map(Redelivery, *columns), strict=True))
@@ -251,6 +276,8 @@ def change_of(event: e.ProgressChanged, rest: e.ProgressExtended | None = None) 
     if rest is not None:
         for offset, producer_id, epoch in zip(rest.joined, rest.producer_ids, rest.epochs, strict=True):
             again[offset] = again[offset]._replace(transaction=(producer_id, epoch))
+    if marks is not None:
+        again.update(_with_marks(again, marks))
     settled = map(Range, event.settled_starts, event.settled_ends)
     posting = Posting(*event.posting) if event.posting else None
     change = Change(tuple(settled), tuple(again.items()), event.leased_to, posting)

@@ -63,6 +63,8 @@ _CODEC: Final = EventCodec(
         "release-name": ReleaseName,
         "read": _Read,
         "extended": e.ProgressExtended,
+        # From feature level 10 on.
+        "marked": e.ProgressMarked,
     }
 )
 
@@ -130,6 +132,6 @@ def _encode_events(*parts: Event) -> bytes:
 def _change_from_events(events: Sequence[Event]) -> Change:
     change, *rest = events
     assert isinstance(change, e.ProgressChanged), "it comes first"
-    extended = rest[0] if rest else None
-    assert extended is None or isinstance(extended, e.ProgressExtended), "there are two kinds"
-    return change_of(change, extended)
+    extended = next((each for each in rest if isinstance(each, e.ProgressExtended)), None)
+    marks = next((each for each in rest if isinstance(each, e.ProgressMarked)), None)
+    return change_of(change, extended, marks)

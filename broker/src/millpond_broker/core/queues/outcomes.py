@@ -36,6 +36,8 @@ class Outcomes:
     ) -> None:
         """Apply a settlement to `parts`, the records that the caller still held, and queue its answer."""
         dead = [part for part in parts if self._apply_verdict(settlement, part, tried, now_ms)]
+        if self._changes.cancelled.count and settlement.verdict not in (Verdict.ACK, Verdict.EXPIRE):
+            dead += [each for part in parts for each in self._changes.cancelled.within(*part)]
         if parts == [settlement.records]:
             answer = Settled(settlement.caller, (), (), tuple(dead))
         else:
@@ -118,7 +120,10 @@ class Outcomes:
             is_last, deaths, delay_s = False, SUSPECT_DEATHS, 0.0
         if is_last and self._may_dead_letter:
             if self._has_dead_letter_right(tried):
-                self._make_dead(Death(records, failures, reason, cause), deaths)
+                for part in self._changes.cancelled.within(*records):
+                    self._changes.settle(part)
+                for part in self._changes.cancelled.missing(*records):
+                    self._make_dead(Death(part, failures, reason, cause), deaths)
                 return True
             delay_s = WITHOUT_RIGHT_SECONDS
         listed_s = retries_s[min(failures, len(retries_s)) - 1] if retries_s else RETRIES_SECONDS[-1]
@@ -167,7 +172,9 @@ class Outcomes:
 
     def give_back(self, records: Range, tried: AttemptHistory, due_ms: int = 0) -> None:
         """Schedule records for redelivery, without counting a failure."""
-        entry = Redelivery(self._changes.new_ticket(), due_ms, tried.failures, tried.deaths)
+        entry = Redelivery(
+            self._changes.new_ticket(), due_ms, tried.failures, tried.deaths, is_fresh=tried.is_fresh
+        )
         known = self._changes.latest_redelivery(records.start) if records.end - records.start == 1 else None
         if known is not None and not known.is_out:  # ordered delivery leases records before they are due
             entry = entry._replace(due_ms=max(due_ms, known.due_ms), reason=known.reason)

@@ -32,6 +32,8 @@ coordinator's log.
 """
 STEP_RECORDS_MAX: Final = 4_000
 """The maximum number of redeliveries in one step."""
+NEVER_RAN_MAX: Final = 1000
+"""How many cancelled records are remembered as never begun, for callers that wait or ask again."""
 
 
 Cause = Literal["failed", "rejected", "lost"]
@@ -100,6 +102,12 @@ class PendingChanges:
         """Answers whose steps are stored, ready to be sent to their callers."""
         self.settling = 0
         """The number of records whose settlement is not stored yet: the sum of `Step.settling`."""
+        self.cancelled: Final = OffsetSet(
+            (offset, offset + 1) for offset, entry in progress.again.items() if entry.is_cancelled
+        )
+        """Records that were cancelled while somebody may have held them, until their settlement is stored."""
+        self.never_ran: Final[dict[int, None]] = {}
+        """The latest records that were settled by a cancellation before any handler had begun them."""
         self._ticket = load * TICKETS_OF_LOAD
 
     def new_ticket(self) -> int:
@@ -122,12 +130,27 @@ class PendingChanges:
             self.pending.finished.append(records)
 
     def set_redelivery(self, records: Range, entry: Redelivery) -> None:
-        """Set the `Redelivery` of leased records: waiting, dead, or held by a receipt."""
+        """Set the `Redelivery` of leased records: waiting, dead, or held by a receipt. Cancelled records are
+        settled instead, unless they are still held.
+        """
         entry = entry._replace(reason=entry.reason[:REASON_CHARACTERS_MAX])
         again = self.pending.again
         for offset in range(*records):
             again.pop(offset, None)  # keeps the order of tickets, in which letters are posted (Q9)
-            again[offset] = entry
+            if not self.cancelled.count or offset not in self.cancelled:
+                again[offset] = entry
+            elif entry.is_out:
+                again[offset] = entry._replace(is_cancelled=True)
+            else:
+                self.settle(Range(offset, offset + 1))
+                if entry.is_fresh:
+                    self.note_never_ran(offset)
+
+    def note_never_ran(self, offset: int) -> None:
+        """Remember that a record is cancelled and settled, and that no handler had begun it."""
+        self.never_ran[offset] = None
+        if len(self.never_ran) > NEVER_RAN_MAX:
+            del self.never_ran[next(iter(self.never_ran))]
 
     def count_dead(self, records: Range, reason: str) -> None:
         """Count records that became dead letters, by reason."""
@@ -210,5 +233,7 @@ class PendingChanges:
         assert step is not None, "a step was under way"
         self.progress.apply(step.change())
         self.settling -= step.settling
+        for part in step.settled if self.cancelled.count else ():
+            self.cancelled.discard(*part)
         self.answers.extend(step.answers)
         return step

@@ -39,6 +39,16 @@ class Redelivery(NamedTuple):
     """The producer id and epoch of the transaction that holds the record. The record is out until a commit
     settles it or an abort gives it back; `due_ms` does not apply.
     """
+    is_fresh: bool = False
+    """Whether it is certain that no handler has begun the record (rule Q15). It is stored only together with
+    the following fields, which need `SINGLE_MESSAGES_LEVEL`; otherwise the next leader takes it as false.
+    """
+    is_cancelled: bool = False
+    """Whether the record is to be settled as soon as nobody holds it."""
+
+
+NEVER_LEASED: Final = Redelivery(0, is_fresh=True)
+"""Stands for the history of a record that has no `Redelivery`."""
 
 
 class Posting(NamedTuple):

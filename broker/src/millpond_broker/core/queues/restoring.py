@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TypeVar
 
+from millpond.wire.ranges import Range
 from millpond_broker.core.queues.machine import RANGES_MAX, ROWS_MAX
 from millpond_broker.core.queues.progress import Change, Progress
 
@@ -18,6 +19,7 @@ def restore_steps(progress: Progress, log_end: int) -> Iterator[Change]:
     and the counters, so a state without them is not completely restored.
     """
     progress.cut_from(log_end)
+    progress.apply(Change([Range(at, at + 1) for at, entry in progress.again.items() if entry.is_cancelled]))
     whole = progress.whole()
     again = [
         (offset, entry._replace(ticket=0, is_out=False, due_ms=0 if entry.is_out else entry.due_ms))

@@ -105,6 +105,13 @@ class KeyOrder(Generic[T]):
             else:  # another worker may get the message; if this one does, it arrives first of its key
                 self.settled(offset)
 
+    def remove(self, offset: int) -> T | None:
+        """Remove and return a message that has not started. It blocks its key until it is `settled`."""
+        if offset not in self._keys:
+            return None
+        _, message = self._rows[self._keys[offset]].here.pop(offset, (0.0, None))
+        return message
+
     def reset(self) -> list[T]:
         """Remove and return the messages that have not started. The broker will deliver them again."""
         dropped = []

@@ -44,6 +44,12 @@ CREDIT_MAX: Final = 10_000
 """The most credit on one stream. A broker ignores more, and the worker would wait for it in vain."""
 RETRY_SECONDS: Final = 0.1
 """The pause before a partition is subscribed again after a refusal or a broken stream."""
+HELD_SECONDS: Final = 4.0
+"""A lease lasts at least this long after it has arrived: a broken stream leaves five seconds (rule Q2)."""
+HELD_AFTER_PING_SECONDS: Final = 9.0
+"""The same after an answered ping was sent: silence and fail-overs take ten seconds (rules Q2 and Q3). This
+covers leases that arrive late, because the process stood still.
+"""
 
 SUSPECT_DEATHS: Final = 2
 """A message is handled alone after this many workers have died with it (rule Q6)."""
@@ -138,6 +144,8 @@ class Leased(NamedTuple):
     """A failure of this attempt is final."""
     order: str = "none"
     """The queue's ordering. "none" leaves the choice to the worker."""
+    is_fresh: bool = False
+    """Whether it is certain that no earlier lease of these messages was begun."""
 
 
 class Settled(NamedTuple):
@@ -169,6 +177,13 @@ class Stream:
     asked_at: float = 0.0
     """When the broker was last given credit while it had none."""
     pinged_at: float = 0.0
+    ping: int = 0
+    """The number of the latest ping."""
+    confirmed_at: float = field(init=False)
+    """When the latest ping was sent that the broker has answered; before that, when the stream began."""
+
+    def __post_init__(self) -> None:
+        self.confirmed_at = self.heard_at
 
     @property
     def has_messages(self) -> bool:
@@ -360,7 +375,8 @@ class Lane:
         ping = 0
         unpinged_s = now - stream.pinged_at
         if unpinged_s >= IDLE_PING_SECONDS or (unpinged_s >= PING_SECONDS and stream.has_messages):
-            stream.pinged_at, ping = now, self._next_number()
+            stream.pinged_at = now
+            stream.ping = ping = self._next_number()
         revoke, stream.is_revoked = stream.is_revoked, False
         return Request(starts, credit, outcomes, ping, revoke, is_awaited)
 
@@ -401,6 +417,8 @@ class Lane:
         start, end = leased.start, leased.end
         lease = Lease(partition, self._inbox, leased.ticket, (start, end), leased.failures)
         lease.is_suspect, lease.is_last = leased.deaths >= SUSPECT_DEATHS, leased.is_last
+        if leased.is_fresh:
+            lease.fresh_until = min(now.s + HELD_SECONDS, stream.confirmed_at + HELD_AFTER_PING_SECONDS)
         partition.leases[leased.ticket] = lease
         self.hungry_since, self.has_backlog = now.s, stream.credit <= 0
         found = 0
@@ -490,6 +508,20 @@ class Lane:
                 partition.order.failed(offset)
             self.begin(partition, now)
             self._record_arrival_time(now)
+
+    def cancel(self, stream: Stream, handle: int, ticket: int, offset: int) -> Message[Any, Any] | None:
+        """Mark a message as cancelled. If the program has not taken it yet, remove it and return it."""
+        partition = stream.partitions.get(handle)
+        if partition is None or (lease := partition.leases.get(ticket)) is None:
+            return None
+        lease.cancelled += (offset,)
+        if (message := self.ready.remove(lease, offset)) is not None:
+            return message
+        for at, each in enumerate(self.suspects):
+            if each.is_cancelled:
+                del self.suspects[at]
+                return each
+        return None if partition.order is None else partition.order.remove(offset)
 
     @property
     def is_settled(self) -> bool:

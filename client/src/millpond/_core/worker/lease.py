@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
@@ -23,6 +24,9 @@ class Loop(Protocol):
 
     def new_future(self) -> Any:
         """Create a future."""
+
+    def time(self) -> float:
+        """Return the time on the loop's clock."""
 
     def wait(self, awaitable: Callable[[], Awaitable[None]], timeout: float | None) -> None:
         """Block a thread other than the loop's until the awaitable is done. Raises TimeoutError."""
@@ -81,6 +85,7 @@ class Lease:
         "cancelled",
         "end",
         "failures",
+        "fresh_until",
         "is_last",
         "is_named",
         "is_suspect",
@@ -106,6 +111,8 @@ class Lease:
         """The offset in `partition` minus the message's. A redriven dead letter has its original offset."""
         self.is_suspect = False
         """Whether several workers have died with these messages."""
+        self.fresh_until = -math.inf
+        """Until when it is certain that no handler has begun the messages under another lease."""
         self.cancelled: tuple[int, ...] = ()
         """The offsets that the broker has reported as cancelled."""
         self.left = end - start
@@ -130,6 +137,10 @@ class Lease:
     def is_redriven(self) -> bool:
         """Whether the message is a redriven dead letter."""
         return self.partition.is_redriven
+
+    def may_have_run(self) -> bool:
+        """Whether a handler may have begun the messages under an earlier lease, or a later one."""
+        return self._inbox.loop.time() >= self.fresh_until
 
     def is_cancelled(self, message: Message[Any, Any]) -> bool:
         """Whether the broker has reported the message as cancelled."""
@@ -225,3 +236,4 @@ class Outcome(NamedTuple):
     verdict: Verdict
     delay: float | None = None
     reason: str = ""
+    is_unstarted: bool = False

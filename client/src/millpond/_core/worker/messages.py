@@ -51,6 +51,9 @@ class Holder(Protocol):
     def is_redriven(self) -> bool:
         """Whether the message is a redriven dead letter."""
 
+    def may_have_run(self) -> bool:
+        """Whether a handler may have begun the message under another lease. May be called in any thread."""
+
     def is_cancelled(self, message: Message[Any, Any]) -> bool:
         """Whether somebody has cancelled the message. May be called in any thread."""
 
@@ -85,6 +88,10 @@ class LocalHolder:
     def __init__(self, failures: int = 0, *, is_last: bool = False) -> None:
         self.failures = failures
         self.is_last = is_last
+
+    def may_have_run(self) -> bool:
+        """Whether this is not the first attempt."""
+        return self.failures > 0
 
     def is_cancelled(self, _message: Message[Any, Any], /) -> bool:
         """Return False: nobody can cancel the message."""
@@ -126,6 +133,8 @@ class Message(Record[K, V], Generic[K, V]):
     """When the message expires, on the clock of the event loop."""
     is_deferred = False
     """Whether `defer` was called."""
+    is_unstarted = False
+    """Whether the message was released before a handler had begun it."""
 
     @property
     def error(self) -> MillpondError | None:
@@ -151,6 +160,13 @@ class Message(Record[K, V], Generic[K, V]):
     def is_redriven(self) -> bool:
         """Whether the message was a dead letter, and has been redriven."""
         return self.lease.is_redriven
+
+    @property
+    def may_have_run(self) -> bool:
+        """False if it is certain that no handler has begun this message before, so that there is no earlier
+        result to look for. Read it when the handler starts: after some seconds, the worker is no longer sure.
+        """
+        return self.lease.may_have_run()
 
     @property
     def is_cancelled(self) -> bool:
@@ -191,6 +207,12 @@ class Message(Record[K, V], Generic[K, V]):
     def release(self, delay: Duration = 0.0) -> Settlement:
         """Give the message back, for this worker or another one, without counting a failure."""
         return self._settle(Verdict.RELEASE, delay_of(delay), "")
+
+    def put_back(self) -> None:
+        """Release a message that no handler has begun. Workers call this for those that they prefetched."""
+        if self.outcome is None:
+            self.is_unstarted = True
+            self.release()
 
     def committed(self) -> None:
         """Note that a transaction has acknowledged the message."""

@@ -151,6 +151,12 @@ class Prefetcher:
         if self.is_paused:  # the messages were in flight; other workers must not wait for them
             self._release_all(stream.lane)
 
+    def cancel(self, stream: Stream, handle: int, ticket: int, offset: int) -> None:
+        """Handle a broker's notice that a message was cancelled. If it has not started, it never does."""
+        if (message := stream.lane.cancel(stream, handle, ticket, offset)) is not None:
+            stream.lane.taken += 1
+            message.put_back()
+
     @property
     def ready(self) -> int:
         """The number of messages that may start."""
@@ -189,18 +195,18 @@ class Prefetcher:
     def _release_next(self, lane: Lane) -> None:
         self._paced += 1  # a released message does not count towards the pace
         lane.taken += 1
-        lane.ready.popleft().release()
+        lane.ready.popleft().put_back()
 
     def _release_all(self, lane: Lane) -> None:
         while lane.ready.count:
             self._release_next(lane)
         while lane.suspects:
             self._others += 1
-            lane.suspects.popleft().release()
+            lane.suspects.popleft().put_back()
         for partition in lane.partitions.values():
             for message in [] if partition.order is None else partition.order.reset():
                 self._others += 1
-                message.release()
+                message.put_back()
 
     # --- outcomes -------------------------------------------------------------------------------------
 
@@ -219,17 +225,23 @@ class Prefetcher:
         for _ in range(len(messages)):
             message = messages.popleft()
             verdict = message.outcome
-            key = message.lease, verdict, message.delay, message.reason[:REASON_CHARACTERS_MAX]
+            key = (
+                message.lease,
+                verdict,
+                message.delay,
+                message.reason[:REASON_CHARACTERS_MAX],
+                message.is_unstarted,
+            )
             if key != last:
                 last, offsets = key, found.setdefault(key, [])
             offsets.append(message[2] + lease_of(message).shift)
             self._settled += 1
             if verdict is not None:
                 self.outcomes[verdict.value] += 1
-        for (lease, verdict, delay, reason), each in found.items():
+        for (lease, verdict, *details), each in found.items():
             assert isinstance(lease, Lease), "it came from a broker"
             lease.partition.outcomes += [
-                Outcome(lease, start, end, verdict, delay, reason) for start, end in ranges_of(each)
+                Outcome(lease, start, end, verdict, *details) for start, end in ranges_of(each)
             ]
             if lease.partition.order is not None and verdict not in (Verdict.NACK, Verdict.RELEASE):
                 for offset in each:

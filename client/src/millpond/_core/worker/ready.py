@@ -88,6 +88,17 @@ class Ready:
         self.count -= 1
         return self.made.popleft()
 
+    def remove(self, lease: Lease, offset: int) -> Message[Any, Any] | None:
+        """Remove and return a lease's message at this offset of its partition; None if it is not here."""
+        for _ in range(max((at for at, part in enumerate(self._parts, 1) if part.lease is lease), default=0)):
+            self.made.extend(self._parts.popleft().messages())
+        for at, message in enumerate(self.made):
+            if message.lease is lease and message.offset + lease.shift == offset:
+                del self.made[at]
+                self.count -= 1
+                return message
+        return None
+
     def drop(self, is_gone: Callable[[Lease], bool]) -> None:
         """Forget the messages of some leases."""
         kept = [message for message in self.made if not is_gone(lease_of(message))]

@@ -1,4 +1,4 @@
-"""Calls about one message of a queue, which is found by its key (rule Q14)."""
+"""Calls about one message of a queue, which is found by its key (rules Q14 and Q15)."""
 
 from __future__ import annotations
 
@@ -7,7 +7,14 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from millpond._core.queue_lanes import dead_letter, dead_letters, lanes
-from millpond._core.queue_messages import MessageState, MessageStatus, newest, with_letter
+from millpond._core.queue_messages import (
+    Cancellation,
+    MessageState,
+    MessageStatus,
+    cancellation_of,
+    newest,
+    with_letter,
+)
 from millpond._core.retry import Deadline
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.work import ask_leaders, change, queue_request_fields
@@ -20,6 +27,10 @@ from millpond.wire.record import Record, TopicPartition
 
 POSTING_SECONDS: Final = 0.02
 """The pause between two checks of whether a dead letter has reached its topic."""
+DOUBT_SECONDS: Final = 0.2
+"""The pause between two questions while it is not known who holds a message (rule Q3)."""
+WAIT_SECONDS_MAX: Final = 1.0
+"""How long one request waits for the holder of a cancelled message, well within an attempt's time limit."""
 
 _STATES: Final[Mapping[int, MessageState]] = {
     pb.WORK_STATE_READY: "ready",
@@ -71,6 +82,31 @@ async def redrive(
     return 0
 
 
+async def cancel(
+    connection: Connection, topic: str, group: str, key: bytes, *, wait_s: float, deadline: Deadline
+) -> Cancellation | None:
+    """Cancel the newest message with this key, and wait up to `wait_s` for its holder to stop."""
+    found = await find(connection, topic, group, key, deadline)
+    until, is_cancelled = connection.loop.time() + wait_s, False
+    while found is not None:
+        place = TopicPartition(*found.record[:2])
+        left_s = min(until - connection.loop.time(), connection.left_s(deadline) - WAIT_SECONDS_MAX)
+        request = pb.CancelWorkRequest(
+            **queue_request_fields(connection, group, place),
+            offset=found.record.offset,
+            wait_ms=round(1000 * max(0.0, min(left_s, WAIT_SECONDS_MAX))),
+        )
+        answer = (await ask_leaders(connection, "Cancel", {place: request}, deadline))[place]
+        state, is_cancelled = _STATES[answer.state], is_cancelled or answer.cancelled
+        if state == "ready" and connection.left_s(deadline) > WAIT_SECONDS_MAX:
+            await asyncio.sleep(DOUBT_SECONDS)  # a new leader waits for the workers of the last one
+        elif state == "settled" and not is_cancelled and found.state != "settled":
+            found = await find(connection, topic, group, key, deadline)  # it may be a dead letter by now
+        elif state != "leased" or left_s <= WAIT_SECONDS_MAX:
+            return cancellation_of(state, is_cancelled=is_cancelled, never_ran=answer.never_ran)
+    return None
+
+
 async def _ask(
     connection: Connection, topics: Iterable[str], group: str, key: bytes, deadline: Deadline
 ) -> dict[TopicPartition, pb.FindWorkResponse]:
@@ -104,4 +140,5 @@ def _status_of(connection: Connection, place: TopicPartition, answer: pb.FindWor
         worker=listed.worker_id,
         record=record,
         has_begun=answer.begun,
+        is_cancelled=answer.cancelled,
     )

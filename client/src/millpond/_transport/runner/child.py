@@ -56,6 +56,9 @@ class _RemoteLease:
         self._facts = facts
         self.was_cancelled = False
 
+    def may_have_run(self) -> bool:
+        return self._facts.may_have_run
+
     def is_cancelled(self, _message: Message[Any, Any]) -> bool:
         return self.was_cancelled
 

@@ -37,6 +37,7 @@ class LeaseFacts(NamedTuple):
     failures: int
     is_last: bool
     is_redriven: bool
+    may_have_run: bool
     receipt: Receipt | None
 
 

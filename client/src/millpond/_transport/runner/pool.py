@@ -349,7 +349,9 @@ def _pickle_message(message: Message[Any, Any]) -> bytes:
     except InvalidRequest:
         receipt = None
     facts = {"own_id": message.id, "expires_at": message.expires_at, "trace": getattr(message, "trace", None)}
-    holder = LeaseFacts(message.lease.failures, message.lease.is_last, message.is_redriven, receipt)
+    holder = LeaseFacts(
+        message.lease.failures, message.lease.is_last, message.is_redriven, message.may_have_run, receipt
+    )
     found = (*message[:6],), message.headers or None, facts, holder
     return pickle.dumps(found, pickle.HIGHEST_PROTOCOL)
 

@@ -84,7 +84,7 @@ class ThreadHandlers(Handlers):
         spare = self._given - done - self._work.concurrency - soon
         with suppress(Empty):
             while spare > 0 and self._source.is_shared and (message := self._inbox.get_nowait()) is not None:
-                message.release()
+                message.put_back()
                 spare, self._given, self._ahead = spare - 1, self._given - 1, 0
         self.progress()
 
@@ -120,7 +120,7 @@ class ThreadHandlers(Handlers):
         with suppress(Empty):
             while True:
                 if (message := self._inbox.get_nowait()) is not None:
-                    message.release()
+                    message.put_back()
         for _ in self.slots:
             self._inbox.put(None)
         try:
@@ -141,7 +141,7 @@ class ThreadHandlers(Handlers):
         try:
             while (message := self._next_message()) is not None:
                 if message.is_cancelled:  # while it was in the inbox
-                    message.release()
+                    message.put_back()
                     slot.done += 1
                     continue
                 claims[claim := id(message)] = True

@@ -35,6 +35,9 @@ class _Loop:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
 
+    def time(self) -> float:
+        return self._loop.time()
+
     def new_future(self) -> asyncio.Future[None]:
         return self._loop.create_future()
 
@@ -77,7 +80,9 @@ class MessageSource:
         self._prefetcher.outcomes = connection.telemetry.counters.outcomes
         self.take: Callable[[], Message[Any, Any] | None] = partial(self._prefetcher.take, self._loop.time)
         """Return a message if one is ready. This is the hot path."""
-        self._working = WorkerStreams(connection, self._prefetcher, topics, options, self._progress)
+        self._working = WorkerStreams(
+            connection, self._prefetcher, topics, options, self._progress, cancelled=self._stop_cancelled
+        )
         self._waiters = Waiters(self._loop)
         self._running: dict[Handlers, None] = {}
         self._changed = asyncio.Event()
@@ -188,6 +193,10 @@ class MessageSource:
         self._waiters.wake(self._prefetcher.ready)
         for handlers in self._running:
             handlers.progress()
+
+    def _stop_cancelled(self) -> None:
+        for handlers in self._running:
+            handlers.stop_cancelled()
 
     def failed(self) -> None:
         """Note that the handlers cannot continue."""

@@ -75,7 +75,9 @@ class WorkerOptions(NamedTuple):
 
 
 class WorkerStreams:
-    """The streams of one worker. `progress` is called whenever messages have come or outcomes are durable."""
+    """The streams of one worker. `progress` is called whenever messages have come or outcomes are durable,
+    and `cancelled` when messages were cancelled.
+    """
 
     def __init__(
         self,
@@ -84,6 +86,8 @@ class WorkerStreams:
         topics: Sequence[str],
         options: WorkerOptions,
         progress: Callable[[], None],
+        *,
+        cancelled: Callable[[], None] = lambda: None,
     ) -> None:
         self._connection = connection
         self._prefetcher = prefetcher
@@ -105,6 +109,7 @@ class WorkerStreams:
         self._retries = math.inf if options.retries is None else len(options.retries)
         """The number of retries, for brokers that are too old to say which attempt is the last."""
         self._progress = progress
+        self._cancelled = cancelled
         self._tasks = Tasks("worker")
         self._outboxes: dict[Stream, Outbox] = {}
         self._gathering: dict[Stream, bool] = {}
@@ -295,6 +300,8 @@ class WorkerStreams:
     def _receive(self, stream: Stream, response: pb.WorkResponse) -> None:
         prefetcher, lane, now = self._prefetcher, stream.lane, Now(self._loop.time(), time.time() * 1000)
         stream.heard_at = now.s
+        if response.pong and response.pong == stream.ping:
+            stream.confirmed_at = stream.pinged_at
         if response.settled:
             self.settled_at = now.s
         for settled in response.settled:  # first, because a message that was given back may come again
@@ -313,6 +320,7 @@ class WorkerStreams:
                 ttl_ms=each.ttl_ms,
                 order=_ORDER_NAMES[each.order],
                 is_last=each.last if each.HasField("last") else each.failures >= self._retries,
+                is_fresh=each.fresh,
             )
             if each.deaths and (partition := stream.partitions.get(each.handle)) is not None:
                 # Now, since the next attempt may hold up the answer to the last outcome.
@@ -328,6 +336,17 @@ class WorkerStreams:
             prefetcher.ready == ready or (_holds_up_messages(stream) and stream in self._gathering)
         ):
             self._hurry(stream)
+        self._receive_notices(stream, response, now.s)
+        if response.leased or response.settled:
+            self._progress()
+            if self._looking is None:
+                self._looking = self._loop.call_later(AHEAD_SECONDS, self._check_prefetched)
+
+    def _receive_notices(self, stream: Stream, response: pb.WorkResponse, now: float) -> None:
+        if response.cancelled:
+            for each in response.cancelled:
+                self._prefetcher.cancel(stream, each.handle, each.ticket, each.offset)
+            self._cancelled()
         for handle, count in response.missed.items() if response.missed else ():
             if (partition := stream.partitions.get(handle)) is not None:
                 _log.warning(
@@ -336,7 +355,7 @@ class WorkerStreams:
                     *(count, *partition.key, self._group),
                 )
         for ended in response.ended:
-            lane.ended(stream, ended.handle, now.s)
+            stream.lane.ended(stream, ended.handle, now)
             self.trouble = error_of(ended.error)
             if isinstance(self.trouble, InvalidRequest | Forbidden):
                 self.refusal = self.trouble
@@ -346,10 +365,6 @@ class WorkerStreams:
             if (partition := stream.partitions.get(handle)) is not None:
                 self._redriven[partition.key.topic] = None
                 self._wake.set()
-        if response.leased or response.settled:
-            self._progress()
-            if self._looking is None:
-                self._looking = self._loop.call_later(AHEAD_SECONDS, self._check_prefetched)
 
     def _check_prefetched(self) -> None:
         """Wake the supervisor if prefetched messages may have waited too long."""
@@ -403,6 +418,7 @@ def _encode_request(request: Request) -> pb.WorkRequest:
                 verdict=_VERDICTS[outcome.verdict],
                 delay_ms=None if outcome.delay is None else round(1000 * outcome.delay),
                 reason=outcome.reason,
+                unstarted=outcome.is_unstarted,
             )
             for number, handle, outcome in request.outcomes
         ],
