@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import random
 
+from millpond.wire.batch import encode_batch
 from millpond_broker.replication.latest_batches import BYTES_MAX, LatestBatches
 from millpond_broker.storage.log import Log
-from tests.support.builders.storage import DIRECTORY, EPOCH, EVERYTHING, PARTITION, batch, disk, tiny
+from millpond_broker.storage.options import CompactionOptions, LogOptions
+from tests.support.builders.storage import DIRECTORY, EPOCH, EVERYTHING, PARTITION, batch, disk, sync, tiny
+from tests.unit.storage.test_mending import compact
 
 
 def test_memory_and_disk_agree() -> None:
@@ -29,4 +32,21 @@ def test_memory_and_disk_agree() -> None:
             assert got == log.read(offset, bytes_max, below)
         assert latest._size_bytes <= BYTES_MAX
     assert found > 200
+    log.abandon()
+
+
+def test_what_compaction_has_rewritten_is_read_from_the_log() -> None:
+    files, latest = disk(), LatestBatches()
+    log = Log.open(files, DIRECTORY, PARTITION, LogOptions(compaction=CompactionOptions()))
+
+    def write() -> None:
+        latest.add(*log.append([encode_batch([b"v"], 0, keys=[b"k"])], EPOCH), log.last_append)
+        sync(log)
+
+    write()
+    write()
+    compact(files, log, settled_below=0, now_ms=0)
+    write()
+    assert latest.read(log, 0, EVERYTHING, EVERYTHING) == []
+    assert latest.read(log, 2, EVERYTHING, EVERYTHING) == log.read(2, EVERYTHING, EVERYTHING) != []
     log.abandon()

@@ -42,7 +42,7 @@ class LatestBatches:
         """Like `Log.read`, but return an empty list if the batches are not all cached or may differ from the
         log.
         """
-        is_same = log.log_end == self._end and log.options.compaction is None and log.corruption is None
+        is_same = log.log_end == self._end and offset >= log.compacted_to and log.corruption is None
         if not (is_same and log.log_start <= offset < below):
             return []
         if self._batches and self._batches[-1].batch.header.base_offset == offset:
