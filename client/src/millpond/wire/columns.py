@@ -333,12 +333,11 @@ def locate_columns(flags: int, count: int, body: bytes) -> Layout:
     null_keys = reader.bitmap(count) if flags & Attributes.NULL_KEYS else ()
     null_values = reader.bitmap(count) if flags & Attributes.NULL_VALUES else ()
     header_counts = reader.column(_U32, count if flags & Attributes.HEADERS else 0)
-    name_lengths, content_lengths = (reader.column(_U32, sum(header_counts)) for _ in range(2))
+    pairs = sum(header_counts)
+    name_lengths, content_lengths = reader.column(_U32, pairs), reader.column(_U32, pairs)
     timestamp_deltas = reader.column(_I64, count if flags & Attributes.TIMESTAMP_DELTAS else 0)
     offset_deltas = reader.column(_U32, count if flags & Attributes.OFFSET_DELTAS else 0)
-    starts = [
-        reader.section(each).tell() for each in (key_lengths, value_lengths, name_lengths, content_lengths)
-    ]
+    starts = [reader.skip(sum(each)) for each in (key_lengths, value_lengths, name_lengths, content_lengths)]
     reader.finish()
     if null_keys and not key_lengths:
         raise CorruptBatch(reason="null keys without keys")
@@ -379,18 +378,20 @@ class _Reader:
         self._size = len(body)
         self._at = 0
 
-    def skip(self, size: int) -> None:
-        """Skip columns of `size` bytes."""
+    def skip(self, size: int) -> int:
+        """Skip columns of `size` bytes, and return where they begin."""
         end = self._at + size
         if end > self._size:
             raise CorruptBatch(reason=f"a column of {size} bytes, {self._size - self._at} are left")
         self._at = end
+        return end - size
 
     def _take(self, size: int) -> bytes:
-        self.skip(size)
-        return self._body[self._at - size : self._at]
+        return self._body[self.skip(size) : self._at]
 
     def column(self, code: str, count: int) -> array[int]:
+        if not count:
+            return array(code)
         column = array(code, self._take(count * _ITEM_BYTES[code]))
         if _SWAP:
             column.byteswap()
