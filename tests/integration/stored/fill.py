@@ -88,6 +88,16 @@ def fill(client: Any) -> dict[str, Any]:
         offsets = client.admin.describe_group("team/app:prod").offsets
         found["groups"]["team/app:prod"] = {str(each.partition): each.committed for each in offsets}
         client.admin.add_rule("ann", "write", "mqtt:sensors/#")
+    if "key_index" in client.admin.describe_topic("orders").config:
+        client.admin.create_topic(
+            "locks", partitions=1, config={"cleanup_policy": "compact", "key_index": "true"}
+        )
+        table = client.table("locks", lazy=True)
+        table.wait(b"expired", table.set(b"expired", b"v", ttl=0.01))
+        found["keys"] = {
+            "expired": None,
+            "held": table.set(b"held", b"v", if_version=0, ttl=5 * LATER_MS / 1000),
+        }
     return found
 
 

@@ -28,6 +28,7 @@ VERSIONS: Final = {
     7: "6532a6b3",
     8: "2c31163e",
     9: "20a5b580",
+    10: "ba42e0de",
 }
 """A commit with each feature level: the last one, where there is a later level."""
 KINDS: Final = ("broker", "queue")

@@ -55,6 +55,9 @@ async def check(client: Client, expected: dict[str, Any]) -> None:
             assert [each.value.decode() async for each in consumer] == expected["committed"]
     if "settings" in expected:
         assert (await client.admin.describe_topic("mirrored")).config.items() >= expected["settings"].items()
+    for key, version in expected.get("keys", {}).items():
+        entry = await client.table("locks", lazy=True).get(key.encode())
+        assert (entry and entry.version) == version
     if "table" in expected:
         async with client.table("people", key_deserializer=bytes.decode) as table:
             assert sorted(table) == expected["table"]
