@@ -12,6 +12,10 @@ import pytest
 import millpond
 from millpond import ABSENT, Entry, VersionConflict, Write
 from millpond._core.keys.router import Router
+from millpond._transport import keys as keys_transport
+from millpond._transport.keys import KEYS
+from millpond._transport.stream_pump import read_response
+from millpond.backup import back_up, opened, restore
 from millpond.errors import (
     ClientClosed,
     DeserializationError,
@@ -24,8 +28,10 @@ from millpond.errors import (
     TooManyKeys,
     UnknownTopic,
 )
+from millpond.v1 import keys_pb2
 from millpond.wire.partitioner import partition_for
 from millpond_broker.keys import stream
+from millpond_broker.rpc import keys as rpc_keys
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -285,6 +291,7 @@ async def test_bad_input_is_refused_before_anything_is_written(client, name, new
     table = await new_table(record_bytes_max=100)
     for error, write in (
         (TypeError, Write("text", b"v")),
+        (TypeError, (b"k", b"v")),
         (TypeError, Write(None, b"v")),
         (TypeError, Write(b"k", "text")),
         (TypeError, Write(b"k", b"v", if_version=True)),
@@ -347,3 +354,56 @@ async def test_threads_of_a_synchronous_client_take_a_lock_in_turns(millpond_clu
 
     holders, dots = zip(*await asyncio.to_thread(run), strict=True)
     assert (len(set(holders)), [len(each) for each in dots]) == (8, list(range(1, 9)))
+
+
+async def test_a_restored_topic_has_its_keys_with_their_versions_and_expiry(
+    client, name, new_table, tmp_path
+):
+    table = await new_table()
+    await table.set_many(
+        [Write(b"a", b"old"), Write(b"a", b"new", ttl=3600), Write(b"b", b"v"), Write(b"b", None)]
+    )
+    before = await table.get_many([b"a", b"b"])
+    async with opened(str(tmp_path), is_new=True) as store:
+        await back_up(client, store, topics=[name])
+        await client.admin.delete_topic(name)
+        await restore(client, store, topics=[name])
+    assert await table.get_many([b"a", b"b"]) == before
+    assert await table.set(b"a", b"newer", if_version=before[0].version) > before[0].version
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        {"reads": [{}]},
+        {"reads": [{"reads": [{}] * 2001}]},
+        {"reads": [{"reads": [{}] * 2, "first_id": 2**64 - 1}]},
+        {"writes": [{}]},
+        {"writes": [{"lost": 1001}]},
+        {"writes": [{"lost": 1, "writes": [{}]}]},
+        {"writes": [{"lost": 1, "round": 2**21}]},
+        {"writes": [{"lost": 1, "writer_id": 2**62}]},
+        {"writes": [{"writes": [{"ttl_ms": 2**63}]}]},
+    ],
+)
+async def test_a_message_beyond_the_limits_ends_its_stream(client, request_):
+    link = client.connection.link(1)
+    call = link.stream(KEYS, "Use")
+    await call.write(keys_pb2.KeyRequest(**request_))
+    with pytest.raises(InvalidRequest):
+        await read_response(call, link, "Use", 30)
+
+
+async def test_a_silent_broker_gets_a_new_stream(served, client, new_table, monkeypatch):
+    monkeypatch.setattr(keys_transport, "PING_SECONDS", 0.05)
+    table, deaf, take = await new_table(), [], rpc_keys._take
+
+    def ignore_the_first(session, *rest):
+        deaf[:] = deaf or [session]
+        return None if session in deaf else take(session, *rest)
+
+    monkeypatch.setattr(rpc_keys, "_take", ignore_the_first)
+    writing = asyncio.ensure_future(table.set(b"k", b"v", if_version=ABSENT))
+    await until(lambda: deaf and deaf[0] not in served.broker._streams)
+    monkeypatch.undo()
+    assert await writing == (await table.get(b"k")).version

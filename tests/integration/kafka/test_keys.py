@@ -7,6 +7,8 @@ import pytest
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from millpond import Write
+
 KEYS = [b"user-%d" % number**3 for number in range(30)]
 PARTITIONERS = {"murmur2": "murmur2_random", "crc32": "consistent_random"}
 
@@ -102,3 +104,18 @@ async def test_a_table_deletes_a_key_in_every_partition_that_has_it(kafka_cluste
         assert sorted(key for (key, _), value in last.items() if value is not None) == sorted(KEYS[:5])
         async with client.table(name) as table:
             assert table.copy() == dict.fromkeys(KEYS[:5], b"new")
+
+
+async def test_a_lazy_table_finds_what_kafka_clients_write(kafka_cluster, gateways, name):
+    config = {"cleanup.policy": "compact", "millpond.key_index": "true"}
+    with AdminClient({"bootstrap.servers": gateways[0]}) as admin:
+        admin.create_topics([NewTopic(name, 6, 1, config=config)])[name].result(30)
+    placed = write_as_kafka(gateways[0], name, "murmur2_random")
+    async with kafka_cluster.client() as client:
+        table = client.table(name, lazy=True)
+        entries = await table.get_many(placed)
+        await table.set_many(
+            Write(key, b"new", entry.version) for key, entry in zip(placed, entries, strict=True)
+        )
+        async with client.consumer(name, stop="end") as consumer:
+            assert {each.key: each.partition async for each in consumer if each.value == b"new"} == placed

@@ -122,7 +122,7 @@ class KeyIndex:
         records = self._undecided.pop(Transaction(header.producer_id, header.producer_epoch), {})
         if is_commit_marker(header):
             return ((digest, *record) for digest, record in records.items())
-        self.changed |= {digest: None for digest in self.watched if digest in records}
+        self.changed |= {digest: None for digest in records if digest in self.watched}
         return iter(())
 
     def _change(self, digest: bytes, version: int, expires_ms: int) -> None:

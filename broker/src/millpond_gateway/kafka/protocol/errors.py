@@ -48,6 +48,7 @@ _CODES: Final[Mapping[type[MillpondError], ErrorCode]] = MappingProxyType(
         errors.InvalidSchema: ErrorCode.invalid_record,
         errors.Unauthenticated: ErrorCode.sasl_authentication_failed,
         errors.QuotaExceeded: ErrorCode.policy_violation,
+        errors.TooManyKeys: ErrorCode.policy_violation,
     }
 )
 

@@ -50,6 +50,8 @@ class Coding(Generic[K, V]):
 
     def write(self, write: Write[K, V], bytes_max: int) -> KeyWrite:
         """Serialize a write. Raises TypeError, ValueError and RecordTooLarge."""
+        if not isinstance(write, Write):
+            raise TypeError(f"set_many takes millpond.Write objects, not {type(write).__name__}")
         key, value = self.key(write.key, bytes_max), None
         if write.if_version is not None:
             checked_version(write.if_version, "if_version")
