@@ -319,6 +319,19 @@ async def test_large_values_are_written_and_read_in_several_messages(new_table):
     assert [entry.value for entry in await table.get_many(values)] == list(values.values())
 
 
+async def test_a_write_is_not_answered_behind_all_values_of_a_long_read(new_table, monkeypatch):
+    table, keys = await new_table(1), [b"%d" % number for number in range(20)]
+    await table.set_many(Write(key, b"v") for key in keys)
+    monkeypatch.setattr(stream, "_MESSAGE_COST_BYTES", 1)
+    reading = asyncio.ensure_future(table.get_many(keys))
+    writing = asyncio.ensure_future(table.set_many([Write(b"absent", b"v", if_version=1)]))
+    ended = []
+    for task in (reading, writing):
+        task.add_done_callback(ended.append)
+    await asyncio.gather(reading, writing)
+    assert ended == [writing, reading]
+
+
 async def test_waits_end_with_their_topic_and_with_their_client(served, client, name, new_table):
     table = await new_table()
     async with millpond.connect(served.address) as other:

@@ -31,6 +31,8 @@ clients repeat them after a pause.
 _WAIT_BYTES: Final = 256
 """A waiting read counts once more for so many bytes of its key."""
 _MESSAGE_RESULTS_MAX: Final = 2000
+_MESSAGE_COST_BYTES: Final = 4 * STEP_BYTES
+"""How much of the log is read for one response: a millisecond or two."""
 
 
 class Calls(NamedTuple):
@@ -49,7 +51,9 @@ class KeySession:
         self.wake: Callable[[], None] = lambda: None
         self._keys = keys
         self._checks = checks
-        self._results: deque[tuple[PartitionKeys | None, KeyResult]] = deque()
+        # Results by the partition that has their values, or None. They take turns, so that a reader of many
+        # keys holds up neither writes nor other partitions.
+        self._results: dict[PartitionKeys | None, deque[KeyResult]] = {}
         # The reads and writes whose results are not sent yet, including the waiting ones.
         self._unanswered = 0
         self._waiting: dict[int, Read] = {}
@@ -122,7 +126,9 @@ class KeySession:
 
     def deliver(self, keys: PartitionKeys | None, results: Iterable[KeyResult]) -> None:
         """Queue results, in the order in which their values are cheapest to read."""
-        self._results += [(keys, result) for result in sorted(results, key=attrgetter("version"))]
+        for result in sorted(results, key=attrgetter("version")):
+            has_value = result.version and result.outcome is not KeyOutcome.WRITTEN
+            self._results.setdefault(keys if has_value else None, deque()).append(result)
         self.wake()
 
     def park(self, read: Read) -> None:
@@ -192,17 +198,20 @@ class KeySession:
     def take(self) -> list[KeyResult]:
         """Return the results for one response, with their values."""
         taken: list[KeyResult] = []
-        readers: dict[PartitionKeys, RecordReader] = {}
-        cost_bytes = 0
-        while self._results and cost_bytes < STEP_BYTES * 4 and len(taken) < _MESSAGE_RESULTS_MAX:
-            keys, result = self._results.popleft()
-            if keys is not None and result.version and result.outcome is not KeyOutcome.WRITTEN:
-                reader = readers.get(keys) or readers.setdefault(keys, RecordReader(keys.read_log))
-                reader.cost_bytes = 0
-                result = _with_value(result, reader)
-                cost_bytes += reader.cost_bytes
-            taken.append(result)
-            self._unanswered -= 1 + result.more
+        left_bytes = _MESSAGE_COST_BYTES
+        while self._results and left_bytes > 0 and len(taken) < _MESSAGE_RESULTS_MAX:
+            keys = next(iter(self._results))
+            results, reader = self._results.pop(keys), None if keys is None else RecordReader(keys.read_log)
+            while (
+                results
+                and len(taken) < _MESSAGE_RESULTS_MAX
+                and not (reader and reader.cost_bytes >= left_bytes)
+            ):
+                taken.append(results.popleft() if reader is None else _with_value(results.popleft(), reader))
+            left_bytes -= reader.cost_bytes if reader else 0
+            if results:
+                self._results[keys] = results
+        self._unanswered -= sum(1 + result.more for result in taken)
         self._is_pinged = False
         self._has_room.set()
         return taken
