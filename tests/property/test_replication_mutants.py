@@ -80,7 +80,9 @@ def expansion_counts_when_committed(
     return wanted
 
 
-def acknowledgements_of_any_session_count(self: Followers, sender: Member, said: Acknowledgement) -> None:
+def acknowledgements_of_any_session_count(
+    self: Followers, sender: Member, said: Acknowledgement, _now_ms: int
+) -> None:
     """Rule 37."""
     follower = self._by_id[sender.broker_id]
     follower.end = max(follower.end, said.durable_end if self._waits_for_sync else said.log_end)

@@ -97,6 +97,9 @@ def _may_lose_replicas(before: TopicImage | None, after: TopicImage | None) -> b
 class ReplicaManager:
     """The replicas on this broker, by (topic id, number). `run` is its task."""
 
+    on_key_index: Callable[..., None] = staticmethod(lambda _partition: None)
+    """See `PartitionHost`. Whoever builds the indexes sets it."""
+
     def __init__(
         self,
         options: ReplicaManagerOptions,
@@ -123,8 +126,6 @@ class ReplicaManager:
         self.syncer = Syncer(group_commit, syncs, clock, metrics, self._log_failed)
         self.has_lease = has_lease
         self.request_sync = self.syncer.request
-        self.on_key_index: Callable[..., None] = lambda _partition: None
-        """See `PartitionHost`. Whoever builds the indexes sets it."""
         self.troubles = troubles or Troubles()
         self._options = options
         self._files = files
