@@ -39,3 +39,10 @@ def refuse():
 def hang(message):
     Path(message.value.decode()).write_text(str(os.getpid()))
     threading.Event().wait(600)
+
+
+def alone(message):
+    if message.take_slot(1, "directory"):
+        directory = Path(message.value.decode())
+        (directory / "lock").touch(exist_ok=False)
+        (directory / "lock").rename(directory / f"done-{message.offset}")

@@ -172,7 +172,9 @@ async def test_an_outcome_is_stored_sooner_if_something_depends_on_it(broker, ve
 @pytest.mark.parametrize("what", ["is_in_order", "is_full", "leased_to", "posting"])
 async def test_a_step_that_holds_up_other_messages_is_stored_sooner(broker, what):
     pending = SimpleNamespace(again={}, leased_to=0, posting=None)
-    state = SimpleNamespace(is_urgent=False, is_in_order=False, is_full=False)
+    state = SimpleNamespace(
+        parked=SimpleNamespace(count=0), is_urgent=False, is_in_order=False, is_full=False
+    )
     state.changes = SimpleNamespace(pending=pending)
     table, asked = broker.dispatchers.of("g", TOPIC, 0), []
     table.flush_timer.hurry = asked.append

@@ -12,7 +12,7 @@ from typing import Final
 
 from millpond.wire.errors import CorruptBatch, InvalidRequest, MillpondError, StorageFailed, StorageFull
 from millpond_broker.core.queues.machine import Key, Loaded, LoadProgress, ReadProgress, StoreProgress
-from millpond_broker.core.queues.messages import Request, decode_reply, encode_reply
+from millpond_broker.core.queues.messages import Answer, Request, decode_reply, encode_reply
 from millpond_broker.core.queues.restoring import restore_steps
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.queues.dispatcher import Dispatchers
@@ -30,7 +30,7 @@ class Restoring:
     def __init__(
         self,
         partitions: ReplicaManager,
-        ask: Callable[[Request], Awaitable[Loaded | None]],
+        ask: Callable[[Request], Awaitable[Answer]],
         dispatchers: Dispatchers,
     ) -> None:
         """`ask`: the coordinators of work queues."""
@@ -99,7 +99,7 @@ class Restoring:
     async def read_progress(self, key: Key) -> tuple[bytes, int]:
         """Return a group's encoded progress in one partition, and the first offset never leased."""
         loaded = await self._ask(ReadProgress(key))
-        assert loaded is not None, "it was a request to read"
+        assert isinstance(loaded, Loaded), "it was a request to read"
         return encode_reply(loaded), max(loaded.progress.leased_to, loaded.progress.head)
 
     async def restore_progress(self, key: Key, stored: bytes) -> None:
@@ -117,7 +117,7 @@ class Restoring:
         except (ValueError, TypeError, LookupError) as error:
             raise InvalidRequest(reason=f"this is not the state of a work queue: {error!r}") from None
         loaded = await self._ask(LoadProgress(key, tuple(epochs), log.log_end))
-        assert loaded is not None and wanted is not None, "both are states"  # noqa: PT018 - one fact
+        assert isinstance(loaded, Loaded) and isinstance(wanted, Loaded), "both are states"  # noqa: PT018 - one fact
         # As if the records had been leased and settled in this leadership.
         self._dispatchers.unleased_from.setdefault(leader, {})[key[0]] = log.log_end, True
         if loaded.progress.leased_to:

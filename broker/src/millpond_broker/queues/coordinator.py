@@ -21,7 +21,7 @@ from millpond_broker.core.groups.requests import ClaimName, ReleaseName
 from millpond_broker.core.metadata.commands import QUEUE_SETTINGS_LEVEL, QUEUES_LEVEL
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.queues import messages
-from millpond_broker.core.queues.machine import DeleteProgress, Loaded, QueueMachine
+from millpond_broker.core.queues.machine import DeleteProgress, Granted, Loaded, QueueMachine
 from millpond_broker.groups.coordinator import Groups
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event
@@ -112,7 +112,7 @@ class Queues:
         """Coordinate until cancelled."""
         await self._coordinators.run()
 
-    async def ask(self, request: messages.Request) -> Loaded | None:
+    async def ask(self, request: messages.Request) -> messages.Answer:
         """Return the reply of the group's coordinator. Raises NotLeader if another leader of the partition
         has taken over, and retriable errors, after which the outcome is unknown: repeat the request.
         """
@@ -131,13 +131,13 @@ class Queues:
         if not is_used and image.feature_level >= QUEUE_SETTINGS_LEVEL and GROUPS.topic_id in image.topics:
             await self.ask(ReleaseName(group))
 
-    async def _serve(self, request: messages.Request) -> Loaded | None:
+    async def _serve(self, request: messages.Request) -> messages.Answer:
         async with asyncio.timeout(ASK_SECONDS_MAX):
             if isinstance(request, ClaimName | ReleaseName):
                 await self._groups.name(request)
                 return None
             reply = await self._coordinators.of(messages.group_of(request)).host.ask(request)
-        assert reply is None or isinstance(reply, Loaded), "there are two kinds of replies"
+        assert reply is None or isinstance(reply, Loaded | Granted), "there are three kinds of replies"
         return reply
 
     def _leader_of(self, request: messages.Request) -> int | None:

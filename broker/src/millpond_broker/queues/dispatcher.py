@@ -14,12 +14,21 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import BrokerNotReady, MillpondError, NotLeader, Outcome
-from millpond_broker.core.metadata.commands import LETTERS_LEVEL, RECEIPTS_LEVEL
+from millpond_broker.core.metadata.commands import LETTERS_LEVEL, RECEIPTS_LEVEL, SINGLE_MESSAGES_LEVEL
 from millpond_broker.core.queues.cancelling import to_be_stopped
 from millpond_broker.core.queues.lease_table import LeaseTable
-from millpond_broker.core.queues.machine import Key, Loaded, LoadProgress, ReadProgress, StoreProgress
-from millpond_broker.core.queues.messages import Request
+from millpond_broker.core.queues.leases import Settlement
+from millpond_broker.core.queues.machine import (
+    Granted,
+    Key,
+    Loaded,
+    LoadProgress,
+    ReadProgress,
+    StoreProgress,
+)
+from millpond_broker.core.queues.messages import Answer, Request
 from millpond_broker.core.queues.pending_changes import Death
 from millpond_broker.core.queues.progress import Change
 from millpond_broker.core.queues.rate import Bucket
@@ -45,8 +54,12 @@ LATE_SECONDS: Final = 0.2
 """If a wait overruns by this much, the process or the machine was stalled."""
 IDLE_SECONDS: Final = 60.0
 """A dispatcher ends after this long without a worker. The next worker starts a new one."""
+UNPARKED_SECONDS: Final = 1.0
+"""The delay of a message that cannot be parked, because its worker has not heard of the queue's order yet,
+or this broker not of the feature level.
+"""
 
-Ask = Callable[[Request], Awaitable[Loaded | None]]
+Ask = Callable[[Request], Awaitable[Answer]]
 Died = Callable[[Partition, str, Sequence[Death]], None]
 """Called with the messages of a group that have failed permanently."""
 
@@ -97,6 +110,9 @@ class Dispatcher:
         self._clock = clock
         self._began = clock.monotonic()
         self._load = self._step = 0
+        self._granted: Sequence[int] = ()
+        """The slots that the last stored step has got."""
+        self._weight = WEIGHTS.get(partition.name.topic.rpartition(".")[2], WEIGHTS["normal"])
         self._takers: dict[str, Taker] = {}
         """By worker id, in round-robin order."""
         self._wake = asyncio.Event()
@@ -205,7 +221,7 @@ class Dispatcher:
     def _store_soon(self, table: LeaseTable) -> None:
         self._has_changes.set()
         pending = table.changes.pending
-        if table.is_urgent or pending.again:
+        if table.is_urgent or pending.again or table.parked.count:
             self.flush_timer.hurry(AWAITED_MS)
         elif table.is_in_order or table.is_full or pending.leased_to or pending.posting is not None:
             self.flush_timer.hurry(NEEDED_MS)
@@ -269,7 +285,7 @@ class Dispatcher:
                 event(_log, logging.DEBUG, "delivery_not_loaded", log=log_name, error=str(error))
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
-            assert loaded is not None, "it was a request to load"
+            assert isinstance(loaded, Loaded), "it was a request to load"
             self._load = loaded.load
             self.table = self.build_table(loaded)
             self.is_quiet = False
@@ -414,6 +430,16 @@ class Dispatcher:
         if self._bucket is not None:
             self._bucket.take(messages)
 
+    def parking(self, table: LeaseTable, settlement: Settlement) -> Settlement:
+        """Return the outcome to apply for messages that ask for a slot. They have not used the rate."""
+        if table.is_in_order or self._level() < SINGLE_MESSAGES_LEVEL:
+            return settlement._replace(limit=None, delay_s=UNPARKED_SECONDS)
+        if self._bucket is not None:
+            self._bucket.take(settlement.records.start - settlement.records.end)
+            self._has_room_at = 0.0
+            self._wake.set()
+        return settlement
+
     async def _store_changes(self, table: LeaseTable) -> None:
         """Store the changes in steps, one at a time. Each step is retried until its outcome is known (rule
         Q1).
@@ -433,7 +459,7 @@ class Dispatcher:
             if change is None or not await self._store_step(change):
                 continue
             self.counters.count(change)
-            if deaths := table.stored(self._clock.monotonic(), self._clock.now_ms()):
+            if deaths := table.stored(self._clock.monotonic(), self._clock.now_ms(), self._granted):
                 self.counters.count_deaths(deaths)
                 self._died(self.partition, self.key[0], deaths)
             answers = table.changes.answers
@@ -450,7 +476,7 @@ class Dispatcher:
         self._step += 1
         while self._is_leading:
             try:
-                await self._ask(StoreProgress(self.key, self._load, self._step, change))
+                reply = await self._ask(StoreProgress(self.key, self._load, self._step, change, self._weight))
             except NotLeader as error:
                 if error.topic == self.key[1]:  # about this partition, not about the coordinator's
                     self._is_superseded = True
@@ -460,6 +486,7 @@ class Dispatcher:
                 log_name = str(self.partition.name)
                 event(_log, logging.DEBUG, "delivery_not_stored", log=log_name, error=repr(error))
             else:
+                self._granted = reply.offsets if isinstance(reply, Granted) else ()
                 return True
             await asyncio.sleep(RETRY_SECONDS)
         return False
@@ -529,7 +556,7 @@ class Dispatchers:
         if found.table is not None:
             return found.table
         loaded = await self._ask(ReadProgress(found.key))
-        assert loaded is not None, "it was a request to read"
+        assert isinstance(loaded, Loaded), "it was a request to read"
         table, bounds = found.build_table(loaded), found.partition.stable_bounds()
         table.advance(bounds.log_start, bounds.high_watermark)
         if len(table.letters):

@@ -28,7 +28,7 @@ from millpond_broker.core.metadata.commands import (
 from millpond_broker.core.metadata.image import TopicImage
 from millpond_broker.core.metadata.queues import check_not_compacted
 from millpond_broker.core.queues.machine import DeleteProgress, Key, Loaded, LoadProgress
-from millpond_broker.core.queues.messages import Request
+from millpond_broker.core.queues.messages import Answer, Request
 from millpond_broker.core.queues.settings import (
     DEFAULTS,
     QueueSettings,
@@ -62,13 +62,13 @@ class QueueRegistry:
 
     # --- for dispatchers ------------------------------------------------------------------------------
 
-    async def ask(self, request: Request) -> Loaded | None:
+    async def ask(self, request: Request) -> Answer:
         """Send a request to the queue's coordinator, as `Queues.ask`; a load also registers the group. Raises
         InvalidRequest for a new group whose name belongs to a consumer group (rule G2).
         """
         reply = await self._queues.ask(request)
         if isinstance(request, LoadProgress):
-            assert reply is not None, "it was a request to load"
+            assert isinstance(reply, Loaded), "it was a request to load"
             await self._register(request.key, has_begun=reply.progress.leased_to > 0)
         return reply
 

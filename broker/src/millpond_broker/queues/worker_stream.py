@@ -273,7 +273,8 @@ class WorkSession:
         if table is None:
             return  # the dispatcher is ending: the worker is notified, and sends the outcomes again
         for each in settlements:
-            table.settle(work.worker, Settlement((work, each.caller), *each[1:]), now_ms)
+            named = Settlement((work, each.caller), *each[1:])
+            table.settle(work.worker, work.dispatcher.parking(table, named) if each.limit else named, now_ms)
 
     def hurry(self, interval_ms: int) -> None:
         """Flush sooner, because the worker may be waiting for its outcomes to be stored; see

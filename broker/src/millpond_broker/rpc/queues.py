@@ -21,6 +21,7 @@ from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
 from millpond_broker.core.queues.administration import Listed, State
 from millpond_broker.core.queues.leases import Settled, Settlement, Terms, Verdict
+from millpond_broker.core.queues.progress import Limit
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.queues.flush_timer import AWAITED_MS, NEEDED_MS
 from millpond_broker.queues.service import Queue, Wanted
@@ -212,6 +213,8 @@ class QueueService:
             with_dead_letter_right(_decode_settlement(each), request.topic_id, may_dead_letter)
             for each in request.settlements
         ]
+        if any(each.limit for each in settlements):
+            raise InvalidRequest(reason="only workers can ask for slots")
         if request.begin:
             await self._broker.queues().begin(_queue_of(request), request.begin)
         settled = await self._broker.queues().settle(_queue_of(request), settlements)
@@ -306,6 +309,7 @@ def _decode_settlement(message: pb.Settlement) -> Settlement:
     verdict = _VERDICTS.get(message.verdict)
     if verdict is None:
         raise InvalidRequest(reason=f"verdict {message.verdict} is not supported")
+    is_parked = verdict is Verdict.RELEASE and message.limit.slots > 0
     return Settlement(
         message.number,
         message.ticket,
@@ -314,6 +318,7 @@ def _decode_settlement(message: pb.Settlement) -> Settlement:
         message.delay_ms / 1000 if message.HasField("delay_ms") else None,
         message.reason,
         is_unstarted=message.unstarted,
+        limit=Limit(message.limit.key, message.limit.slots) if is_parked else None,
     )
 
 
@@ -355,6 +360,7 @@ def _encode_leased(leased: Leased) -> pb.LeasedMessages:
         order=_ORDER_NUMBERS[lease.order],
         ttl_ms=leased.ttl_ms,
         fresh=lease.is_fresh,
+        slot=lease.slot,
     )
 
 

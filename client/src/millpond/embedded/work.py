@@ -31,6 +31,7 @@ from millpond.embedded.running import Begun, Running
 from millpond.embedded.shield import Arrivals
 from millpond.embedded.spool import POLL_SECONDS, Intake
 from millpond.embedded.work_log import WorkLog
+from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import (
     CorruptBatch,
     InvalidRequest,
@@ -44,7 +45,7 @@ from millpond_broker.core.queues.dead_letter_format import encode_dead_letters
 from millpond_broker.core.queues.lease_table import AWAY_SECONDS, LEADER_LEASE_SECONDS, LeaseTable
 from millpond_broker.core.queues.leases import Lease, Settled, Settlement, Terms, Verdict
 from millpond_broker.core.queues.machine import LoadProgress, StoreProgress
-from millpond_broker.core.queues.progress import Progress
+from millpond_broker.core.queues.progress import Limit, Progress
 from millpond_broker.storage.files import Files
 
 READY_MAX: Final = 5_000
@@ -354,6 +355,8 @@ class Group:
         settlement = Settlement(
             (taker, job), ticket, records, verdict, job.delay, job.reason, is_unstarted=job.is_unstarted
         )
+        if job.limit is not None:
+            settlement = settlement._replace(limit=Limit(*job.limit))
         self._tables[job.lease.place].settle(taker.name, settlement, now_ms)
 
     # --- messages -------------------------------------------------------------------------------------
@@ -454,16 +457,23 @@ class Group:
             if number not in self._storing and (change := table.next_change()) is not None:
                 self._steps[number] += 1
                 key, load, step = self._key(number), self._loads[number], self._steps[number]
-                self._storing[number] = StoreProgress(key, load, step, change)
+                self._storing[number] = StoreProgress(key, load, step, change, WEIGHTS[priority_at(number)])
         if not self._storing:
             return False
-        self._home.log.ask(list(self._storing.values()))  # after an error, the same steps are retried
+        # After an error, the same steps are retried. Claims go one by one, so that each sees the slots of
+        # those before it.
+        self._home.log.ask([step for step in self._storing.values() if not step.change.claims])
+        granted = {
+            number: self._home.log.ask([step])[0].offsets
+            for number, step in self._storing.items()
+            if step.change.claims
+        }
         stored, self._storing = self._storing, {}
         now, now_ms = time.monotonic(), _now_ms()
         told: dict[Taker, None] = {}
         for number in stored:
             table = self._tables[number]
-            table.stored(now, now_ms)
+            table.stored(now, now_ms, granted.get(number, ()))
             while table.changes.answers:
                 answer = table.changes.answers.popleft()
                 assert isinstance(answer, Settled), "nobody asks for anything else"
@@ -533,6 +543,11 @@ class _LeaseHolder:
         self._taker = taker
         self._ticket = lease.ticket
         self._is_fresh = lease.is_fresh
+        self._slot = lease.slot
+
+    def slot_key(self) -> int | None:
+        """The key for which the lease came with a slot."""
+        return self._slot
 
     def may_have_run(self) -> bool:
         """Whether a handler may have begun the messages before. A lease lasts as long as the process."""

@@ -120,7 +120,7 @@ class HeldMessages(_message.Message):
     def __init__(self, ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ...) -> None: ...
 
 class Settlement(_message.Message):
-    __slots__ = ("number", "handle", "ticket", "start", "end", "verdict", "delay_ms", "reason", "unstarted")
+    __slots__ = ("number", "handle", "ticket", "start", "end", "verdict", "delay_ms", "reason", "unstarted", "limit")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     TICKET_FIELD_NUMBER: _ClassVar[int]
@@ -130,6 +130,7 @@ class Settlement(_message.Message):
     DELAY_MS_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     UNSTARTED_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
     number: int
     handle: int
     ticket: int
@@ -139,7 +140,16 @@ class Settlement(_message.Message):
     delay_ms: int
     reason: str
     unstarted: bool
-    def __init__(self, number: _Optional[int] = ..., handle: _Optional[int] = ..., ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., verdict: _Optional[_Union[Verdict, str]] = ..., delay_ms: _Optional[int] = ..., reason: _Optional[str] = ..., unstarted: bool = ...) -> None: ...
+    limit: Limit
+    def __init__(self, number: _Optional[int] = ..., handle: _Optional[int] = ..., ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., verdict: _Optional[_Union[Verdict, str]] = ..., delay_ms: _Optional[int] = ..., reason: _Optional[str] = ..., unstarted: bool = ..., limit: _Optional[_Union[Limit, _Mapping]] = ...) -> None: ...
+
+class Limit(_message.Message):
+    __slots__ = ("key", "slots")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    SLOTS_FIELD_NUMBER: _ClassVar[int]
+    key: int
+    slots: int
+    def __init__(self, key: _Optional[int] = ..., slots: _Optional[int] = ...) -> None: ...
 
 class WorkResponse(_message.Message):
     __slots__ = ("leased", "settled", "ended", "pong", "redriven", "missed", "cancelled")
@@ -177,7 +187,7 @@ class CancelledMessage(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., ticket: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class LeasedMessages(_message.Message):
-    __slots__ = ("handle", "ticket", "start", "end", "failures", "deaths", "batches", "wait_ms", "ttl_ms", "last", "order", "fresh")
+    __slots__ = ("handle", "ticket", "start", "end", "failures", "deaths", "batches", "wait_ms", "ttl_ms", "last", "order", "fresh", "slot")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     TICKET_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
@@ -190,6 +200,7 @@ class LeasedMessages(_message.Message):
     LAST_FIELD_NUMBER: _ClassVar[int]
     ORDER_FIELD_NUMBER: _ClassVar[int]
     FRESH_FIELD_NUMBER: _ClassVar[int]
+    SLOT_FIELD_NUMBER: _ClassVar[int]
     handle: int
     ticket: int
     start: int
@@ -202,7 +213,8 @@ class LeasedMessages(_message.Message):
     last: bool
     order: Order
     fresh: bool
-    def __init__(self, handle: _Optional[int] = ..., ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., failures: _Optional[int] = ..., deaths: _Optional[int] = ..., batches: _Optional[bytes] = ..., wait_ms: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., last: bool = ..., order: _Optional[_Union[Order, str]] = ..., fresh: bool = ...) -> None: ...
+    slot: int
+    def __init__(self, handle: _Optional[int] = ..., ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., failures: _Optional[int] = ..., deaths: _Optional[int] = ..., batches: _Optional[bytes] = ..., wait_ms: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., last: bool = ..., order: _Optional[_Union[Order, str]] = ..., fresh: bool = ..., slot: _Optional[int] = ...) -> None: ...
 
 class Settled(_message.Message):
     __slots__ = ("number", "lost", "unknown", "dead")

@@ -24,6 +24,7 @@ the `LeaseTable`:
 | out      | `receipts`                 | as leased; a missed deadline is a failure. In a transaction       |
 |          |                            | (`joining`): settled by the commit, waiting after an abort        |
 | waiting  | `waiting`                  | leased or out again, once due                                     |
+| parked   | `parked`                   | waiting, once the coordinator grants it a slot (`slots`)          |
 | doubtful | `doubtful`                 | an earlier leader may have leased it: leased if a worker reclaims |
 |          |                            | it in time, otherwise waiting (rule Q3)                           |
 | dead     | `letters`                  | posted to `<topic>.dlq`, then settled (rule Q9)                   |
@@ -33,5 +34,5 @@ the `LeaseTable`:
 A message that is cancelled (`cancelling`) while it is leased, out or doubtful is settled where it would
 otherwise wait or die.
 
-The rules Q0 to Q15 are in docs/internals/protocol.md.
+The rules Q0 to Q16 are in docs/internals/protocol.md.
 """

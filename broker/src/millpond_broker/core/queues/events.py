@@ -83,6 +83,10 @@ class ProgressMarked(NamedTuple):
     offsets: tuple[int, ...]
     are_fresh: tuple[bool, ...]
     are_cancelled: tuple[bool, ...]
+    limit_keys: tuple[int, ...]
+    limit_slots: tuple[int, ...]
+    """0: the record has no limit."""
+    have_slots: tuple[bool, ...]
 
 
 class ProgressDeleted(NamedTuple):

@@ -20,6 +20,7 @@ from millpond_broker.core.queues.pending_dead_letters import Letters
 from millpond_broker.core.queues.progress import NEVER_LEASED, Change, Progress, Redelivery
 from millpond_broker.core.queues.receipts import Receipts
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
+from millpond_broker.core.queues.slots import PARKED_MAX, Parked
 from millpond_broker.core.queues.waiting import Waiting
 
 AWAY_SECONDS: Final = 5.0
@@ -72,6 +73,9 @@ class LeaseTable:
         # Holders of receipts may have been unable to settle while there was no leader.
         self.receipts: Final = Receipts(self.changes, now, now_ms, not_before=self._doubtful_until)
         self.waiting: Final = Waiting()
+        self.parked: Final = Parked(self.changes, self.waiting)
+        self._claims: Sequence[int] = ()
+        """The claims of the step that is being stored."""
         self.outcomes: Final = Outcomes(self.changes, self.waiting, jitter, has_letters=has_letters)
         self.workers: Final[dict[str, Worker]] = {}
         self.settings: QueueSettings = DEFAULTS
@@ -83,7 +87,7 @@ class LeaseTable:
         # them.
         self.doubtful = OffsetSet(progress.settled.missing(progress.head, self._next))
         for offset, entry in progress.again.items():
-            if entry.is_dead or entry.is_out:
+            if entry.is_dead or entry.is_out or entry.is_parked:
                 self.doubtful.discard(offset, offset + 1)
         for part in progress.reopened:
             self.doubtful.discard(*part)
@@ -140,6 +144,7 @@ class LeaseTable:
 
     def _discard_waiting(self, records: OffsetSet) -> None:
         """Cancel redeliveries. Ordered workers must reconnect: their messages may wait for one of these."""
+        self.parked.discard(records)
         if self.waiting.discard(records):
             self._interrupt_ordered_workers()
 
@@ -174,12 +179,14 @@ class LeaseTable:
     @property
     def unsettled(self) -> int:
         """The number of records that are leased or await redelivery. Those whose settlement only has to be
-        stored do not count, since they would hold up a fast worker.
+        stored do not count, since they would hold up a fast worker. Nor do parked ones, up to a bound.
         """
         progress = self._progress
         settled = progress.settled.count
         if settled:
             settled -= sum(end - start for start, end in progress.settled.within(self._next, OFFSET_MAX))
+        if self.parked.count:
+            settled += min(self.parked.count, PARKED_MAX)
         return self._next - progress.head - settled - progress.reopened.count - self.changes.settling
 
     @property
@@ -393,6 +400,8 @@ class LeaseTable:
             lease = Lease(
                 ticket, records, entry.failures, entry.deaths, wait_s, is_last, order, entry.is_fresh
             )
+            if entry.limit is not None:
+                lease = lease._replace(slot=entry.limit.key)
             known.held[lease.ticket] = Held(lease, OffsetSet([records]), now + wait_s)
             leases.append(lease)
         self.look_ahead(now)
@@ -504,6 +513,8 @@ class LeaseTable:
                     entry = before._replace(ticket=self.changes.new_ticket(), is_fresh=False)
                     self.changes.set_redelivery(Range(offset, offset + 1), entry)
             self.doubtful = OffsetSet()
+        if self.parked.count or self._progress.slots:
+            self.parked.tick(now, has_workers=bool(self.workers))
         if self._progress.reopened and self.workers:
             self.look_ahead(now)
 
@@ -564,6 +575,8 @@ class LeaseTable:
         times = [self._look_at] if self.workers else []
         if self.doubtful:
             times.append(self._doubtful_until)
+        if self.parked.count and self.workers:
+            times.append(self.parked.ask_at)
         if (deadline := self.receipts.next_deadline) is not None:
             times.append(deadline)
         if (first := self.waiting.first()) is not None and first[1] > now:
@@ -579,17 +592,28 @@ class LeaseTable:
 
     def next_change(self) -> Change | None:
         """Return the next change to store at the coordinator, or None; see `PendingChanges.next_change`."""
-        return self.changes.next_change()
+        change = self.changes.next_change()
+        if change is None or not (self.parked.count and self.workers):
+            return change
+        self._claims = self.parked.claims(change)
+        return change._replace(claims=self._claims)
 
-    def stored(self, now: float, now_ms: int) -> Sequence[Death]:
-        """Apply the last `next_change`, which is now durable. Return the messages that failed for good."""
+    def stored(self, now: float, now_ms: int, granted: Sequence[int] = ()) -> Sequence[Death]:
+        """Apply the last `next_change`, which is now durable, and the slots that its claims have got. Return
+        the messages that failed for good.
+        """
         step = self.changes.stored()
+        if self._claims:
+            self.parked.answered(self._claims, granted, now)
+            self._claims = ()
         for offset, entry in step.again.items():
             if offset not in self._progress.again:  # retention has removed the message meanwhile
                 self._interrupt_ordered_workers()
                 continue
             if entry.is_dead:
                 self.letters.add(offset, entry)
+            elif entry.limit is not None and entry.is_parked:
+                self.parked.add(offset, entry.limit)
             elif not (entry.is_out or entry.is_cancelled):
                 self.waiting.add(offset, now + (entry.due_ms - now_ms) / 1000)
         self._advance_next_offset(self._progress.head)

@@ -8,6 +8,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from millpond.wire.ranges import OffsetSet, Range
+from millpond_broker.core.queues.progress import Limit
 from millpond_broker.core.queues.settings import ORDERS
 
 RETRIES_SECONDS: Final = (5.0, 15.0, 60.0, 300.0, 900.0, *[3600.0] * 11)
@@ -44,6 +45,8 @@ class Lease(NamedTuple):
     """The order that the worker is to keep."""
     is_fresh: bool = False
     """Whether it is certain that no earlier lease of these records was begun (rule Q15)."""
+    slot: int | None = None
+    """The key of the limit for which the record has a slot (rule Q16)."""
 
 
 class Settlement(NamedTuple):
@@ -60,6 +63,8 @@ class Settlement(NamedTuple):
     """Whether the caller has the right to make dead letters."""
     is_unstarted: bool = False
     """With RELEASE: whether no handler has begun the records under this lease."""
+    limit: Limit | None = None
+    """With RELEASE: the records are to be parked until they get a slot of this limit."""
 
 
 class Settled(NamedTuple):

@@ -10,11 +10,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, NamedTuple
 
+from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import InvalidRequest, MillpondError, NotLeader
 from millpond.wire.ranges import Range
 from millpond_broker.core.coordination import Decision, Event
 from millpond_broker.core.queues import events as e
-from millpond_broker.core.queues.progress import Change, Posting, Progress, Redelivery
+from millpond_broker.core.queues.progress import Change, Limit, Posting, Progress, Redelivery
+from millpond_broker.core.queues.slots import Line
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 
 ROWS_MAX: Final = 50
@@ -50,13 +52,21 @@ class Loaded(NamedTuple):
 
 class StoreProgress(NamedTuple):
     """A leader's request to store a change; repeating the last step is harmless. Raises NotLeader if another
-    leader has loaded the progress since.
+    leader has loaded the progress since. If the change has claims, the reply is `Granted`.
     """
 
     key: Key
     load: int
     step: int
     change: Change
+    weight: int = WEIGHTS["normal"]
+    """The weight of the partition's priority, which counts when partitions claim the same slots."""
+
+
+class Granted(NamedTuple):
+    """The reply to a step with claims: the offsets of the records that have a slot now (rule Q16)."""
+
+    offsets: tuple[int, ...]
 
 
 class ReadProgress(NamedTuple):
@@ -88,9 +98,12 @@ class QueueMachine:
     def __init__(self) -> None:
         self._stored: dict[Key, _StoredProgress] = {}
         self._load = 0
+        self._line = Line()
+        self._now_ms = 0
 
-    def decide(self, request: Any, _now_ms: int) -> Decision:
-        """Return the events and the reply for a request, without changing the state."""
+    def decide(self, request: Any, now_ms: int) -> Decision:
+        """Return the events and the reply for a request, without changing the stored state."""
+        self._now_ms = now_ms
         try:
             return self._deciders[type(request)](self, request)
         except MillpondError as error:
@@ -130,11 +143,25 @@ class QueueMachine:
         if stored is None or request.load != stored.load:
             _, topic_id, partition = request.key
             raise NotLeader(topic=topic_id, partition=partition)
-        if request.step == stored.step:
-            return Decision()  # a repeated step, whose answer was lost
+        claims = request.change.claims
+        if request.step == stored.step:  # a repeated step, whose answer was lost
+            granted = tuple(offset for offset in claims if offset in stored.progress.slots)
+            return Decision(reply=Granted(granted) if claims else None)
         if request.step != stored.step + 1:
             raise InvalidRequest(reason=f"step {request.step} cannot follow step {stored.step}")
-        return Decision(changed(request.key, request.step, request.change))
+        events = changed(request.key, request.step, request.change)
+        return self._decide_claims(request, stored.progress, events) if claims else Decision(events)
+
+    def _decide_claims(self, request: StoreProgress, progress: Progress, events: list[Event]) -> Decision:
+        """Grant the slots that are free in the whole group once the step's change is applied."""
+        taken = progress.slots_after(request.change)
+        for key, other in self._stored.items():
+            if key[0] == request.key[0] and key != request.key:
+                taken.update(other.progress.slots.values())
+        claims = {at: progress.again[at] for at in request.change.claims if at in progress.again}
+        granted = self._line.grant(request.key, claims, taken, weight=request.weight, now_ms=self._now_ms)
+        marks = _marks(request.key, [(at, claims[at]._replace(has_slot=True)) for at in granted])
+        return Decision([*events, *marks], reply=Granted(tuple(granted)))
 
     def _decide_read(self, request: ReadProgress) -> Decision:
         stored = self._stored.get(request.key)
@@ -252,17 +279,22 @@ def changed(key: Key, step: int, change: Change) -> list[Event]:
 
 def _marks(key: Key, again: Sequence[tuple[int, Redelivery]]) -> list[e.ProgressMarked]:
     """Return the event for those redeliveries that need one, if any does."""
-    rows = [(offset, entry.is_fresh, entry.is_cancelled) for offset, entry in again if entry.is_cancelled]
+    rows = [
+        (offset, entry.is_fresh, entry.is_cancelled, *(entry.limit or (0, 0)), entry.has_slot)
+        for offset, entry in again
+        if entry.is_cancelled or entry.limit is not None
+    ]
     return [e.ProgressMarked(*key, *zip(*rows, strict=True))] if rows else []
 
 
 def _with_marks(again: Mapping[int, Redelivery], event: e.ProgressMarked) -> list[tuple[int, Redelivery]]:
     """Return the marked redeliveries, except those that the same step has settled."""
-    return [
-        (offset, again[offset]._replace(is_fresh=is_fresh, is_cancelled=is_cancelled))
-        for offset, is_fresh, is_cancelled in zip(*event[3:], strict=True)
-        if offset in again
-    ]
+    found = []
+    for offset, is_fresh, is_cancelled, key, slots, has_slot in zip(*event[3:], strict=True):
+        if offset in again:
+            entry = again[offset]._replace(is_fresh=is_fresh, is_cancelled=is_cancelled, has_slot=has_slot)
+            found.append((offset, entry._replace(limit=Limit(key, slots) if slots else None)))
+    return found
 
 
 def change_of(

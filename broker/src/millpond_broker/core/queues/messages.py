@@ -13,6 +13,7 @@ from millpond_broker.core.groups.requests import ClaimName, ReleaseName
 from millpond_broker.core.queues import events as e
 from millpond_broker.core.queues.machine import (
     DeleteProgress,
+    Granted,
     Loaded,
     LoadProgress,
     ReadProgress,
@@ -42,6 +43,14 @@ class _Store(NamedTuple):
     load: int
 
 
+class _Claim(NamedTuple):
+    """In place of `_Store`, for a step with claims."""
+
+    load: int
+    claims: tuple[int, ...]
+    weight: int
+
+
 class _Loaded(NamedTuple):
     load: int
 
@@ -65,12 +74,15 @@ _CODEC: Final = EventCodec(
         "extended": e.ProgressExtended,
         # From feature level 10 on.
         "marked": e.ProgressMarked,
+        "claim": _Claim,
+        "granted": Granted,
     }
 )
 
 Naming = ClaimName | ReleaseName
 """Requests to the coordinator of consumer groups, which keeps all names (rule G2)."""
 Request = LoadProgress | StoreProgress | ReadProgress | DeleteProgress | Naming
+Answer = Loaded | Granted | None
 
 
 def group_of(request: Request) -> str:
@@ -89,7 +101,9 @@ def encode_request(request: Request) -> bytes:
         return _CODEC.encode(_Load(*request.key, request.log_end, epochs, starts))
     if isinstance(request, ReadProgress):
         return _CODEC.encode(_Read(*request.key))
-    return _encode_events(_Store(request.load), *changed(request.key, request.step, request.change))
+    claims = tuple(request.change.claims)
+    first = _Claim(request.load, claims, request.weight) if claims else _Store(request.load)
+    return _encode_events(first, *changed(request.key, request.step, request.change))
 
 
 def decode_request(data: bytes) -> Request:
@@ -102,24 +116,29 @@ def decode_request(data: bytes) -> Request:
         return LoadProgress(first[:3], epochs, first.log_end)
     if isinstance(first, _Read):
         return ReadProgress(first[:3])
-    assert isinstance(first, _Store), "there is no other kind"
     step: Any = others[0]
+    if isinstance(first, _Claim):
+        change = _change_from_events(others)._replace(claims=first.claims)
+        return StoreProgress(step[:3], first.load, step.step, change, first.weight)
+    assert isinstance(first, _Store), "there is no other kind"
     return StoreProgress(step[:3], first.load, step.step, _change_from_events(others))
 
 
-def encode_reply(reply: Loaded | None) -> bytes:
+def encode_reply(reply: Answer) -> bytes:
     """Encode a reply of the queue coordinator."""
-    if reply is None:
-        return _CODEC.encode(_Done())
+    if reply is None or isinstance(reply, Granted):
+        return _CODEC.encode(reply or _Done())
     return _encode_events(_Loaded(reply.load), *changed(("", "", 0), 0, reply.progress.whole()))
 
 
-def decode_reply(data: bytes) -> Loaded | None:
+def decode_reply(data: bytes) -> Answer:
     """The inverse of `encode_reply`. Raises UnsupportedFormat."""
     first, *others = map(_CODEC.decode, data.split(b"\n"))
     if isinstance(first, _Done):
         return None
-    assert isinstance(first, _Loaded), "there are two kinds of replies"
+    if isinstance(first, Granted):
+        return first
+    assert isinstance(first, _Loaded), "there are three kinds of replies"
     progress = Progress()
     progress.apply(_change_from_events(others))
     return Loaded(first.load, progress)

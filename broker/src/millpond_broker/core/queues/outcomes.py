@@ -70,7 +70,7 @@ class Outcomes:
                 is_here = offset in self._waiting or any(
                     offset in step.again for step in self._changes.unstored_steps()
                 )
-                if known.is_dead or is_here:
+                if known.is_dead or known.is_parked or is_here:
                     gone.discard(offset, offset + 1)
                 if known.is_dead:
                     dead.append(Range(offset, offset + 1))
@@ -85,6 +85,10 @@ class Outcomes:
                 self._changes.settle(records)
                 if settlement.verdict is Verdict.EXPIRE:
                     self._changes.pending.expired += records.end - records.start
+                return False
+            case Verdict.RELEASE if settlement.limit is not None:
+                entry = self._released(records, tried, 0)
+                self._changes.set_redelivery(records, entry._replace(limit=settlement.limit))
                 return False
             case Verdict.RELEASE:
                 self.give_back(records, tried, now_ms + round(1000 * (settlement.delay_s or 0.0)))
@@ -172,10 +176,13 @@ class Outcomes:
 
     def give_back(self, records: Range, tried: AttemptHistory, due_ms: int = 0) -> None:
         """Schedule records for redelivery, without counting a failure."""
+        self._changes.set_redelivery(records, self._released(records, tried, due_ms))
+
+    def _released(self, records: Range, tried: AttemptHistory, due_ms: int) -> Redelivery:
         entry = Redelivery(
             self._changes.new_ticket(), due_ms, tried.failures, tried.deaths, is_fresh=tried.is_fresh
         )
         known = self._changes.latest_redelivery(records.start) if records.end - records.start == 1 else None
         if known is not None and not known.is_out:  # ordered delivery leases records before they are due
             entry = entry._replace(due_ms=max(due_ms, known.due_ms), reason=known.reason)
-        self._changes.set_redelivery(records, entry)
+        return entry

@@ -67,10 +67,12 @@ class Step:
     """Messages that failed for good in this step, to be reported to any listener."""
     settling: int = 0
     """The number of records that were settled with `PendingChanges.settle`."""
+    has_claims: bool = False
+    """Whether the step is to be stored even without changes, to ask for slots."""
 
     def __bool__(self) -> bool:
         # The other fields are only ever set together with one of these.
-        return bool(
+        return self.has_claims or bool(
             self.settled or self.again or self.answers or self.leased_to or self.posting or self.reopened
         )
 

@@ -6,6 +6,7 @@ change it, works on a copy. Both change it by the same `Change`, so that they ca
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
@@ -17,6 +18,13 @@ REASONS_MAX: Final = 50
 REASON_CHARACTERS_MAX: Final = 200
 """The length to which reasons are cut for counting. Longer ones that begin alike count as one."""
 OTHER_REASONS: Final = "other"
+
+
+class Limit(NamedTuple):
+    """At most `slots` records of a group have a slot for this key at the same time (rule Q16)."""
+
+    key: int
+    slots: int
 
 
 class Redelivery(NamedTuple):
@@ -45,6 +53,14 @@ class Redelivery(NamedTuple):
     """
     is_cancelled: bool = False
     """Whether the record is to be settled as soon as nobody holds it."""
+    limit: Limit | None = None
+    """The record is leased only once it has a slot of this limit."""
+    has_slot: bool = False
+
+    @property
+    def is_parked(self) -> bool:
+        """Whether the record waits for a slot."""
+        return self.limit is not None and not self.has_slot
 
 
 NEVER_LEASED: Final = Redelivery(0, is_fresh=True)
@@ -84,6 +100,8 @@ class Change(NamedTuple):
     """How many became dead letters, by reason."""
     is_closed: bool = False
     """Whether the group gets only reopened records of this partition."""
+    claims: Sequence[int] = ()
+    """Parked records for which the leader asks for slots. Only those that are granted are stored."""
 
 
 @dataclass(slots=True)
@@ -106,6 +124,8 @@ class Progress:
     """The number of dead letters, by reason."""
     is_closed: bool = False
     """Whether only reopened records are leased, as in a dead-letter topic."""
+    slots: dict[int, int] = field(default_factory=dict)
+    """The key of each record in `again` that has a slot, by offset."""
 
     def apply(self, change: Change) -> None:
         """Apply a change. This is the only way in which a leader changes the stored state."""
@@ -114,6 +134,10 @@ class Progress:
         for offset, entry in change.again:
             if self.is_open(offset):
                 self.again[offset] = entry
+                if entry.limit is not None and entry.has_slot:
+                    self.slots[offset] = entry.limit.key
+                elif self.slots:
+                    self.slots.pop(offset, None)
                 self.reopened.discard(offset, offset + 1)
         for start, end in change.settled:
             self.settled.add(max(start, self.head), end)
@@ -173,6 +197,13 @@ class Progress:
         self._drop_redeliveries(end, self.leased_to)
         self.head, self.leased_to = min(self.head, end), min(self.leased_to, end)
 
+    def slots_after(self, change: Change) -> Counter[int]:
+        """Count by key the slots that are still taken once a change is applied."""
+        if not self.slots:
+            return Counter()
+        settled, freed = OffsetSet(change.settled), {at for at, entry in change.again if not entry.has_slot}
+        return Counter(key for at, key in self.slots.items() if at not in freed and at not in settled)
+
     def is_open(self, offset: int) -> bool:
         """Whether the record is not settled."""
         return offset >= self.head and offset not in self.settled
@@ -201,15 +232,18 @@ class Progress:
             reopened=self.reopened.copy(),
             finished=self.finished.copy(),
             dead=self.dead.copy(),
+            slots=self.slots.copy(),
         )
 
     def _drop_redeliveries(self, start: int, end: int) -> None:
         if end - start < len(self.again):
             for offset in range(start, end):
                 self.again.pop(offset, None)
+                self.slots.pop(offset, None)
         else:
             for offset in [offset for offset in self.again if start <= offset < end]:
                 del self.again[offset]
+                self.slots.pop(offset, None)
 
     def _advance_head(self) -> None:
         for part in self.settled:

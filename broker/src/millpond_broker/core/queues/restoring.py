@@ -21,9 +21,10 @@ def restore_steps(progress: Progress, log_end: int) -> Iterator[Change]:
     progress.cut_from(log_end)
     progress.apply(Change([Range(at, at + 1) for at, entry in progress.again.items() if entry.is_cancelled]))
     whole = progress.whole()
+    unlimited = [(offset, entry._replace(limit=None, has_slot=False)) for offset, entry in whole.again]
     again = [
         (offset, entry._replace(ticket=0, is_out=False, due_ms=0 if entry.is_out else entry.due_ms))
-        for offset, entry in whole.again
+        for offset, entry in unlimited
     ]
     for settled in _chunks(whole.settled, RANGES_MAX):
         yield Change(settled=settled)

@@ -146,6 +146,8 @@ class Leased(NamedTuple):
     """The queue's ordering. "none" leaves the choice to the worker."""
     is_fresh: bool = False
     """Whether it is certain that no earlier lease of these messages was begun."""
+    slot: int | None = None
+    """The key of the limit for which the message has a slot."""
 
 
 class Settled(NamedTuple):
@@ -417,6 +419,7 @@ class Lane:
         start, end = leased.start, leased.end
         lease = Lease(partition, self._inbox, leased.ticket, (start, end), leased.failures)
         lease.is_suspect, lease.is_last = leased.deaths >= SUSPECT_DEATHS, leased.is_last
+        lease.slot = leased.slot
         if leased.is_fresh:
             lease.fresh_until = min(now.s + HELD_SECONDS, stream.confirmed_at + HELD_AFTER_PING_SECONDS)
         partition.leases[leased.ticket] = lease

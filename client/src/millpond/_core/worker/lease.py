@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from millpond._core.receipts import Receipt
-from millpond._core.worker.messages import Message, Verdict
-from millpond.wire.errors import LeaseLost
+from millpond._core.worker.messages import Limit, Message, Verdict
+from millpond.wire.errors import InvalidRequest, LeaseLost
 from millpond.wire.ranges import OffsetSet, Range
 
 if TYPE_CHECKING:
@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 
 _ACK: Final = Verdict.ACK
+SLOTS_LEVEL: Final = 10
+"""The feature level from which brokers park messages."""
 
 
 class Loop(Protocol):
@@ -54,6 +56,8 @@ class Inbox:
         """Whether `hurry` was called since messages were collected last."""
         self.group = ""
         """The queue that the messages are from."""
+        self.feature_level: Callable[[], int] = lambda: SLOTS_LEVEL
+        """Returns the feature level of the cluster."""
 
     def wake(self) -> None:
         """Signal that there is something to send, unless that has already been signalled."""
@@ -92,6 +96,7 @@ class Lease:
         "left",
         "partition",
         "shift",
+        "slot",
         "start",
         "ticket",
     )
@@ -113,6 +118,8 @@ class Lease:
         """Whether several workers have died with these messages."""
         self.fresh_until = -math.inf
         """Until when it is certain that no handler has begun the messages under another lease."""
+        self.slot: int | None = None
+        """The key of the limit for which the message has a slot."""
         self.cancelled: tuple[int, ...] = ()
         """The offsets that the broker has reported as cancelled."""
         self.left = end - start
@@ -137,6 +144,16 @@ class Lease:
     def is_redriven(self) -> bool:
         """Whether the message is a redriven dead letter."""
         return self.partition.is_redriven
+
+    def slot_key(self) -> int | None:
+        """The key for which the lease came with a slot. Raises InvalidRequest if it can have none."""
+        if self.partition.order is not None:
+            raise InvalidRequest(
+                reason="a queue with an order has no slots: parked messages would be overtaken"
+            )
+        if self.slot is None and self._inbox.feature_level() < SLOTS_LEVEL:
+            raise InvalidRequest(reason="slots are available once all brokers have been upgraded")
+        return self.slot
 
     def may_have_run(self) -> bool:
         """Whether a handler may have begun the messages under an earlier lease, or a later one."""
@@ -237,3 +254,4 @@ class Outcome(NamedTuple):
     delay: float | None = None
     reason: str = ""
     is_unstarted: bool = False
+    limit: Limit | None = None

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Generator
 from enum import StrEnum
+from hashlib import blake2b
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, NoReturn, Protocol, Self, TypeVar
 
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.receipts import Receipt
@@ -37,8 +38,17 @@ class Verdict(StrEnum):
 _ACK: Final = Verdict.ACK
 
 DELAY_SECONDS_MAX: Final = 100 * 365 * 86_400
+SLOTS_MAX: Final = 1_000_000
+ANY_KEY: Final = -1
 REASON_CHARACTERS_MAX: Final = 1000
 """Brokers store no more of a reason than this."""
+
+
+class Limit(NamedTuple):
+    """At most `slots` messages of a group are in work for the key with this hash."""
+
+    key: int
+    slots: int
 
 
 class Holder(Protocol):
@@ -50,6 +60,9 @@ class Holder(Protocol):
     @property
     def is_redriven(self) -> bool:
         """Whether the message is a redriven dead letter."""
+
+    def slot_key(self) -> int | None:
+        """The key for which the lease came with a slot. Raises InvalidRequest if it can have none."""
 
     def may_have_run(self) -> bool:
         """Whether a handler may have begun the message under another lease. May be called in any thread."""
@@ -88,6 +101,10 @@ class LocalHolder:
     def __init__(self, failures: int = 0, *, is_last: bool = False) -> None:
         self.failures = failures
         self.is_last = is_last
+
+    def slot_key(self) -> int | None:
+        """Return ANY_KEY: no other message competes for slots."""
+        return ANY_KEY
 
     def may_have_run(self) -> bool:
         """Whether this is not the first attempt."""
@@ -135,6 +152,9 @@ class Message(Record[K, V], Generic[K, V]):
     """Whether `defer` was called."""
     is_unstarted = False
     """Whether the message was released before a handler had begun it."""
+    limit: Limit | None = None
+    """The limit for whose slot the message was parked."""
+    _has_slot = False
 
     @property
     def error(self) -> MillpondError | None:
@@ -175,6 +195,24 @@ class Message(Record[K, V], Generic[K, V]):
         """
         return self.lease.is_cancelled(self)
 
+    def take_slot(self, limit: int, key: str | bytes) -> bool:
+        """Ask for one of `limit` slots that all workers of the group share for this key. Call it first.
+
+        True: the message has the slot until its outcome is durable. False: the message was released, and the
+        handler has to return. It waits in the broker, without a failure and without holding up other keys,
+        and comes again with a slot. Raises InvalidRequest in a queue with an order, and for a second key.
+        """
+        wanted = _limit_of(limit, key)
+        if self.lease.slot_key() in (wanted.key, ANY_KEY):
+            self._has_slot = True
+            return True
+        if self._has_slot:
+            raise InvalidRequest(
+                reason=f"message {self.id} has a slot for another key, and can have only one"
+            )
+        self.put_back(wanted)
+        return False
+
     def defer(self) -> None:
         """Keep the message when the handler returns, and settle it later, for example once a batch of results
         is stored. It no longer counts towards `concurrency`, so limit how many you defer. Those that are
@@ -208,10 +246,10 @@ class Message(Record[K, V], Generic[K, V]):
         """Give the message back, for this worker or another one, without counting a failure."""
         return self._settle(Verdict.RELEASE, delay_of(delay), "")
 
-    def put_back(self) -> None:
+    def put_back(self, limit: Limit | None = None) -> None:
         """Release a message that no handler has begun. Workers call this for those that they prefetched."""
         if self.outcome is None:
-            self.is_unstarted = True
+            self.is_unstarted, self.limit = True, limit
             self.release()
 
     def committed(self) -> None:
@@ -279,6 +317,15 @@ def checked_reason(reason: str | BaseException | None) -> str:
     if reason is not None and not isinstance(reason, str):
         raise TypeError(f"reason must be a str or an exception, not {type(reason).__name__}")
     return safe_text(reason or "")
+
+
+def _limit_of(slots: int, key: str | bytes) -> Limit:
+    if type(slots) is not int or not 1 <= slots <= SLOTS_MAX:
+        raise ValueError(f"limit must be a whole number from 1 to {SLOTS_MAX}, not {slots!r}")
+    if not isinstance(key, str | bytes):
+        raise TypeError(f"key must be a str or bytes, not {type(key).__name__}")
+    data = key.encode(errors="surrogatepass") if isinstance(key, str) else key
+    return Limit(int.from_bytes(blake2b(data, digest_size=8).digest()), slots)
 
 
 def delay_of(delay: Duration) -> float:

@@ -225,13 +225,8 @@ class Prefetcher:
         for _ in range(len(messages)):
             message = messages.popleft()
             verdict = message.outcome
-            key = (
-                message.lease,
-                verdict,
-                message.delay,
-                message.reason[:REASON_CHARACTERS_MAX],
-                message.is_unstarted,
-            )
+            reason = message.reason[:REASON_CHARACTERS_MAX]
+            key = message.lease, verdict, message.delay, reason, message.is_unstarted, message.limit
             if key != last:
                 last, offsets = key, found.setdefault(key, [])
             offsets.append(message[2] + lease_of(message).shift)

@@ -56,6 +56,11 @@ class _RemoteLease:
         self._facts = facts
         self.was_cancelled = False
 
+    def slot_key(self) -> int | None:
+        if isinstance(self._facts.slot, str):
+            raise InvalidRequest(reason=self._facts.slot)
+        return self._facts.slot
+
     def may_have_run(self) -> bool:
         return self._facts.may_have_run
 
@@ -70,7 +75,10 @@ class _RemoteLease:
         raise InvalidRequest(reason=f"message {message.id} cannot be deferred in a process of a pool")
 
     def settle(self, message: Message[Any, Any]) -> None:
-        self._child.send("settle", self.number, message.outcome, message.delay, message.reason)
+        if message.limit is not None:
+            self._child.send("park", self.number, message.limit)
+        else:
+            self._child.send("settle", self.number, message.outcome, message.delay, message.reason)
 
     def receipt(self, message: Message[Any, Any]) -> Receipt:
         if self._facts.receipt is None:

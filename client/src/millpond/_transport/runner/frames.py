@@ -2,7 +2,7 @@
 
 To the process: its setup, ("job", number, pickled message), ("cancel", number), ("answer", number, error or
 None), and ("ping",). From it: ("ready",), ("unable", traceback), ("pong",), and about the job with a number:
-"settle", "failed", "ended", "note", and the questions "reply" and "durable".
+"settle", "park", "failed", "ended", "note", and the questions "reply" and "durable".
 """
 
 from __future__ import annotations
@@ -39,6 +39,8 @@ class LeaseFacts(NamedTuple):
     is_redriven: bool
     may_have_run: bool
     receipt: Receipt | None
+    slot: int | str | None
+    """The key of the lease's slot, or why it can have none."""
 
 
 def frame(*items: object) -> bytes:

@@ -219,6 +219,10 @@ class ProcessHandlers(Handlers):
                 if (job := child.jobs.get(number)) is not None and job.message is not None:
                     _settle(job.message, Verdict(verdict), delay, reason)
                     self._end_job_if_settled(child, job)
+            case "park", (number, limit):
+                if (job := child.jobs.get(number)) is not None and job.message is not None:
+                    job.message.put_back(limit)
+                    self._end_job_if_settled(child, job)
             case "ended", (number, memory_bytes):
                 child.strays.discard(number)
                 if (job := child.jobs.get(number)) is not None:
@@ -349,9 +353,13 @@ def _pickle_message(message: Message[Any, Any]) -> bytes:
     except InvalidRequest:
         receipt = None
     facts = {"own_id": message.id, "expires_at": message.expires_at, "trace": getattr(message, "trace", None)}
-    holder = LeaseFacts(
-        message.lease.failures, message.lease.is_last, message.is_redriven, message.may_have_run, receipt
-    )
+    slot: int | str | None
+    try:
+        slot = message.lease.slot_key()
+    except InvalidRequest as refusal:
+        slot = refusal.reason
+    lease = message.lease
+    holder = LeaseFacts(lease.failures, lease.is_last, lease.is_redriven, lease.may_have_run(), receipt, slot)
     found = (*message[:6],), message.headers or None, facts, holder
     return pickle.dumps(found, pickle.HIGHEST_PROTOCOL)
 

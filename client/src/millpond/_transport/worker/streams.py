@@ -321,6 +321,7 @@ class WorkerStreams:
                 order=_ORDER_NAMES[each.order],
                 is_last=each.last if each.HasField("last") else each.failures >= self._retries,
                 is_fresh=each.fresh,
+                slot=each.slot if each.HasField("slot") else None,
             )
             if each.deaths and (partition := stream.partitions.get(each.handle)) is not None:
                 # Now, since the next attempt may hold up the answer to the last outcome.
@@ -419,6 +420,7 @@ def _encode_request(request: Request) -> pb.WorkRequest:
                 delay_ms=None if outcome.delay is None else round(1000 * outcome.delay),
                 reason=outcome.reason,
                 unstarted=outcome.is_unstarted,
+                limit=None if outcome.limit is None else pb.Limit(**outcome.limit._asdict()),
             )
             for number, handle, outcome in request.outcomes
         ],

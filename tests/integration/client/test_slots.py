@@ -1,0 +1,95 @@
+"""Limits by key for all workers of a group, on a real broker."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from millpond import testing
+from millpond.errors import InvalidRequest
+from tests.integration.client import runner_functions
+from tests.support.waiting import until
+
+
+class Tenants:
+    """A handler that allows two jobs for each value, which wait until they may end."""
+
+    def __init__(self):
+        self.running, self.most, self.done, self.go = Counter(), Counter(), [], asyncio.Event()
+
+    async def __call__(self, message):
+        if message.take_slot(2, message.value):
+            self.running[message.value] += 1
+            self.most |= self.running
+            await (self.go.wait() if message.value == b"big" else asyncio.sleep(0))
+            self.running[message.value] -= 1
+            self.done.append((message.value, message.attempt))
+
+
+async def test_a_limit_holds_across_workers_partitions_and_priorities(client, name):
+    tenants = Tenants()
+    await client.admin.create_topic(name, partitions=2)
+    async with client.producer() as producer:
+        for number in range(12):
+            await producer.send(
+                name, b"big", partition=number % 2, priority=("high", "normal", "low")[number % 3]
+            )
+        await producer.send(name, b"small")
+    async with (
+        client.worker(name, group=name, concurrency=8) as one,
+        client.worker(name, group=name, concurrency=8) as other,
+    ):
+        running = asyncio.gather(one.run(tenants), other.run(tenants))
+        await until(lambda: tenants.done and tenants.running[b"big"] == 2)
+        tenants.go.set()
+        await until(lambda: len(tenants.done) == 13)
+    await running
+    assert tenants.most[b"big"] == 2
+    assert tenants.done == [(b"small", 1), *[(b"big", 1)] * 12]
+
+
+async def test_more_parked_messages_than_may_be_open_hold_up_no_other_key(client, name):
+    tenants = Tenants()
+    await client.admin.create_topic(name, partitions=1)
+    async with client.producer() as producer:
+        await producer.send_many(name, [*[b"big"] * 11_000, b"small"])
+    async with client.worker(name, group=name, concurrency=500) as worker:
+        running = asyncio.create_task(worker.run(tenants, grace=0))
+        await until(lambda: tenants.done)
+        assert await client.admin.purge(name, name) >= 11_000
+    await running
+    assert (tenants.done, tenants.most[b"big"]) == ([(b"small", 1)], 2)
+
+
+async def test_a_handler_in_a_process_takes_slots(client, name, tmp_path):
+    await client.admin.create_topic(name, partitions=1)
+    async with client.producer() as producer:
+        await producer.send_many(name, [bytes(tmp_path)] * 4)
+    async with client.worker(name, group=name, concurrency=2, retries=0, stop="end") as worker:
+        await worker.run(runner_functions.alone, run_in="process")
+    assert len(list(tmp_path.glob("done-*"))) == 4
+
+
+async def test_a_second_key_and_a_queue_with_an_order_are_refused(client, name):
+    await client.admin.create_topic(name, partitions=1)
+    async with client.producer() as producer:
+        await producer.send(name, b"v")
+    async with client.worker(name, group=name) as worker:
+        assert not (await anext(worker)).take_slot(1, "a")
+        message = await anext(worker)
+        assert message.take_slot(1, "a")
+        with pytest.raises(InvalidRequest, match="only one"):
+            message.take_slot(1, "b")
+    async with client.worker(name, group=f"{name}2", order="key") as worker:
+        with pytest.raises(InvalidRequest, match="with an order"):
+            (await anext(worker)).take_slot(1, "a")
+
+
+def test_a_test_message_always_has_a_slot_and_checks_the_arguments():
+    assert testing.message(b"v").take_slot(1, "a")
+    with pytest.raises(ValueError, match="limit must be"):
+        testing.message(b"v").take_slot(0, "a")
+    with pytest.raises(TypeError, match="key must be"):
+        testing.message(b"v").take_slot(1, 7)
