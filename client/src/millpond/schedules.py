@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from millpond._core.as_dict import AsDict
 from millpond._core.durations import Duration
+from millpond._core.queue_messages import ScheduledMessage as ScheduledMessage  # noqa: PLC0414 - its public place
 from millpond._core.retry import Deadline
 from millpond._core.schedule_times import when_of
 from millpond._transport.connection import Connection
@@ -19,11 +20,14 @@ from millpond._transport.producer.staging import Staging
 from millpond._transport.producer.topic import HeadersLike
 from millpond._transport.producer.transactional import Transactional
 from millpond.wire.companions import PRIORITIES, Priority
+from millpond.wire.errors import UnsupportedFormat
 
 if TYPE_CHECKING:
     from millpond.producer import Producer
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+VALUES_LEVEL: Final = 10
+"""The feature level from which all brokers can list values."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,54 +46,58 @@ class Scheduled(AsDict):
     """
 
 
-@dataclass(frozen=True, kw_only=True)
-class ScheduledMessage(AsDict):
-    """A message that waits until it is due. `cron` and `timezone` are empty if it is sent only once. An
-    interval is shown as a `cron` such as `@every 10s`.
-    """
-
-    topic: str
-    id: str
-    at: datetime
-    key: bytes | None
-    size_bytes: int
-    """The size of key, value and headers together."""
-    priority: str
-    cron: str
-    timezone: str
-    reason: str
-    """Why the message has not been sent although it is due; empty if nothing is wrong."""
-
-
 class ScheduleAdmin:
     """The admin calls for scheduled messages."""
 
     _connection: Connection
 
     async def list_scheduled(
-        self, topic: str, *, limit: int = 100, timeout: Duration | None = None
+        self, topic: str, *, limit: int = 100, values: bool = False, timeout: Duration | None = None
     ) -> list[ScheduledMessage]:
         """List the scheduled messages of a topic, of all priorities, the earliest due first.
 
         Returns up to `limit`, which is at most 10,000. Messages that are being sent are not listed.
+        `values` includes their values and headers.
         """
         deadline = self._connection.deadline(timeout)
         view = await self._connection.topic(topic, deadline)
-        found = await scheduling.list_scheduled(self._connection, view.topic_id, limit, deadline)
-        return [
-            ScheduledMessage(
-                topic=topic,
-                id=message.id,
-                at=_to_datetime(message.due_ms),
-                key=message.key if message.HasField("key") else None,
-                size_bytes=message.size_bytes,
-                priority=PRIORITIES[message.priority],
-                cron=message.cron.expression,
-                timezone=message.cron.timezone,
-                reason=message.reason,
-            )
-            for message in found
-        ]
+        if values and self._connection.view.feature_level < VALUES_LEVEL:
+            raise UnsupportedFormat(what="values are listed once all brokers have been upgraded")
+        found = await scheduling.list_scheduled(
+            self._connection, view.topic_id, limit, deadline, values=values
+        )
+        return [_scheduled_message(topic, message) for message in found]
+
+    async def find_scheduled(
+        self,
+        topic: str,
+        id: str,  # noqa: A002 - as in `schedule`
+        *,
+        timeout: Duration | None = None,
+    ) -> ScheduledMessage | None:
+        """Return the scheduled message with this id, with its value and headers. None means that it is in its
+        topic by now, where `find_message` finds it, or that it was cancelled or never scheduled.
+        """
+        deadline = self._connection.deadline(timeout)
+        view = await self._connection.topic(topic, deadline)
+        found = await scheduling.find(self._connection, topic, view.topic_id, id, deadline)
+        return None if found is None else _scheduled_message(topic, found)
+
+
+def _scheduled_message(topic: str, message: Any) -> ScheduledMessage:
+    return ScheduledMessage(
+        topic=topic,
+        id=message.id,
+        at=_to_datetime(message.due_ms),
+        key=message.key if message.HasField("key") else None,
+        size_bytes=message.size_bytes,
+        priority=PRIORITIES[message.priority],
+        cron=message.cron.expression,
+        timezone=message.cron.timezone,
+        reason=message.reason,
+        value=message.value if message.HasField("value") else None,
+        headers={header.name: header.value for header in message.headers},
+    )
 
 
 def _to_datetime(due_ms: int) -> datetime:

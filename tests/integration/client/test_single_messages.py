@@ -188,3 +188,33 @@ async def test_a_process_is_killed(client, name, tmp_path):
         assert await cancel(client, name, b"a") == ("cancelled", True)
         assert not is_alive(pid)
     await running
+
+
+# --- scheduled messages --------------------------------------------------------------------------------
+
+
+async def test_a_scheduled_message_is_always_found_in_one_place_or_the_other(client, name):
+    admin = client.admin
+    await admin.create_topic(name, partitions=1)
+    assert await admin.find_scheduled(name, "job") is None
+    async with client.producer() as producer:
+        await producer.schedule(name, b"later", delay=3600, id="job", key=b"job", headers={"kind": b"mail"})
+        found = await admin.find_scheduled(name, "job")
+        assert (found.key, found.value, found.headers) == (b"job", b"later", {"kind": b"mail"})
+        assert await admin.list_scheduled(name, values=True) == [found]
+        assert (await admin.list_scheduled(name))[0].value is None
+        await producer.schedule(name, b"now", delay=0.05, id="job", key=b"job")
+
+    async def has_left():
+        return await admin.find_scheduled(name, "job") is None
+
+    await until(has_left)
+    assert (await admin.find_message(name, name, key=b"job")).record.value == b"now"
+
+
+async def test_each_run_of_a_schedule_says_when_it_was_due(client, name):
+    await client.admin.create_topic(name, partitions=1)
+    async with client.producer() as producer, client.worker(name, group=name) as worker:
+        first = await producer.schedule(name, b"tick", every=1, id="tick")
+        assert int((await take(worker)).headers["millpond-due"]) == first.at.timestamp() * 1000
+        await producer.cancel(name, "tick")

@@ -204,6 +204,7 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     "ScheduleService/Cancel": lambda made: schedules_pb2.CancelScheduledRequest(
         topic_id=made.topic_id, id="x"
     ),
+    "ScheduleService/Find": lambda made: schedules_pb2.FindScheduledRequest(topic_id=made.topic_id, id="x"),
     "ScheduleService/List": lambda made: schedules_pb2.ListScheduledRequest(topic_id=made.topic_id, limit=1),
     "SchemaService/Register": lambda _: schemas_pb2.RegisterSchemaRequest(subject=SUBJECT, schema=SCHEMA),
     "SchemaService/Find": lambda _: schemas_pb2.FindSchemaRequest(subject=SUBJECT, schema=SCHEMA),

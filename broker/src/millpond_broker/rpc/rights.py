@@ -140,6 +140,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "ScheduleService/Schedule": MethodRights(each=_WRITE, note=_OWNER_NOTE),
         "ScheduleService/ScheduleInTransaction": MethodRights(each=_WRITE, note=_OWNER_NOTE),
         "ScheduleService/Cancel": MethodRights((_topic(_WRITE, "topic_id"),), note=_OWNER_NOTE),
+        "ScheduleService/Find": MethodRights((_topic(_READ, "topic_id"),)),
         "ScheduleService/List": MethodRights((_topic(_READ, "topic_id"),)),
         "SchemaService/Register": MethodRights(
             (_topic(_WRITE, "subject"), _topic(_DESCRIBE, "schema.references.subject")), note=_SUBJECT_NOTE

@@ -21,6 +21,8 @@ from millpond_broker.rpc.gate import WRITE_RATE, gate, meter, topics_admitted
 from millpond_broker.schedules.coordinator import Guard, Listed, RefusedMessage
 
 SEQUENCE_MAX: Final = (1 << 31) - 1
+LISTED_BYTES_MAX: Final = 24 << 20
+"""The most bytes of messages in a listing with values, which has to fit in one response."""
 
 
 class ScheduleService:
@@ -37,6 +39,7 @@ class ScheduleService:
                 pb.ScheduleRequest, self._schedule_in_transaction, MESSAGE_BYTES_MAX
             ),
             "Cancel": unary(pb.CancelScheduledRequest, self._cancel),
+            "Find": unary(pb.FindScheduledRequest, self._find),
             "List": unary(pb.ListScheduledRequest, self._list),
         }
 
@@ -93,7 +96,14 @@ class ScheduleService:
 
     async def _list(self, request: pb.ListScheduledRequest) -> pb.ListScheduledResponse:
         found = await self._broker.schedules().list(request.topic_id, request.limit)
-        return pb.ListScheduledResponse(messages=map(_scheduled_message, found))
+        if request.values and sum(each.message.size_bytes for each in found) > LISTED_BYTES_MAX:
+            raise InvalidRequest(reason=f"these messages have over {LISTED_BYTES_MAX} bytes; ask for fewer")
+        messages = [_scheduled_message(each, has_value=request.values) for each in found]
+        return pb.ListScheduledResponse(messages=messages)
+
+    async def _find(self, request: pb.FindScheduledRequest) -> pb.FindScheduledResponse:
+        found = await self._broker.schedules().find(request.partition, request.topic_id, request.id)
+        return pb.FindScheduledResponse(message=found and _scheduled_message(found, has_value=True))
 
 
 def _refusal_if_forbidden(request: pb.ScheduleRequest) -> pb.ScheduleResponse | None:
@@ -136,8 +146,9 @@ def _new_message(message: pb.MessageToSchedule, *, is_staged: bool) -> NewMessag
     )
 
 
-def _scheduled_message(listed: Listed) -> pb.ScheduledMessage:
+def _scheduled_message(listed: Listed, *, has_value: bool) -> pb.ScheduledMessage:
     message = listed.message
+    headers = message.posted_headers if has_value else ()
     return pb.ScheduledMessage(
         id=listed.id,
         due_ms=message.due_ms,
@@ -146,4 +157,6 @@ def _scheduled_message(listed: Listed) -> pb.ScheduledMessage:
         cron=pb.CronTimes(expression=message.cron, timezone=message.timezone) if message.cron else None,
         priority=message.priority,
         reason=listed.reason,
+        value=message.value if has_value else None,
+        headers=[pb.ScheduledHeader(name=name, value=value) for name, value in headers],
     )

@@ -11,14 +11,26 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from millpond.wire.batch import Producer
-from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, UnknownPartition, UnknownTopic
+from millpond.wire.errors import (
+    BrokerNotReady,
+    InvalidRequest,
+    MillpondError,
+    UnknownPartition,
+    UnknownTopic,
+    UnsupportedFormat,
+)
 from millpond.wire.schedules import MadeId, made_id, partition_of
 from millpond_broker.coordinators.host import RETRY_SECONDS
 from millpond_broker.coordinators.outbox import Outbox
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core.cluster.internal_topics import SCHEDULED, check_not_internal
 from millpond_broker.core.coordination import Call
-from millpond_broker.core.metadata.commands import OWN_RIGHTS_LEVEL, SCHEDULES_LEVEL, STAGED_SCHEDULES_LEVEL
+from millpond_broker.core.metadata.commands import (
+    OWN_RIGHTS_LEVEL,
+    SCHEDULES_LEVEL,
+    SINGLE_MESSAGES_LEVEL,
+    STAGED_SCHEDULES_LEVEL,
+)
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.schedules.agenda import Entry, due_ms_of
 from millpond_broker.core.schedules.cron import next_run
@@ -351,6 +363,24 @@ class ScheduleCoordinator:
             return self._machine.find_by_id(topic_id, message_id)
         return self._machine.find_by_number(topic_id, made.due_ms, made.number)
 
+    async def find(self, topic_id: bytes, message_id: str) -> Listed | None:
+        """Return a message; None only if it was cancelled, is in its topic, or never was (rule Q14)."""
+        await self.host.partition.confirm_leadership()
+        await self._apply_committed_batches()
+        self.host.check_serving()
+        batches = self._machine.batches
+        if self._find_by_id(topic_id, message_id) is None:  # a batch that is being posted may have it
+            for place, batch in [each for each in batches.items() if each[0].topic_id == topic_id.hex()]:
+                while place in batches and batches[place].opened.numbers == batch.opened.numbers:
+                    await self.host.wait_for_change()
+                    self.host.check_serving()
+        found = None
+        if (entry := self._find_by_id(topic_id, message_id)) is not None:
+            message = self._read_message(entry)
+            found = Listed(message_id, message, self._dispatcher.reason(entry, message))
+        await self.host.committed(self._machine.next_offset)
+        return found
+
     async def wait_for_committed_transactions(self) -> None:
         """Wait until the effects of all transactions committed so far can be read. Raises as
         `MachineHost.ask`.
@@ -451,6 +481,12 @@ class Schedules:
         return await self._coordinator_at(partition).cancel(
             topic_id, message_id, repeated=repeated, guard=guard
         )
+
+    async def find(self, partition: int, topic_id: bytes, message_id: str) -> Listed | None:
+        """Return a message that waits. Raises as `ScheduleCoordinator.find` and `Coordinators.at`."""
+        if self._metadata.image.feature_level < SINGLE_MESSAGES_LEVEL:
+            raise UnsupportedFormat(what="this is available once all brokers have been upgraded")
+        return await self._coordinator_at(partition).find(topic_id, message_id)
 
     async def list(self, topic_id: bytes, limit: int) -> list[Listed]:
         """Return a topic's `limit` earliest scheduled messages, of those that this broker coordinates."""

@@ -400,7 +400,7 @@ class TargetWriter:
             messages = [decode_message(records[batch.offsets[number]]) for number in opened.numbers]
         keys = [message.key for message in messages]
         headers = None
-        if any(message.headers for message in messages):
+        if any(message.headers or message.cron for message in messages):
             headers = [Headers.from_items(message.posted_headers) for message in messages]
         encoded = encode_batch(
             [message.value for message in messages],

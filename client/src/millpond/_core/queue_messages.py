@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
-from typing import Literal
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any, Literal
 
+from millpond._core.as_dict import AsDict
 from millpond._core.durations import Duration
 from millpond._core.timestamps import seconds
 from millpond.wire.record import Record
@@ -44,6 +47,32 @@ class Cancellation:
 
     state: Literal["cancelled", "running", "settled", "dead"]
     may_have_run: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScheduledMessage(AsDict):
+    """A message that waits until it is due. `cron` and `timezone` are empty if it is sent only once. An
+    interval is shown as a `cron` such as `@every 10s`.
+    """
+
+    topic: str
+    id: str
+    at: datetime
+    key: bytes | None
+    size_bytes: int
+    """The size of key, value and headers together."""
+    priority: str
+    cron: str
+    timezone: str
+    reason: str
+    """Why the message has not been sent although it is due; empty if nothing is wrong."""
+    value: bytes | None = None
+    """Set, like `headers`, only if it was asked for."""
+    headers: Mapping[str, bytes] = field(default_factory=dict)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the fields as a dictionary, without value and headers."""
+        return {name: value for name, value in super().as_dict().items() if name not in ("value", "headers")}
 
 
 def cancellation_of(state: MessageState, *, is_cancelled: bool, never_ran: bool) -> Cancellation:

@@ -69,6 +69,7 @@ class Admin:
     pause_queue = _as_blocking(asyncio_admin.Admin.pause_queue)
     resume_queue = _as_blocking(asyncio_admin.Admin.resume_queue)
     list_scheduled = _as_blocking(asyncio_admin.Admin.list_scheduled)
+    find_scheduled = _as_blocking(asyncio_admin.Admin.find_scheduled)
     describe_queue = _as_blocking(asyncio_admin.Admin.describe_queue)
     delete_queue = _as_blocking(asyncio_admin.Admin.delete_queue)
     peek = _as_blocking(asyncio_admin.Admin.peek)

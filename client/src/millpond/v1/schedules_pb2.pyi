@@ -111,13 +111,31 @@ class CancelScheduledResponse(_message.Message):
     cancelled: bool
     def __init__(self, cancelled: bool = ...) -> None: ...
 
+class FindScheduledRequest(_message.Message):
+    __slots__ = ("partition", "topic_id", "id")
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    partition: int
+    topic_id: bytes
+    id: str
+    def __init__(self, partition: _Optional[int] = ..., topic_id: _Optional[bytes] = ..., id: _Optional[str] = ...) -> None: ...
+
+class FindScheduledResponse(_message.Message):
+    __slots__ = ("message",)
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    message: ScheduledMessage
+    def __init__(self, message: _Optional[_Union[ScheduledMessage, _Mapping]] = ...) -> None: ...
+
 class ListScheduledRequest(_message.Message):
-    __slots__ = ("topic_id", "limit")
+    __slots__ = ("topic_id", "limit", "values")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
+    VALUES_FIELD_NUMBER: _ClassVar[int]
     topic_id: bytes
     limit: int
-    def __init__(self, topic_id: _Optional[bytes] = ..., limit: _Optional[int] = ...) -> None: ...
+    values: bool
+    def __init__(self, topic_id: _Optional[bytes] = ..., limit: _Optional[int] = ..., values: bool = ...) -> None: ...
 
 class ListScheduledResponse(_message.Message):
     __slots__ = ("messages",)
@@ -126,7 +144,7 @@ class ListScheduledResponse(_message.Message):
     def __init__(self, messages: _Optional[_Iterable[_Union[ScheduledMessage, _Mapping]]] = ...) -> None: ...
 
 class ScheduledMessage(_message.Message):
-    __slots__ = ("id", "due_ms", "key", "size_bytes", "cron", "priority", "reason")
+    __slots__ = ("id", "due_ms", "key", "size_bytes", "cron", "priority", "reason", "value", "headers")
     ID_FIELD_NUMBER: _ClassVar[int]
     DUE_MS_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
@@ -134,6 +152,8 @@ class ScheduledMessage(_message.Message):
     CRON_FIELD_NUMBER: _ClassVar[int]
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    HEADERS_FIELD_NUMBER: _ClassVar[int]
     id: str
     due_ms: int
     key: bytes
@@ -141,4 +161,6 @@ class ScheduledMessage(_message.Message):
     cron: CronTimes
     priority: int
     reason: str
-    def __init__(self, id: _Optional[str] = ..., due_ms: _Optional[int] = ..., key: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., cron: _Optional[_Union[CronTimes, _Mapping]] = ..., priority: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
+    value: bytes
+    headers: _containers.RepeatedCompositeFieldContainer[ScheduledHeader]
+    def __init__(self, id: _Optional[str] = ..., due_ms: _Optional[int] = ..., key: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., cron: _Optional[_Union[CronTimes, _Mapping]] = ..., priority: _Optional[int] = ..., reason: _Optional[str] = ..., value: _Optional[bytes] = ..., headers: _Optional[_Iterable[_Union[ScheduledHeader, _Mapping]]] = ...) -> None: ...

@@ -35,6 +35,9 @@ TRACES: Final = "millpond.traces"
 LAST_RUN: Final = "millpond-last-run"
 """Header of a message of a cron schedule: when the run before was due, as text, in ms since 1970."""
 
+DUE: Final = "millpond-due"
+"""Header of a message of a cron schedule: when this run was due, as text, in ms since 1970."""
+
 REPLY_TO: Final = "millpond-reply-to"
 """Header of a request: where the reply goes, as `topic/partition`."""
 

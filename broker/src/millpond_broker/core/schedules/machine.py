@@ -283,6 +283,7 @@ class ScheduleMachine:
                 message = decode_message(data)
                 number = offset if message.number == NEW else message.number
                 # Drop the id, which may belong to another message by now.
+                message = message._replace(headers=message.posted_headers)
                 plain = encode_message(message._replace(number=number, id="", cron="", timezone=""))
                 events.append(e.Scheduled(plain))
                 sizes[number] = len(plain)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import struct
 from typing import Final, NamedTuple
 
-from millpond.wire.companions import EXPIRES, LAST_RUN, PRIORITIES
+from millpond.wire.companions import DUE, EXPIRES, LAST_RUN, PRIORITIES
 
 MESSAGE: Final = 1
 """The first byte of a message. Other events begin with `[`."""
@@ -83,9 +83,12 @@ class Message(NamedTuple):
     @property
     def posted_headers(self) -> tuple[tuple[str, bytes], ...]:
         """The headers with which the message is posted."""
-        if not (self.cron and (ttl_ms := self.ttl_ms)):
+        if not self.cron:
             return self.headers
-        return (*self.given_headers, (EXPIRES, str(self.due_ms + ttl_ms).encode()))
+        headers = (*self.given_headers, (DUE, str(self.due_ms).encode()))
+        return (
+            (*headers, (EXPIRES, str(self.due_ms + ttl_ms).encode())) if (ttl_ms := self.ttl_ms) else headers
+        )
 
     def after(self, last_run_ms: int) -> Message:
         """Return a copy whose header records `last_run_ms` as the previous run."""

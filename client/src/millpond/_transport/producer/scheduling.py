@@ -267,11 +267,23 @@ async def cancel(
     return bool((await retry.call_routed(find_broker, SCHEDULES, "Cancel", request)).cancelled)
 
 
+async def find(
+    connection: Connection, topic: str, topic_id: bytes, message_id: str, deadline: Deadline
+) -> pb.ScheduledMessage | None:
+    """Return a scheduled message with its value, or None. Raises the last error at the deadline."""
+    partition = partition_of(connection.view.full_name(topic), message_id)
+    request = pb.FindScheduledRequest(partition=partition, topic_id=topic_id, id=message_id)
+    answer: pb.FindScheduledResponse = await Retry(connection, deadline).call_routed(
+        lambda _view: coordinator_of(connection, partition), SCHEDULES, "Find", request
+    )
+    return answer.message if answer.HasField("message") else None
+
+
 async def list_scheduled(
-    connection: Connection, topic_id: bytes, limit: int, deadline: Deadline
+    connection: Connection, topic_id: bytes, limit: int, deadline: Deadline, *, values: bool = False
 ) -> list[pb.ScheduledMessage]:
     """List the messages that are due first, from all coordinators, waiting for failovers."""
-    request = pb.ListScheduledRequest(topic_id=topic_id, limit=limit)
+    request = pb.ListScheduledRequest(topic_id=topic_id, limit=limit, values=values)
     retry = Retry(connection, deadline)
     while SCHEDULED_TOPIC in connection.view.topics:
         try:
