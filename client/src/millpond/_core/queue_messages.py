@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal
 
-from millpond._core.as_dict import AsDict
+from millpond._core.as_dict import AsDict, dict_of
 from millpond._core.durations import Duration
 from millpond._core.timestamps import seconds
 from millpond.wire.record import Record
@@ -72,7 +72,7 @@ class ScheduledMessage(AsDict):
 
     def as_dict(self) -> dict[str, Any]:
         """Return the fields as a dictionary, without value and headers."""
-        return {name: value for name, value in super().as_dict().items() if name not in ("value", "headers")}
+        return dict_of(self, without=("value", "headers"))
 
 
 def cancellation_of(state: MessageState, *, is_cancelled: bool, never_ran: bool) -> Cancellation:

@@ -24,11 +24,16 @@ def _anonymous_producer(_records: int) -> Producer:
     return ANONYMOUS
 
 
+def _size_of(headers: Headers) -> int:
+    return sum(len(name) + len(value) for name, value in headers.multi_items())
+
+
 class Column:
     """The records of one call for one partition, with their indexes in the call."""
 
     def __init__(self, headers: Headers | None) -> None:
         self._headers = headers
+        self._header_bytes = 0 if headers is None else _size_of(headers)
         self.indexes: list[int] = []
         self._keys: list[bytes | None] = []
         self._values: list[bytes | None] = []
@@ -37,7 +42,7 @@ class Column:
 
     def add(self, index: int, key: bytes | None, value: bytes | None) -> None:
         """Add a record."""
-        size_bytes = len(key or b"") + len(value or b"")
+        size_bytes = len(key or b"") + len(value or b"") + self._header_bytes
         in_batch = len(self.indexes) - self._cuts[-1]
         if in_batch and (in_batch >= BATCH_RECORDS_MAX or self._batch_bytes + size_bytes > BATCH_BYTES_MAX):
             self._cuts.append(len(self.indexes))
@@ -73,6 +78,9 @@ def columns_of(
     """
     columns: dict[int, Column] = {}
     place = way.place
+    header_bytes = 0 if way.headers is None else _size_of(way.headers)
+    if header_bytes > bytes_max:
+        raise RecordTooLarge(size_bytes=header_bytes, limit_bytes=bytes_max)
     for index, (key, value) in enumerate(pairs):
         check_record(key, value, bytes_max)
         number = place or (keyless if key is None else partition_for(key, partitions))

@@ -10,16 +10,17 @@ import time
 import uuid
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from datetime import datetime
+from datetime import datetime, tzinfo
 from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
 from millpond._core.durations import Duration
+from millpond._core.schedule_times import when_of
 from millpond.embedded.columns import Column, Pair, columns_of
 from millpond.embedded.queue import Queue
-from millpond.embedded.sending import SendOptions, at_once, later
+from millpond.embedded.sending import HeadersLike, SendOptions, at_once, later
 from millpond.embedded.settings import Settings, stored_settings
 from millpond.embedded.shield import Shield
 from millpond.embedded.spool import DIRECTORY, MORE_DIRECTORY, framed
@@ -95,20 +96,26 @@ class Producer:
         *,
         priority: Priority | None = None,
         ttl: Duration | None = None,
+        headers: HeadersLike | None = None,
     ) -> None:
         """Add one record. It is on disk when this returns, unless the queue flushes at intervals; consumers
         and workers get it a moment later.
 
         Options and errors are those of `Queue.produce`. The offset is not known yet.
         """
-        self._shield.run(self._produce, [(key, value)], at_once(priority, ttl))
+        self._shield.run(self._produce, [(key, value)], at_once(priority, ttl, headers))
 
     def produce_many(
-        self, pairs: Iterable[Pair], *, priority: Priority | None = None, ttl: Duration | None = None
+        self,
+        pairs: Iterable[Pair],
+        *,
+        priority: Priority | None = None,
+        ttl: Duration | None = None,
+        headers: HeadersLike | None = None,
     ) -> None:
         """Add (key, value) records with one sync: all of them or none."""
         taken = list(pairs)
-        self._shield.run(self._produce, taken, at_once(priority, ttl))
+        self._shield.run(self._produce, taken, at_once(priority, ttl, headers))
 
     def schedule(
         self,
@@ -117,11 +124,17 @@ class Producer:
         *,
         delay: Duration | None = None,
         at: int | datetime | None = None,
+        cron: str | None = None,
+        every: Duration | None = None,
+        timezone: str | tzinfo = "UTC",
+        id: str | None = None,  # noqa: A002 - as on a cluster
         priority: Priority | None = None,
         ttl: Duration | None = None,
+        headers: HeadersLike | None = None,
     ) -> None:
         """Schedule a record to be added to the queue later, exactly once; see `Queue.schedule`."""
-        self._shield.run(self._produce, [(key, value)], later(delay, at, priority, ttl))
+        when = when_of(delay=delay, at=at, cron=cron, every=every, timezone=timezone, ttl=ttl)
+        self._shield.run(self._produce, [(key, value)], later(when, id, priority, headers))
 
     def _produce(self, pairs: Sequence[Pair], way: SendOptions) -> None:
         with self._turn:

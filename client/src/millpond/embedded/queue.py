@@ -9,7 +9,8 @@ import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from datetime import datetime
+from dataclasses import replace
+from datetime import datetime, tzinfo
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Literal, Self, TypeVar, overload
@@ -22,6 +23,8 @@ from millpond._core.durations import Duration, Retries, in_seconds, waits_of
 from millpond._core.keys.coding import Coding
 from millpond._core.keys.entries import check_lazy_options
 from millpond._core.priorities import Priorities, weights_of
+from millpond._core.queue_messages import ScheduledMessage
+from millpond._core.schedule_times import when_of
 from millpond._core.serdes import Deserializer, Key, Serializer, Value
 from millpond.embedded.backup import Source, back_up
 from millpond.embedded.columns import Pair, check_record, columns_of, results_of
@@ -33,7 +36,8 @@ from millpond.embedded.logs import close_logs, open_log_whole
 from millpond.embedded.offsets import GroupOffsets
 from millpond.embedded.partition import Partition, PendingAppend, RawRecord
 from millpond.embedded.retention import needs_of
-from millpond.embedded.sending import SendOptions, at_once, later
+from millpond.embedded.scheduled import Scheduler
+from millpond.embedded.sending import HeadersLike, SendOptions, at_once, later
 from millpond.embedded.settings import load_settings
 from millpond.embedded.shield import Arrivals, Shield
 from millpond.embedded.spool import POLL_SECONDS, Intake
@@ -69,6 +73,7 @@ from millpond_broker.storage.log import LogOptions
 from millpond_broker.storage.options import log_options_of
 
 T = TypeVar("T")
+
 
 _OFFSETS_TOPIC: Final = "__offsets"
 _OFFSETS_SEGMENT_BYTES: Final = 1 << 20
@@ -205,6 +210,7 @@ class Queue:
         *,
         priority: Priority | None = None,
         ttl: Duration | None = None,
+        headers: HeadersLike | None = None,
     ) -> tuple[int, int]:
         """Append one record and return its (partition, offset).
 
@@ -215,14 +221,15 @@ class Queue:
         priority: "critical", "high", "normal", "low" or "background". Each but "normal" has one partition of
             its own, which workers take from and `consume` does not read.
         ttl: seconds after which workers no longer handle the message.
+        headers: names with bytes.
 
         Raises TypeError for anything but bytes or None, RecordTooLarge, StorageFull (nothing was written),
         StorageFailed or DeliveryTimeout (see `.outcome`), and CorruptBatch if the partition is damaged and
         accepts no more records.
         """
-        if priority is None and ttl is None:
+        if priority is None and ttl is None and headers is None:
             return self._shield.run(self._produce, key, value)
-        return self.produce_many([(key, value)], priority=priority, ttl=ttl)[0]
+        return self.produce_many([(key, value)], priority=priority, ttl=ttl, headers=headers)[0]
 
     def partition_of(self, key: bytes) -> int:
         """Return the partition that records with this key go to, for `consume(partitions=…)`."""
@@ -244,7 +251,12 @@ class Queue:
             return number, ticket.base_offset
 
     def produce_many(
-        self, pairs: Iterable[Pair], *, priority: Priority | None = None, ttl: Duration | None = None
+        self,
+        pairs: Iterable[Pair],
+        *,
+        priority: Priority | None = None,
+        ttl: Duration | None = None,
+        headers: HeadersLike | None = None,
     ) -> list[tuple[int, int]]:
         """Append (key, value) records with one sync, and return their (partition, offset) in order.
 
@@ -257,7 +269,7 @@ class Queue:
         """
         # Consumed in the caller's thread, since the iterable may use this queue itself.
         taken = list(pairs)
-        return self._shield.run(self._produce_many, taken, at_once(priority, ttl))
+        return self._shield.run(self._produce_many, taken, at_once(priority, ttl, headers))
 
     def schedule(
         self,
@@ -266,18 +278,52 @@ class Queue:
         *,
         delay: Duration | None = None,
         at: int | datetime | None = None,
+        cron: str | None = None,
+        every: Duration | None = None,
+        timezone: str | tzinfo = "UTC",
+        id: str | None = None,  # noqa: A002 - as on a cluster
         priority: Priority | None = None,
         ttl: Duration | None = None,
+        headers: HeadersLike | None = None,
     ) -> None:
         """Schedule a record to be added later, exactly once. It is as durable as after `produce`.
 
         delay: seconds from now.
-        at: a time, as an aware datetime or in ms since 1970; a past time means now. Give one of the two.
-        priority, ttl: as in `produce`. The time to live begins when the record is due.
+        at: a time, as an aware datetime or in ms since 1970; a past time means now.
+        cron, timezone, every: repeat the record, as `millpond.Producer.schedule` does. Give one of `delay`,
+            `at`, `cron` and `every`.
+        id: replaces the scheduled record with this id, and lets `cancel` take it back.
+        priority, ttl, headers: as in `produce`. The time to live begins when the record is due.
 
         Raises ValueError for times that make no sense, and the errors of `produce`.
         """
-        self._shield.run(self._produce_many, [(key, value)], later(delay, at, priority, ttl))
+        when = when_of(delay=delay, at=at, cron=cron, every=every, timezone=timezone, ttl=ttl)
+        if when.cron:  # a run that is due is not replaced
+            self._shield.run(self._with_scheduler, Scheduler.settle_down)
+        self._shield.run(self._produce_many, [(key, value)], later(when, id, priority, headers))
+
+    def cancel(self, id: str) -> bool:  # noqa: A002 - as on a cluster
+        """Take back the scheduled record with this id. Returns False if there is none, or it is too late."""
+        return self._shield.run(self._with_scheduler, lambda scheduler: scheduler.cancel(id))
+
+    def find_scheduled(self, id: str) -> ScheduledMessage | None:  # noqa: A002 - as on a cluster
+        """Return the scheduled record with this id; None if there is none, or it is in the queue by now."""
+        return self._shield.run(self._with_scheduler, lambda scheduler: scheduler.find(id))
+
+    def list_scheduled(self, *, limit: int = 100, values: bool = False) -> list[ScheduledMessage]:
+        """List the scheduled records that are due first. `values` includes their values and headers."""
+        if limit < 1:
+            raise InvalidConfig(key="limit", reason=f"must be at least 1, not {limit}")
+        found = self._shield.run(self._with_scheduler, lambda scheduler: scheduler.first(limit))
+        return found if values else [replace(each, value=None, headers={}) for each in found]
+
+    def _with_scheduler(self, function: Callable[[Scheduler], T]) -> T:
+        with self._tracked_call():
+            self._intake.take_in(waits=True)
+            try:
+                return function(self._intake.scheduler)
+            finally:  # it may have posted records
+                self._arrivals.notify()
 
     def _produce_many(self, pairs: Sequence[Pair], way: SendOptions) -> list[tuple[int, int]]:
         with self._tracked_call():

@@ -1,11 +1,14 @@
 """Scheduled messages wait in a log of their own, and each enters the queue exactly once when it is due.
 
-The log has three kinds of records, and the scheduler's whole state is read from it:
+The log has four kinds of records, and the scheduler's whole state is read from it:
 
     a message    with the header `due`. Its number is the offset at which it was first written.
     posting      the numbers of messages that go to one place next, and the producer id and sequence of their
                  batch. These let the log recognise the batch if it is posted again after a crash.
-    posted       that batch is durable.
+    posted       that batch is durable. The next runs of its recurring messages follow in the same batch.
+    removed      the numbers of messages that were cancelled.
+
+Of the messages with one id, that with the highest number counts. A recurring message keeps its number.
 
 There is no thread: whoever looks for records posts what is due (`Intake.look`).
 """
@@ -18,19 +21,24 @@ import logging
 import secrets
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime
 from itertools import islice
 from typing import Final, NamedTuple
 
+from millpond._core.queue_messages import ScheduledMessage
 from millpond.embedded.columns import BATCH_BYTES_MAX
 from millpond.embedded.commits import Commits
-from millpond.embedded.lanes import Lanes, place_of
+from millpond.embedded.lanes import TOPIC, Lanes, place_of
 from millpond.embedded.partition import Partition, PendingAppend, RawRecord
-from millpond.embedded.sending import DUE
+from millpond.embedded.sending import CRON, DUE, GIVEN, ID
+from millpond.wire import companions
 from millpond.wire.batch import Batch, Producer, encode_batch
 from millpond.wire.errors import MillpondError
 from millpond.wire.partitioner import partition_for
 from millpond.wire.record import Headers
+from millpond_broker.core.schedules.cron import next_run
 
 MESSAGES_MAX: Final = 1_000
 """The most messages that are posted, or moved, in one step. The rest follow at the next `Intake.look`."""
@@ -41,6 +49,7 @@ _NUMBER: Final = "number"
 """Header of a message that was moved to the end of the log."""
 _POSTING: Final = "posting"
 _POSTED: Final = "posted"
+_REMOVED: Final = "removed"
 _READ_BYTES: Final = 1 << 20
 
 _logger: Final = logging.getLogger("millpond.embedded")
@@ -50,6 +59,8 @@ class _WaitingMessage(NamedTuple):
     offset: int
     place: int
     size_bytes: int
+    due_ms: int
+    name: bytes | None
 
 
 class _PostingIntent(NamedTuple):
@@ -78,6 +89,12 @@ class Scheduler:
         """By number, in the order of their offsets."""
         self._due: list[tuple[int, int]] = []
         """A heap of (due time, number). It may contain messages that are no longer waiting."""
+        self._named: dict[bytes, int] = {}
+        """The numbers of the waiting messages that have ids."""
+        self._replaced: list[int] = []
+        """Messages that were copied just as another replaced them. They would come back once the other is
+        trimmed away, so their removal is stored first.
+        """
         self._posting: _PostingIntent | None = None
         self._producer_id = secrets.randbits(PRODUCER_ID_BITS)
         self._sequences: dict[int, int] = {}
@@ -101,6 +118,47 @@ class Scheduler:
             self.turn.release()
         self._has_trouble = False
         return has_posted
+
+    def settle_down(self) -> None:
+        """Post the messages that are due. Raises the errors of an append."""
+        with self._own_turn() as log:
+            while log is not None and self._post(log):
+                pass
+
+    def cancel(self, name: str) -> bool:
+        """Remove the message with this id, and return whether there was one."""
+        with self._own_turn() as log:
+            if log is None or (number := self._named.get(name.encode())) is None:
+                return False
+            self._write(log, [_marker_batch(_REMOVED, json.dumps([number]).encode())])
+            self._trim_log(log)
+            return True
+
+    def find(self, name: str) -> ScheduledMessage | None:
+        """Return the waiting message with this id, or None."""
+        with self._own_turn() as log:
+            number = self._named.get(name.encode())
+            return None if log is None or number is None else _described(self._read_message(log, number))
+
+    def first(self, limit: int) -> list[ScheduledMessage]:
+        """Return the messages that are due first."""
+        with self._own_turn() as log:
+            numbers = heapq.nsmallest(limit, self._waiting, key=lambda number: self._waiting[number].due_ms)
+            return [] if log is None else [_described(self._read_message(log, each)) for each in numbers]
+
+    @contextmanager
+    def _own_turn(self) -> Iterator[Partition | None]:
+        """Yield the log, if there is one, while the state is current and no posting is under way."""
+        with self.turn:
+            try:
+                if (log := self._lanes.scheduled) is not None:
+                    self._catch_up(log)
+                    if self._posting is not None:
+                        self._complete_posting(log, self._posting)
+                yield log
+            except (MillpondError, OSError):
+                self._reset_state()  # the log may have been truncated
+                raise
 
     def _post(self, log: Partition) -> bool:
         self._catch_up(log)
@@ -132,16 +190,38 @@ class Scheduler:
             place, count = place_of(priority), len(self._lanes.partitions)
             if place is None:
                 place = number % count if record.key is None else partition_for(record.key, count)
-            if self._waiting.pop(number, None) is None:
-                heapq.heappush(self._due, (int(due_ms), number))
-            size_bytes = len(record.key or b"") + len(record.value or b"")
-            self._waiting[number] = _WaitingMessage(record.offset, place, size_bytes)
+            size_bytes = len(record.key or b"") + len(record.value or b"") + sum(map(len, headers.values()))
+            self._add(number, _WaitingMessage(record.offset, place, size_bytes, int(due_ms), headers.get(ID)))
+        elif (removed := headers.get(_REMOVED)) is not None:
+            for number in json.loads(removed):
+                self._remove(number)
         elif (posting := headers.get(_POSTING)) is not None:
             self._posting = _PostingIntent(*json.loads(posting))
         elif self._posting is not None:
             for number in self._posting.numbers:
-                self._waiting.pop(number, None)
+                self._remove(number)
             self._posting = None
+
+    def _add(self, number: int, message: _WaitingMessage) -> None:
+        if message.name is not None:
+            other = self._named.get(message.name, number)
+            if other > number:
+                self._replaced.append(number)
+                return
+            if other < number and (self._posting is None or other not in self._posting.numbers):
+                self._remove(other)
+            self._named[message.name] = number
+        if self._waiting.pop(number, None) is None:
+            heapq.heappush(self._due, (message.due_ms, number))
+        self._waiting[number] = message
+
+    def _remove(self, number: int) -> None:
+        message = self._waiting.pop(number, None)
+        if message is not None and message.name is not None and self._named.get(message.name) == number:
+            del self._named[message.name]
+        if len(self._due) > 2 * len(self._waiting) + SPARE_RECORDS:
+            self._due = [each for each in self._due if each[1] in self._waiting]
+            heapq.heapify(self._due)
 
     def _take_due(self) -> dict[int, list[int]]:
         """The numbers of the next messages that are due, by place, in the order of their times."""
@@ -158,17 +238,25 @@ class Scheduler:
 
     def _complete_posting(self, log: Partition, posting: _PostingIntent) -> None:
         """Append a posting's batch, then mark it as posted. Both are synced, whatever the flush setting."""
-        records = [self._read_message(log, number) for number in posting.numbers if number in self._waiting]
+        found = {each: self._read_message(log, each) for each in posting.numbers if each in self._waiting}
+        records = list(found.values())
         if records:  # unless files of the log were lost
             batch = encode_batch(
                 [record.value for record in records],
                 _now_ms(),
                 keys=[record.key for record in records],
-                headers=[Headers(_headers_without(record, DUE, _NUMBER)) for record in records],
+                headers=[_posted_headers(record) for record in records],
                 producer=Producer(posting.producer_id, 0, posting.sequence),
             )
             self._wait_durable(self._lanes.at(posting.place).append_once(batch))
-        self._write(log, [_marker_batch(_POSTED, b"")])
+        runs = [(record, _next_run(record, each)) for each, record in found.items() if CRON in record.headers]
+        marker = encode_batch(
+            [None, *(record.value for record, _ in runs)],
+            _now_ms(),
+            keys=[None, *(record.key for record, _ in runs)],
+            headers=[Headers([(_POSTED, b"")]), *(headers for _, headers in runs)],
+        )
+        self._write(log, [marker])
 
     def _trim_log(self, log: Partition) -> None:
         """Trim obsolete records. If the oldest waiting messages hold back too many, move them to the end."""
@@ -182,6 +270,9 @@ class Scheduler:
                 if (size_bytes := size_bytes + waiting.size_bytes) >= 2 * BATCH_BYTES_MAX:
                     break
             self._write(log, moved)
+        while replaced := self._replaced:
+            self._replaced = []
+            self._write(log, [_marker_batch(_REMOVED, json.dumps(replaced).encode())])
         with log.lock:
             first_offset = min(self._first_offset(), log.log.durable_end)
             if first_offset - log.log.log_start > SPARE_RECORDS or log.log.size_bytes > _READ_BYTES:
@@ -200,6 +291,50 @@ class Scheduler:
     def _wait_durable(self, ticket: PendingAppend | None) -> None:
         for error in self._commits.wait([] if ticket is None else [ticket]).values():
             raise error
+
+
+def _posted_headers(record: RawRecord) -> Headers:
+    """Return the headers with which a scheduled message enters the queue."""
+    stored = _headers_without(record, DUE, _NUMBER, ID, CRON)
+    items = [(name.removeprefix(GIVEN), value) for name, value in stored]
+    if CRON in record.headers:
+        due_ms, (_, _, ttl_ms) = int(record.headers[DUE].split()[0]), json.loads(record.headers[CRON])
+        items.append((companions.DUE, b"%d" % due_ms))
+        if ttl_ms:
+            items.append((companions.EXPIRES, b"%d" % (due_ms + ttl_ms)))
+    return Headers(items)
+
+
+def _next_run(record: RawRecord, number: int) -> Headers:
+    """Return the headers of a recurring message's next run. Missed runs are skipped (rule S3)."""
+    (due_ms, priority), (cron, timezone, _) = record.headers[DUE].split(), json.loads(record.headers[CRON])
+    next_ms = next_run(cron, timezone, max(_now_ms(), int(due_ms)))
+    changed = {DUE: b"%d %s" % (next_ms, priority), _NUMBER: b"%d" % number, companions.LAST_RUN: due_ms}
+    return Headers([*_headers_without(record, *changed), *changed.items()])
+
+
+def _described(record: RawRecord) -> ScheduledMessage:
+    due_ms, priority = record.headers[DUE].decode().split()
+    cron, timezone, _ = json.loads(record.headers.get(CRON, b'["", "", null]'))
+    headers = _posted_headers(record)
+    parts = (
+        record.key or b"",
+        record.value or b"",
+        *(name.encode() + value for name, value in headers.multi_items()),
+    )
+    return ScheduledMessage(
+        topic=TOPIC,
+        id=record.headers.get(ID, b"").decode(),
+        at=datetime.fromtimestamp(int(due_ms) / 1000, UTC),
+        key=record.key,
+        size_bytes=sum(map(len, parts)),
+        priority=priority,
+        cron=cron,
+        timezone=timezone,
+        reason="",
+        value=record.value,
+        headers=dict(headers),
+    )
 
 
 def _marker_batch(name: str, content: bytes) -> Batch:

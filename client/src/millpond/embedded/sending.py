@@ -2,19 +2,30 @@
 
 from __future__ import annotations
 
+import json
 import time
-from datetime import datetime
+from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
-from millpond._core.durations import Duration, delay_ms, ttl_ms
-from millpond._core.timestamps import milliseconds
+from millpond._core.durations import Duration, ttl_ms
+from millpond._core.schedule_times import When
 from millpond.embedded.lanes import SCHEDULED, place_of
 from millpond.wire.companions import EXPIRES, companion
 from millpond.wire.record import Headers
 from millpond.wire.schedules import AHEAD_MS_MAX
+from millpond_broker.core.schedules.cron import next_run
+from millpond_broker.core.schedules.requests import ID_BYTES_MAX
 
 DUE: Final = "due"
 """The header of a scheduled message: its due time in ms since 1970, a space, and its priority."""
+ID: Final = "id"
+"""The header of a scheduled message with the id that its sender chose."""
+CRON: Final = "cron"
+"""The header of a recurring message, as JSON: the expression, the time zone, and each run's time to live."""
+GIVEN: Final = "+"
+"""The prefix of the names of the sender's headers in a scheduled message."""
+
+HeadersLike = Mapping[str, bytes] | Iterable[tuple[str, bytes]]
 
 
 class SendOptions(NamedTuple):
@@ -29,40 +40,44 @@ class SendOptions(NamedTuple):
 PLAIN: Final = SendOptions()
 
 
-def at_once(priority: str | None, ttl: Duration | None) -> SendOptions:
+def at_once(priority: str | None, ttl: Duration | None, headers: HeadersLike | None = None) -> SendOptions:
     """The options for records that are delivered at once. Raises TypeError and ValueError."""
-    if priority is None and ttl is None:
+    if priority is None and ttl is None and headers is None:
         return PLAIN
     priority = _check_priority(priority)
-    return SendOptions(
-        place_of(priority), None if ttl is None else Headers([_expiry_header(_now_ms(), ttl)]), priority
-    )
+    items = [
+        *Headers(headers or ()).multi_items(),
+        *([] if ttl is None else [_expiry_header(_now_ms(), ttl)]),
+    ]
+    return SendOptions(place_of(priority), Headers(items) if items else None, priority)
 
 
-def later(
-    delay: Duration | None, at: int | datetime | None, priority: str | None, ttl: Duration | None
-) -> SendOptions:
-    """The options for a scheduled record. Raises TypeError and ValueError."""
-    now_ms = _now_ms()
-    if delay is not None and at is None:
-        due_ms = now_ms + delay_ms(delay)
-    elif at is not None and delay is None:
-        due_ms = max(now_ms, milliseconds(at, "at"))
+def later(when: When, name: str | None, priority: str | None, headers: HeadersLike | None) -> SendOptions:
+    """The options for a scheduled record with this id. Raises TypeError, ValueError and InvalidRequest."""
+    now_ms, priority = _now_ms(), _check_priority(priority)
+    if name is not None and not (isinstance(name, str) and 0 < len(name.encode()) <= ID_BYTES_MAX):
+        raise ValueError(f"id must be a str of 1 to {ID_BYTES_MAX} bytes, not {name!r}")
+    items = [(GIVEN + key, value) for key, value in Headers(headers or ()).multi_items()]
+    if when.cron:
+        if name is None:
+            raise TypeError("cron= and every= need an id=, so that declaring a schedule again replaces it")
+        due_ms = next_run(when.cron, when.timezone, now_ms)
+        items.append((CRON, json.dumps([when.cron, when.timezone, when.ttl_ms]).encode()))
     else:
-        raise TypeError("schedule() takes exactly one of delay= and at=")
+        due_ms = max(when.at_ms or 0, now_ms + (when.delay_ms or 0))
     if due_ms > now_ms + AHEAD_MS_MAX:
-        raise ValueError(f"{at if delay is None else delay} is more than ten years ahead")
-    priority = _check_priority(priority)
-    due = DUE, f"{due_ms} {priority}".encode()
-    return SendOptions(
-        SCHEDULED, Headers([due] if ttl is None else [due, _expiry_header(due_ms, ttl)]), priority
-    )
+        raise ValueError("the message would be due more than ten years ahead")
+    if (expires_ms := when.expires_ms(now_ms)) is not None:
+        items.append((EXPIRES, b"%d" % expires_ms))
+    if name is not None:
+        items.append((ID, name.encode()))
+    return SendOptions(SCHEDULED, Headers([(DUE, f"{due_ms} {priority}".encode()), *items]), priority)
 
 
 def has_expired(headers: Headers) -> bool:
     """Whether a message with these headers is past its time to live."""
-    text = headers.get(EXPIRES)
-    return text is not None and int(text) <= _now_ms()
+    text = headers.get(EXPIRES, b"")
+    return text.isdigit() and int(text) <= _now_ms()
 
 
 def _check_priority(priority: str | None) -> str:
