@@ -30,6 +30,7 @@ class Handling:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._handlers: Handlers | None = None
         self._is_told = False
+        self._cancellations = 0
 
     async def run(self, work: Work, grace: float) -> None:
         """Handle messages until the worker ends. Raises the error that stopped it, if any."""
@@ -85,6 +86,9 @@ class Handling:
     def _on_worker_change(self) -> None:
         assert self._handlers is not None, "it runs"
         self._is_told = False
+        if self._cancellations != (cancellations := self._taker.cancellations):
+            self._cancellations = cancellations
+            self._handlers.stop_cancelled()
         if self.is_over:
             self._over.set()
         else:

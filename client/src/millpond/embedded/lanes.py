@@ -22,6 +22,8 @@ PARTITIONS_MAX: Final = 1024
 """Each partition keeps a file open, and this is the usual limit of open files per process."""
 SCHEDULED: Final = 9_999
 """The place of scheduled messages."""
+LETTERS: Final = 9_998
+"""The place of dead letters in the progress of workers, who get those that were redriven. It is no lane."""
 _PRIORITY_AT: Final = {10_000 + index: name for index, name in enumerate(PRIORITIES) if name != "normal"}
 _TOPICS: Final = {place: companion(TOPIC, name) for place, name in _PRIORITY_AT.items()} | {
     SCHEDULED: "__scheduled"

@@ -23,7 +23,14 @@ from millpond._core.durations import Duration, Retries, in_seconds, waits_of
 from millpond._core.keys.coding import Coding
 from millpond._core.keys.entries import check_lazy_options
 from millpond._core.priorities import Priorities, weights_of
-from millpond._core.queue_messages import ScheduledMessage
+from millpond._core.queue_messages import (
+    Cancellation,
+    MessageState,
+    MessageStatus,
+    ScheduledMessage,
+    checked_key,
+    checked_wait,
+)
 from millpond._core.schedule_times import when_of
 from millpond._core.serdes import Deserializer, Key, Serializer, Value
 from millpond.embedded.backup import Source, back_up
@@ -40,6 +47,7 @@ from millpond.embedded.scheduled import Scheduler
 from millpond.embedded.sending import HeadersLike, SendOptions, at_once, later
 from millpond.embedded.settings import load_settings
 from millpond.embedded.shield import Arrivals, Shield
+from millpond.embedded.single_messages import SingleMessages, WorkCounts
 from millpond.embedded.spool import POLL_SECONDS, Intake
 from millpond.embedded.stats import GroupStats, QueueStats, lag_records, partition_stats, with_shares
 from millpond.embedded.stopping import Stops, records_before
@@ -185,6 +193,7 @@ class Queue:
             open_log=open_single,
             exists=exists,
         )
+        self._messages = SingleMessages(self._work)
 
     def _create_upkeep(self, files: Files) -> Upkeep:
         if self._config.key_index == "true":
@@ -299,31 +308,34 @@ class Queue:
         """
         when = when_of(delay=delay, at=at, cron=cron, every=every, timezone=timezone, ttl=ttl)
         if when.cron:  # a run that is due is not replaced
-            self._shield.run(self._with_scheduler, Scheduler.settle_down)
+            self._with_scheduler(Scheduler.post_due)
         self._shield.run(self._produce_many, [(key, value)], later(when, id, priority, headers))
 
     def cancel(self, id: str) -> bool:  # noqa: A002 - as on a cluster
         """Take back the scheduled record with this id. Returns False if there is none, or it is too late."""
-        return self._shield.run(self._with_scheduler, lambda scheduler: scheduler.cancel(id))
+        return self._with_scheduler(lambda scheduler: scheduler.cancel(id))
 
     def find_scheduled(self, id: str) -> ScheduledMessage | None:  # noqa: A002 - as on a cluster
         """Return the scheduled record with this id; None if there is none, or it is in the queue by now."""
-        return self._shield.run(self._with_scheduler, lambda scheduler: scheduler.find(id))
+        return self._with_scheduler(lambda scheduler: scheduler.find(id))
 
     def list_scheduled(self, *, limit: int = 100, values: bool = False) -> list[ScheduledMessage]:
         """List the scheduled records that are due first. `values` includes their values and headers."""
         if limit < 1:
             raise InvalidConfig(key="limit", reason=f"must be at least 1, not {limit}")
-        found = self._shield.run(self._with_scheduler, lambda scheduler: scheduler.first(limit))
+        found = self._with_scheduler(lambda scheduler: scheduler.first(limit))
         return found if values else [replace(each, value=None, headers={}) for each in found]
 
     def _with_scheduler(self, function: Callable[[Scheduler], T]) -> T:
-        with self._tracked_call():
-            self._intake.take_in(waits=True)
-            try:
-                return function(self._intake.scheduler)
-            finally:  # it may have posted records
-                self._arrivals.notify()
+        def call() -> T:
+            with self._tracked_call():
+                self._intake.take_in(waits=True)
+                try:
+                    return function(self._intake.scheduler)
+                finally:  # it may have posted records
+                    self._arrivals.notify()
+
+        return self._shield.run(call)
 
     def _produce_many(self, pairs: Sequence[Pair], way: SendOptions) -> list[tuple[int, int]]:
         with self._tracked_call():
@@ -616,6 +628,7 @@ class Queue:
         time_limit: Duration | None = None,
         *,
         priorities: Priorities | None = None,
+        rate: float | None = None,
         key_deserializer: Deserializer[Key] | None = None,
         value_deserializer: Deserializer[Value] | None = None,
     ) -> Worker[Key, Value]:
@@ -629,6 +642,7 @@ class Queue:
             as 3, takes that many of these.
         time_limit: seconds that a handler may take for one message; more is a failure.
         priorities: one name or several take only those; `{"high": 3, "low": 1}` takes them in proportion.
+        rate: the most messages per second that all workers of the group get together.
         key_deserializer, value_deserializer: as in a cluster. `run` rejects a message that they cannot read.
 
         Raises InvalidGroupName, InvalidConfig (also if the queue is compacted), the errors of an append, and
@@ -636,7 +650,7 @@ class Queue:
         """
         check_group_name(group)
         waits, limit_s, weights = waits_of(retries), in_seconds(time_limit), weights_of(priorities)
-        check_options(concurrency, limit_s)
+        check_options(concurrency, limit_s, rate)
         reading = Reading.of(key_deserializer, value_deserializer, deliver_bad=True)
 
         def make() -> Worker[Any, Any]:
@@ -647,10 +661,45 @@ class Queue:
                     retries=waits,
                     time_limit=limit_s,
                     weights=weights,
+                    rate=rate or 0.0,
                     reading=reading,
                 )
 
         return self._shield.run(make)
+
+    def find_message(self, group: str, *, key: bytes) -> MessageStatus | None:
+        """Return the message with this key and its state for a group, as `Admin.find_message` does."""
+        return self._shield.run(self._with_messages, self._messages.find, group, checked_key(key))
+
+    def cancel_message(self, group: str, *, key: bytes, wait: Duration = 2.0) -> Cancellation | None:
+        """Cancel the message with this key for a group, as `Admin.cancel_message` does."""
+        cancel = self._messages.cancel
+        return self._shield.run(self._with_messages, cancel, group, checked_key(key), checked_wait(wait))
+
+    def redrive(self, group: str, *, key: bytes) -> int:
+        """Deliver the message with this key to a group again if it is a dead letter. Returns 1 or 0."""
+        return self._shield.run(self._with_messages, self._messages.redrive, group, checked_key(key))
+
+    def describe(self, group: str) -> WorkCounts:
+        """Count a group's messages by state."""
+        return self._shield.run(self._with_messages, self._messages.count, group)
+
+    def peek(
+        self,
+        group: str,
+        *,
+        state: MessageState = "ready",
+        limit: int = 100,
+        after: Mapping[TopicPartition, int] | None = None,
+    ) -> list[MessageStatus]:
+        """List a group's messages in one state without taking them, as `Admin.peek` does."""
+        return self._shield.run(self._with_messages, self._messages.peek, group, state, limit, after or {})
+
+    def _with_messages(self, function: Callable[..., T], group: str, *given: object) -> T:
+        check_group_name(group)
+        with self._tracked_call():
+            self._intake.take_in(waits=True)
+            return function(group, *given)
 
     def dead_letters(self) -> Iterator[RawRecord]:
         """Iterate over the messages that no worker could handle, the oldest first. Their headers give the

@@ -119,7 +119,7 @@ class Scheduler:
         self._has_trouble = False
         return has_posted
 
-    def settle_down(self) -> None:
+    def post_due(self) -> None:
         """Post the messages that are due. Raises the errors of an append."""
         with self._own_turn() as log:
             while log is not None and self._post(log):

@@ -17,15 +17,19 @@ import time
 import uuid
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, TypeVar
+from weakref import WeakValueDictionary
 
 from millpond._core.priorities import Turns
+from millpond._core.queue_lanes import DEAD, revived
 from millpond._core.worker.messages import Message
 from millpond.embedded.commits import Commits
-from millpond.embedded.lanes import Lanes, priority_at
+from millpond.embedded.lanes import LETTERS, Lanes, priority_at
 from millpond.embedded.partition import Partition, RawRecord
 from millpond.embedded.running import Begun, Running
 from millpond.embedded.shield import Arrivals
@@ -41,12 +45,17 @@ from millpond.wire.errors import (
     OperationTimeout,
 )
 from millpond.wire.ranges import Range
+from millpond.wire.record import Record
+from millpond_broker.core.queues.cancelling import to_be_stopped
 from millpond_broker.core.queues.dead_letter_format import encode_dead_letters
 from millpond_broker.core.queues.lease_table import AWAY_SECONDS, LEADER_LEASE_SECONDS, LeaseTable
 from millpond_broker.core.queues.leases import Lease, Settled, Settlement, Terms, Verdict
-from millpond_broker.core.queues.machine import LoadProgress, StoreProgress
+from millpond_broker.core.queues.machine import LoadProgress, ReadProgress, StoreProgress
 from millpond_broker.core.queues.progress import Limit, Progress
+from millpond_broker.core.queues.rate import Bucket
 from millpond_broker.storage.files import Files
+
+T = TypeVar("T")
 
 READY_MAX: Final = 5_000
 """The most messages that are kept ready in memory for one worker."""
@@ -56,6 +65,8 @@ STUCK_SECONDS: Final = 0.2
 """Messages that a worker has not started after this long are taken back, if another worker is idle."""
 TROUBLE_SECONDS: Final = 1.0
 """The pause after a disk error, before the next attempt."""
+ASK_SECONDS: Final = 120.0
+"""How long a question waits for the group's thread, which waits while the disk fails."""
 PRODUCER_ID_BITS: Final = 62
 _READ_BYTES: Final = 1 << 20
 _logger: Final = logging.getLogger("millpond.embedded")
@@ -86,6 +97,10 @@ class Taker:
         """Called now and then with the time, for time limits."""
         self.begun: Final[dict[int, tuple[Job, float, str]]] = {}
         """The messages being processed, by slot, each with its start time and the name of its thread."""
+        self.holders: Final[WeakValueDictionary[int, _LeaseHolder]] = WeakValueDictionary()
+        """The worker's leases by ticket, as long as their messages exist."""
+        self.cancellations = 0
+        """How many of the worker's messages were cancelled so far."""
         self.is_ending = False
         """Whether the worker takes no more messages."""
         self.is_leaving = False
@@ -150,6 +165,10 @@ class Home:
     letters: Callable[[], Partition]
     """The log of dead letters, which is created for the first one."""
 
+    def log_at(self, place: int) -> Partition:
+        """Return the log of a lane, or that of the dead letters."""
+        return self.letters() if place == LETTERS else self.lanes.at(place)
+
 
 class Group:
     """One group of workers, and the thread that leases messages to them and stores their outcomes."""
@@ -161,6 +180,9 @@ class Group:
         self._wake = Arrivals()
         self._joining: deque[Taker] = deque()
         self._outcomes: deque[tuple[Taker, int, Job]] = deque()
+        self._questions: deque[tuple[int, Callable[[LeaseTable], Any], Future[Any]]] = deque()
+        """Functions to call with the lease table of a place. Their callers wait, which bounds them."""
+        self._bucket = Bucket(time.monotonic())
         self._takers: list[Taker] = []
         self._turn = 0
         self._ahead: dict[int, list[RawRecord]] = {}
@@ -174,7 +196,9 @@ class Group:
         self._is_closing = False
         self._has_trouble = False
         self.failure: BaseException | None = None
-        self._tables = self._load_lease_tables(home.lanes.messages, self.running.found, terms)
+        (letters,) = home.log.ask([ReadProgress(self._key(LETTERS))])
+        logs = {**home.lanes.messages, **({LETTERS: home.letters()} if letters.progress.is_closed else {})}
+        self._tables = self._load_lease_tables(logs, self.running.found, terms)
         """The lease table of each place."""
         self._thread = threading.Thread(target=self._run_thread, name="millpond-work", daemon=True)
         self._thread.start()
@@ -207,6 +231,7 @@ class Group:
                 now=now,
                 now_ms=now_ms,
                 jitter=random.random,
+                has_letters=number != LETTERS,
             )
             offsets = [each.offset for each in at_work if each.partition == number]
             if offsets:  # the last process died while handling these
@@ -241,6 +266,20 @@ class Group:
     def look(self) -> None:
         """Wake the group's thread, so that it checks for new records and idle workers."""
         self._wake.notify()
+
+    def ask(self, place: int, function: Callable[[LeaseTable], T]) -> T:
+        """Call a function with a lease table in the group's thread, and return its result once all changes
+        of that table are stored. Raises OperationTimeout, and the group's failure.
+        """
+        answer: Future[T] = Future()
+        self._questions.append((place, function, answer))
+        self._wake.notify()
+        deadline = time.monotonic() + ASK_SECONDS
+        while time.monotonic() < deadline:
+            self.check()
+            with suppress(TimeoutError):
+                return answer.result(TROUBLE_SECONDS)
+        raise OperationTimeout(what=f"waiting for work queue {self._name}", timeout=ASK_SECONDS)
 
     def close(self) -> None:
         """Stop the thread once all outcomes are stored. All workers must have left."""
@@ -302,39 +341,69 @@ class Group:
         for taker in leaving:  # after their last outcomes were taken
             self._disconnect(taker, now_ms)
         has_news = home.intake.look()
-        self._add_new_lanes(now)
+        questions = len(self._questions)  # later ones may be about records that the tables do not know yet
+        self._add_new_lanes(
+            now, has_letters=any(self._questions[at][0] == LETTERS for at in range(questions))
+        )
         for number, table in self._tables.items():
-            partition = home.lanes.at(number)
+            partition = home.log_at(number)
             with partition.lock:
                 table.advance(partition.log.log_start, partition.readable_end)
             for taker in self._takers:
                 table.renew(taker.name, now)
             table.tick(now, now_ms)
+        for _ in range(questions):
+            self._answer(*self._questions.popleft())
         has_given = [
             self._fill_worker(taker, now) for taker in self._takers if taker.is_idle or not is_wanted
         ]
         is_busy = any((self._store_progress(), self._post_dead_letters(), has_news, *has_given))
+        self._tell_cancelled()
         unreadable, self._unreadable = self._unreadable, None
         if unreadable is not None:
             raise unreadable
         return is_busy
 
+    def _answer(self, place: int, function: Callable[[LeaseTable], T], answer: Future[T]) -> None:
+        table = self._tables[place]
+        give = partial(answer.set_result, function(table))
+        if table.changes.has_changes:
+            table.changes.pending.answers.append(Settled(give))
+        else:
+            give()
+
+    def _tell_cancelled(self) -> None:
+        """Mark the cancelled messages that workers hold, and take back those that have not started."""
+        for table in self._tables.values():
+            for name, ticket, offset in to_be_stopped(table) if table.changes.cancelled else ():
+                taker = next(each for each in self._takers if each.name == name)
+                if (holder := taker.holders.get(ticket)) is not None and offset not in holder.cancelled:
+                    holder.cancelled += (offset,)
+                    taker.cancellations += 1
+                    if any(job.is_cancelled for job in list(taker.ready)):
+                        self._release_prefetched(taker)
+                    taker.tell()
+
     def _connect_new_workers(self, now: float) -> None:
         while self._joining:
             taker = self._joining.popleft()
             self._takers.append(taker)
-            for table in self._tables.values():
-                table.connect(taker.name, (), now, taker.terms)
+            for number, table in self._tables.items():
+                table.connect(taker.name, (), now, taker.terms, redriven_only=number == LETTERS)
 
-    def _add_new_lanes(self, now: float) -> None:
-        """Load lease tables for logs that the first message of a priority has created meanwhile."""
+    def _add_new_lanes(self, now: float, *, has_letters: bool) -> None:
+        """Load lease tables for logs that the first message of a priority has created meanwhile, and for the
+        dead letters if somebody asks about them.
+        """
         logs = self._home.lanes.messages
-        if len(logs) > len(self._tables):
+        if has_letters:
+            logs = {**logs, LETTERS: self._home.letters()}
+        if not logs.keys() <= self._tables.keys():
             new = {number: log for number, log in logs.items() if number not in self._tables}
             for number, table in self._load_lease_tables(new, (), Terms()).items():
                 self._tables[number] = table
                 for taker in self._takers:
-                    table.connect(taker.name, (), now, taker.terms)
+                    table.connect(taker.name, (), now, taker.terms, redriven_only=number == LETTERS)
 
     def _release_prefetched(self, taker: Taker) -> None:
         """Release the messages that a worker has not started."""
@@ -350,13 +419,15 @@ class Group:
 
     def _take_outcome(self, taker: Taker, ticket: int, job: Job, now_ms: int) -> None:
         assert job.outcome is not None, "it was settled"
-        records = Range(job.offset, job.offset + 1)
+        records = Range(job.offset + job.lease.shift, job.offset + job.lease.shift + 1)
         verdict = Verdict[job.outcome.name]
         settlement = Settlement(
             (taker, job), ticket, records, verdict, job.delay, job.reason, is_unstarted=job.is_unstarted
         )
         if job.limit is not None:
             settlement = settlement._replace(limit=Limit(*job.limit))
+            if taker.terms.rate:
+                self._bucket.take(-1)  # a parked message has not used the rate
         self._tables[job.lease.place].settle(taker.name, settlement, now_ms)
 
     # --- messages -------------------------------------------------------------------------------------
@@ -366,9 +437,13 @@ class Group:
         got any.
         """
         room, count = taker.room(now), len(self._home.lanes.partitions)
+        if taker.terms.rate:
+            room = max(0, min(room, self._bucket.room(taker.terms.rate, now)))
         self._turn += 1
         places = {"normal": [(self._turn + step) % count for step in range(count)]}
-        places |= {priority_at(number): [number] for number in self._tables if number >= count}
+        places |= {priority_at(number): [number] for number in self._tables if number > LETTERS}
+        if LETTERS in self._tables:
+            places["normal"].insert(0, LETTERS)
         places = {name: numbers for name, numbers in places.items() if name in taker.turns.weights}
         if len(places) == 1:
             jobs = self._lease_messages(taker, next(iter(places.values())), room, now)
@@ -380,6 +455,8 @@ class Group:
                 for name, wanted in Counter(turns).items()
             }
             jobs = [job for name in turns if (job := next(leased[name], None)) is not None]
+        if taker.terms.rate:
+            self._bucket.take(len(jobs))
         if jobs:
             taker.fill(jobs, now)
         return bool(jobs)
@@ -400,10 +477,14 @@ class Group:
         return jobs
 
     def _jobs_of_lease(self, taker: Taker, number: int, lease: Lease) -> list[Job]:
-        holder = _LeaseHolder(self, taker, number, lease)
+        holder = taker.holders[lease.ticket] = _LeaseHolder(self, taker, number, lease)
         jobs = []
         missing = range(*lease.records)
         found, unread_from = self._read(number, lease.records)
+        if number == LETTERS and found:  # redriven dead letters are leased one by one
+            message = revived(letter := found[0])
+            found = [Record(letter.headers[f"{DEAD}topic"].decode(), *message[1:])]
+            holder.shift = letter.offset - message.offset
         for record in found:
             job = Job(*record)
             job.lease = holder
@@ -427,7 +508,7 @@ class Group:
         try:
             while position < records.end:
                 if not ahead or ahead[0].offset != position:
-                    ahead = self._home.lanes.at(number).read(position, _READ_BYTES)
+                    ahead = self._home.log_at(number).read(position, _READ_BYTES)
                 if not ahead:
                     break
                 count = sum(record.offset < records.end for record in ahead[: records.end - position])
@@ -435,7 +516,7 @@ class Group:
                 position = ahead[count - 1].offset + 1 if count else records.end
                 ahead = ahead[count:]
         except OffsetOutOfRange:  # retention has removed the first ones
-            unread_from = max(position, self._home.lanes.at(number).log.log_start)
+            unread_from = max(position, self._home.log_at(number).log.log_start)
         except CorruptBatch as error:
             unread_from = position
             self._mark_damaged(number, error)
@@ -481,6 +562,8 @@ class Group:
                     taker, job = answer.caller
                     job.fate = answer
                     told[taker] = None
+                elif isinstance(answer.caller, partial):
+                    answer.caller()
                 elif isinstance(answer.caller, Taker):
                     answer.caller.has_left = True
                     told[answer.caller] = None
@@ -501,7 +584,7 @@ class Group:
                 letters.set_producer_id(secrets.randbits(PRODUCER_ID_BITS))
                 continue
             ((offset, again),) = found
-            partition = self._home.lanes.at(number)
+            partition = self._home.log_at(number)
             try:
                 records = partition.read(offset, 1)[:1]
             except CorruptBatch as error:
@@ -538,7 +621,10 @@ class _LeaseHolder:
         self.place: Final = place
         self.failures: int = lease.failures
         self.is_last: bool = lease.is_last
-        self.is_redriven = False
+        self.is_redriven = place == LETTERS
+        self.shift = 0
+        """The offset in the log minus the message's. A redriven dead letter has its original offset."""
+        self.cancelled: tuple[int, ...] = ()
         self._group = group
         self._taker = taker
         self._ticket = lease.ticket
@@ -555,7 +641,7 @@ class _LeaseHolder:
 
     def is_cancelled(self, message: Message[Any, Any]) -> bool:
         """Whether the message was cancelled while this worker held it."""
-        return False
+        return message.offset + self.shift in self.cancelled
 
     def defer(self, message: Message[Any, Any]) -> None:
         """Free the message's slot."""

@@ -8,23 +8,27 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from millpond._core.consumer.record_batch import Reading
 from millpond.embedded.commits import Commits
-from millpond.embedded.lanes import Lanes
+from millpond.embedded.lanes import LETTERS, Lanes
 from millpond.embedded.partition import Partition, RawRecord
 from millpond.embedded.settings import Settings, note_workers
 from millpond.embedded.spool import Intake
 from millpond.embedded.work import Group, Home
 from millpond.embedded.work_log import WorkLog
-from millpond.embedded.worker import Worker
+from millpond.embedded.worker import CONCURRENCY_MAX, Worker
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import CorruptBatch, InvalidConfig, MillpondError
+from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Terms
 from millpond_broker.core.queues.machine import LoadProgress, ReadProgress
+from millpond_broker.core.queues.progress import Progress
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.log import LogOptions
+
+T = TypeVar("T")
 
 PROGRESS: Final = "__queues"
 """The log of message outcomes."""
@@ -155,37 +159,80 @@ class WorkQueues:
         retries: Sequence[float] | None,
         time_limit: float | None,
         weights: Mapping[str, float],
+        rate: float = 0.0,
         reading: Reading,
     ) -> Worker[Any, Any]:
         """Return a new worker of a group."""
         with self._lock:
-            if not self._is_compacted:
-                note_workers(self._files, self._path, self._settings)
-            elif self._lanes.partitions[0].log.options.compaction is not None:
-                reason = f"a compacted queue has no workers: {_WHY_NOT_BOTH}"
-                raise InvalidConfig(key="cleanup_policy", reason=reason)
-            if (group := self._groups.get(name)) is None:
-                home = Home(
-                    self._files,
-                    self._path,
-                    self._topic_id,
-                    self._lanes,
-                    self._commits,
-                    self._intake,
-                    self._work_log(),
-                    self.letters,
-                )
-                group = self._groups[name] = Group(home, name, Terms(concurrency, retries))
-            worker = Worker[Any, Any](
+            group = self._group(name, Terms(concurrency, retries))
+            worker = Worker(
                 group,
                 concurrency=concurrency,
                 retries=retries,
                 time_limit=time_limit,
                 weights=weights,
+                rate=rate,
                 reading=reading,
             )
             self._workers = [*(each for each in self._workers if not each.has_left), worker]
             return worker
+
+    def _group(self, name: str, terms: Terms) -> Group:
+        """Return a group, and start it if it is not running. The caller has the lock."""
+        if not self._is_compacted:
+            note_workers(self._files, self._path, self._settings)
+        self._check_not_compacted()
+        if (group := self._groups.get(name)) is None:
+            home = Home(
+                self._files,
+                self._path,
+                self._topic_id,
+                self._lanes,
+                self._commits,
+                self._intake,
+                self._work_log(),
+                self.letters,
+            )
+            group = self._groups[name] = Group(home, name, terms)
+        return group
+
+    def _check_not_compacted(self) -> None:
+        if self._is_compacted and self._lanes.partitions[0].log.options.compaction is not None:
+            reason = f"a compacted queue has no workers: {_WHY_NOT_BOTH}"
+            raise InvalidConfig(key="cleanup_policy", reason=reason)
+
+    def places(self) -> dict[int, Partition]:
+        """The logs that workers take from, by place; the dead letters are the last, if there are any."""
+        return {**self._lanes.messages, **({} if self._letters is None else {LETTERS: self._letters})}
+
+    def change(self, name: str, place: int, function: Callable[[LeaseTable], T]) -> T:
+        """Call a function with a group's lease table, and return its result once its changes are stored."""
+        with self._lock:  # without a worker, all that a killed process had in work counts as begun
+            group = self._group(name, Terms(CONCURRENCY_MAX))
+        return group.ask(place, function)
+
+    def read(self, name: str, place: int, function: Callable[[LeaseTable], T]) -> T:
+        """The same as `change` for a function that only reads. No group is started or stored for it."""
+        with self._lock:
+            self._check_not_compacted()
+            group, progress = self._groups.get(name), Progress()
+            if group is None and (self._stored or self._exists(PROGRESS)):
+                progress = self._work_log().ask([ReadProgress((name, self._topic_id, place))])[0].progress
+        if group is not None:
+            return group.ask(place, function)
+        log = self.places()[place]
+        start, end = log.bounds()
+        table = LeaseTable(
+            progress,
+            load=0,
+            epoch_start=end,
+            epoch_began=0,
+            now=0,
+            jitter=float,
+            has_letters=place != LETTERS,
+        )
+        table.advance(start, log.readable_end)
+        return function(table)
 
     def look(self) -> None:
         """Wake all groups, because there are new records."""

@@ -55,13 +55,14 @@ class Worker(Generic[Key, Value]):
         retries: Sequence[float] | None,
         time_limit: float | None,
         weights: Mapping[str, float],
+        rate: float = 0.0,
         reading: Reading,
     ) -> None:
         self._reading = reading
         self._group = group
         self._concurrency = concurrency
         self._time_limit = time_limit
-        self._taker = Taker(Terms(concurrency, retries), weights)
+        self._taker = Taker(Terms(concurrency, retries, rate=rate), weights)
         if time_limit is not None:
             self._taker.watch = self._enforce_time_limit
         self._handlings: list[Handling] = []
@@ -170,7 +171,9 @@ class Worker(Generic[Key, Value]):
             return None
         if self._reading.decode_key or self._reading.decode_value:
             job = self._deserialized(job)
-        job.slot = self._group.running.begin(Begun(job.lease.place, job.offset, job.lease.failures))
+        job.slot = self._group.running.begin(
+            Begun(job.lease.place, job.offset + job.lease.shift, job.lease.failures)
+        )
         self._taker.taken_at = now = time.monotonic()
         self._taker.begun[job.slot] = job, now if is_watched else math.inf, threading.current_thread().name
         if not self._taker.ready:
@@ -251,13 +254,15 @@ class Worker(Generic[Key, Value]):
         self.close()
 
 
-def check_options(concurrency: int, time_limit: float | None) -> None:
-    """Raise InvalidConfig if a worker's concurrency or time limit is out of range."""
+def check_options(concurrency: int, time_limit: float | None, rate: float | None = None) -> None:
+    """Raise InvalidConfig if a worker's concurrency, time limit or rate is out of range."""
     if not 1 <= concurrency <= CONCURRENCY_MAX:
         reason = f"{concurrency} is not between 1 and {CONCURRENCY_MAX}"
         raise InvalidConfig(key="concurrency", reason=reason)
     if time_limit is not None and not time_limit > 0:
         raise InvalidConfig(key="time_limit", reason=f"must be greater than 0, not {time_limit}")
+    if rate is not None and not 0 < rate < math.inf:
+        raise InvalidConfig(key="rate", reason=f"must be greater than 0, and finite, not {rate}")
 
 
 def wait_until(taker: Taker, holds: Callable[[], object], timeout: float) -> None:

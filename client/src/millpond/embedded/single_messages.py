@@ -1,0 +1,221 @@
+"""Finds, counts, cancels and redrives the messages of an embedded queue's groups (rules Q14 and Q15)."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from millpond._core.queue_lanes import dead_letter
+from millpond._core.queue_messages import (
+    Cancellation,
+    MessageState,
+    MessageStatus,
+    cancellation_of,
+    newest,
+    with_letter,
+)
+from millpond.embedded.lanes import LETTERS
+from millpond.embedded.partition import Partition, RawRecord
+from millpond.embedded.work import ASK_SECONDS
+from millpond.embedded.work_queues import WorkQueues
+from millpond.wire.batch import Batch
+from millpond.wire.errors import InvalidConfig, OffsetOutOfRange, OperationTimeout
+from millpond.wire.ranges import Range
+from millpond.wire.record import TopicPartition
+from millpond_broker.core.queues import administration, cancelling
+from millpond_broker.core.queues.administration import Located, State
+from millpond_broker.core.queues.key_search import KeySearch, Log
+from millpond_broker.core.queues.lease_table import LeaseTable
+
+POLL_SECONDS: Final = 0.01
+"""The pause between two checks of whether a handler has stopped, or a dead letter is posted."""
+PAGE: Final = 1000
+"""How many messages are listed at once."""
+
+_NAMES: Final[Mapping[State, MessageState]] = {
+    State.READY: "ready",
+    State.LEASED: "leased",
+    State.WAITING: "waiting",
+    State.DEAD: "dead",
+    State.SETTLED: "settled",
+}
+_LISTED: Final = {name: state for state, name in _NAMES.items() if state is not State.SETTLED}
+
+
+@dataclass(frozen=True, kw_only=True)
+class WorkCounts:
+    """How many messages of a group are in each state, and how many have expired so far."""
+
+    ready: int
+    leased: int
+    waiting: int
+    dead: int
+    expired: int
+
+
+class SingleMessages:
+    """The calls about the messages of all groups. Thread-safe."""
+
+    def __init__(self, work: WorkQueues) -> None:
+        self._work = work
+        self._searching = threading.Lock()
+        self._searches: dict[tuple[str, int], tuple[int, KeySearch]] = {}
+        """By group and place, with the generation of the log, which changes if that is truncated."""
+
+    def find(self, group: str, key: bytes) -> MessageStatus | None:
+        """Return the message with this key. The dead letters are asked last, as on a cluster."""
+        lanes = [self._find_at(group, place, key) for place in self._work.places() if place != LETTERS]
+        found = newest([each for each in lanes if each is not None])
+        if (found is not None and found.state != "settled") or LETTERS not in self._work.places():
+            return found
+        letter = self._find_at(group, LETTERS, key)
+        return with_letter(found, [] if letter is None else [letter])
+
+    def _find_at(self, group: str, place: int, key: bytes) -> MessageStatus | None:
+        partition = self._work.places()[place]
+        table = self._work.read(group, place, lambda table: table)
+        record = None
+        with self._searching:
+            generation, search = self._searches.get((group, place), (-1, KeySearch(group)))
+            if generation != partition.log.generation:
+                search = KeySearch(group)
+                self._searches[group, place] = partition.log.generation, search
+            while True:
+                start, _ = partition.bounds()
+                log = Log(partition.log.partition, start, partition.readable_end, partial(_read, partition))
+                try:
+                    record = next((each for each in search.search(key, log, table) if each is not None), None)
+                    break
+                except OffsetOutOfRange:
+                    if partition.bounds()[0] == start:  # otherwise retention has removed records meanwhile
+                        raise
+        if record is None:
+            return None
+        locate = partial(administration.locate, offset=record.offset, now_ms=_now_ms())
+        return _status_of(record, self._work.read(group, place, locate), place)
+
+    def cancel(self, group: str, key: bytes, wait_s: float) -> Cancellation | None:
+        """Cancel the message with this key, and wait up to `wait_s` for its handler to end."""
+        found, until, is_cancelled = self.find(group, key), time.monotonic() + wait_s, False
+        while found is not None:
+            cancel = partial(_cancel, found.record.offset)
+            state, has_effect, never_ran = self._work.change(group, self._place_of(found), cancel)
+            is_cancelled = is_cancelled or has_effect
+            if state == "settled" and not is_cancelled and found.state != "settled":
+                found = self.find(group, key)  # it may be a dead letter by now
+            elif state == "leased" and time.monotonic() < until:
+                time.sleep(POLL_SECONDS)
+            else:
+                return cancellation_of(state, is_cancelled=is_cancelled, never_ran=never_ran)
+        return None
+
+    def redrive(self, group: str, key: bytes) -> int:
+        """Redrive the message with this key if it is dead, and return how many that were."""
+        deadline = time.monotonic() + ASK_SECONDS
+        while (found := self.find(group, key)) is not None and found.state == "dead":
+            if (place := self._place_of(found)) == LETTERS:
+                return self._work.change(group, place, partial(_reopen, found.record.offset))
+            if time.monotonic() >= deadline:
+                raise OperationTimeout(what=f"posting the dead letter of {found.id}", timeout=ASK_SECONDS)
+            self._work.change(group, place, lambda _table: None)  # a running group posts its letters
+            time.sleep(POLL_SECONDS)
+        return 0
+
+    def _place_of(self, found: MessageStatus) -> int:
+        return next(at for at, each in self._work.places().items() if each.log.partition == found.record[:2])
+
+    def count(self, group: str) -> WorkCounts:
+        """Count a group's messages."""
+        describe = partial(administration.describe, now_ms=_now_ms())
+        found = {place: self._work.read(group, place, describe) for place in self._work.places()}
+        dead = sum(each.dead for each in found.values())
+        if (letters := found.get(LETTERS)) is not None:  # redriven ones count as what they are now
+            dead -= letters.finished + letters.ready + letters.leased + letters.waiting
+        return WorkCounts(
+            ready=sum(each.ready for each in found.values()),
+            leased=sum(each.leased for each in found.values()),
+            waiting=sum(each.waiting for each in found.values()),
+            dead=max(0, dead),
+            expired=sum(each.expired for each in found.values()),
+        )
+
+    def peek(
+        self, group: str, state: MessageState, limit: int, after: Mapping[TopicPartition, int]
+    ) -> list[MessageStatus]:
+        """Return the first messages of each log in this state, which share the limit, sorted by time."""
+        if state not in _LISTED:
+            raise InvalidConfig(key="state", reason=f"{state!r} is not one of {', '.join(_LISTED)}")
+        if limit < 1:
+            raise InvalidConfig(key="limit", reason=f"must be at least 1, not {limit}")
+        lists = [
+            self._list_at(group, place, _LISTED[state], after.get(log.log.partition, 0), min(limit, PAGE))
+            for place, log in self._work.places().items()
+            if place == LETTERS or state != "dead"
+        ]
+        found: list[MessageStatus] = []
+        while lists and len(found) < limit:
+            if (message := next(first := lists.pop(0), None)) is not None:
+                found.append(message)
+                lists.append(first)
+        return sorted(found, key=lambda each: each.record.timestamp)
+
+    def _list_at(
+        self, group: str, place: int, state: State, start: int, size: int
+    ) -> Iterator[MessageStatus]:
+        partition, records = self._work.places()[place], dict[int, RawRecord]()
+        listing = partial(administration.list_records, state=state, now_ms=_now_ms(), limit=size)
+        while page := self._work.read(group, place, partial(listing, start=start)):
+            for listed in page:
+                if listed.offset not in records and listed.offset >= partition.bounds()[0]:
+                    records = {each.offset: each for each in partition.read(listed.offset, 1)}
+                record = records.get(listed.offset)
+                if record is not None and (place != LETTERS or _is_letter_of(record, group)):
+                    yield _status_of(record, Located(state, listed), place)
+            start = page[-1].offset + 1
+
+
+def _read(partition: Partition, offset: int, bytes_max: int) -> list[Batch]:
+    with partition.lock:
+        return [each.batch for each in partition.log.read(offset, bytes_max, partition.readable_end)]
+
+
+def _cancel(offset: int, table: LeaseTable) -> tuple[MessageState, bool, bool]:
+    has_effect = cancelling.cancel(table, offset, _now_ms())
+    state = administration.locate(table, offset, _now_ms()).state
+    return _NAMES[state], has_effect, offset in table.changes.never_ran
+
+
+def _reopen(offset: int, table: LeaseTable) -> int:
+    before = table.changes.pending.reopened.count
+    administration.change(table, None, [], [Range(offset, offset + 1)], time.monotonic())
+    table.changes.pending.answers.pop()  # the group answers the caller in its own way
+    return table.changes.pending.reopened.count - before
+
+
+def _is_letter_of(record: RawRecord, group: str) -> bool:
+    return (letter := dead_letter(record)) is not None and letter.group == group
+
+
+def _status_of(record: RawRecord, located: Located, place: int) -> MessageStatus:
+    listed, letter = located.listed, dead_letter(record) if place == LETTERS else None
+    if letter is not None and located.state is State.DEAD:
+        listed = listed._replace(failures=letter.attempts, reason=letter.reason)
+    return MessageStatus(
+        id=f"{record.topic}-{record.partition}-{record.offset}" if letter is None else letter.id,
+        state=_NAMES[located.state],
+        attempts=listed.failures,
+        reason=listed.reason,
+        due=listed.due_ms or None,
+        worker=listed.worker,
+        record=record,
+        has_begun=located.has_begun,
+        is_cancelled=located.is_cancelled,
+    )
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
