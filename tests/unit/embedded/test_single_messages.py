@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import wraps
 
 import pytest
 
@@ -10,6 +11,11 @@ from millpond import embedded
 from millpond.errors import InvalidConfig
 from tests.integration.client.test_slots import Tenants
 from tests.support.waiting import block_until, until
+
+
+def on_its_own_loop(test):
+    """Run a test on a loop that is closed before the check for descriptors that are left open."""
+    return wraps(test)(lambda tmp_path: asyncio.run(test(tmp_path)))
 
 
 def take(worker):
@@ -65,6 +71,7 @@ def test_a_message_is_cancelled_before_any_worker_while_prefetched_and_in_work(t
         assert list(queue.dead_letters()) == []
 
 
+@on_its_own_loop
 async def test_a_coroutine_is_cancelled(tmp_path):
     begun = asyncio.Event()
 
@@ -82,6 +89,7 @@ async def test_a_coroutine_is_cancelled(tmp_path):
         await running
 
 
+@on_its_own_loop
 async def test_a_limit_holds_across_partitions_and_priorities(tmp_path):
     tenants = Tenants()
     with embedded.open(tmp_path / "queue") as queue:
