@@ -35,6 +35,8 @@ _UNITS: Final = {
 _AGO: Final = re.compile(r"-(?:(?:\d{1,18})(?:ms|[wdhms]))+", re.ASCII)
 _DATE: Final = re.compile(r"(?:19|20)\d\d(?:0[1-9]|1[0-2])(?:0[1-9]|[12]\d|3[01])", re.ASCII)
 _SPAN: Final = re.compile(r"(\d+)(ms|[wdhms])", re.ASCII)
+LEVELS: Final = ("debug", "info", "warning", "error")
+PORT_MAX: Final = 65_535
 
 
 def time_of(text: str, now: datetime) -> datetime:
@@ -180,3 +182,15 @@ def separator_of(text: str) -> bytes:
     if not text:
         raise click.BadParameter("the separator is empty")
     return os.fsencode(text.replace("\\t", "\t"))
+
+
+def address_of(
+    _context: click.Context, _parameter: click.Parameter, text: str | None
+) -> tuple[str, int] | None:
+    """Parse the option `--http`, as a callback of click."""
+    if text is None:
+        return None
+    host, _, port = text.rpartition(":")
+    if not port.isascii() or not port.isdecimal() or int(port) > PORT_MAX:
+        raise click.BadParameter(f"{text!r} is not a port or HOST:PORT")
+    return host or "127.0.0.1", int(port)

@@ -3,39 +3,22 @@
 from __future__ import annotations
 
 import json
-import os
-import sys
-import traceback
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass
-from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from millpond.cli.app import Command
+from millpond.cli.importing import import_named
 from millpond.cli.liveness import answering
 from millpond.cli.output import say
 from millpond.cli.session import CommonOptions, common, log_beside_program, with_client
-from millpond.cli.values import Seconds, retries_of, seconds_of
+from millpond.cli.values import LEVELS, Seconds, address_of, retries_of, seconds_of
 
 if TYPE_CHECKING:
     from millpond import Client
-
-LEVELS: Final = ("debug", "info", "warning", "error")
-PORT_MAX: Final = 65_535
-
-
-def _parse_http_address(
-    _context: click.Context, _parameter: click.Parameter, text: str | None
-) -> tuple[str, int] | None:
-    if text is None:
-        return None
-    host, _, port = text.rpartition(":")
-    if not port.isascii() or not port.isdecimal() or int(port) > PORT_MAX:
-        raise click.BadParameter(f"{text!r} is not a port or HOST:PORT")
-    return host or "127.0.0.1", int(port)
 
 
 @click.command("work", cls=Command)
@@ -125,7 +108,7 @@ def _parse_http_address(
 @click.option(
     "--http",
     metavar="[HOST:]PORT",
-    callback=_parse_http_address,
+    callback=address_of,
     help="Serve the worker's health there: 200, or 503 with the reason. /metrics is for Prometheus."
     "  [default host: 127.0.0.1]",
 )
@@ -246,20 +229,7 @@ def _import_function(function: str) -> Callable[..., Any]:
     module, _, name = function.partition(":")
     if not (module and name):
         raise click.UsageError(f"{function!r} is not of the form MODULE:FUNCTION")
-    if (here := os.getcwd()) not in sys.path[:1]:  # noqa: PTH109 - as `python -m` has it
-        sys.path.insert(0, here)
-    try:
-        found: Any = import_module(module)
-    except (Exception, SystemExit) as error:  # the program's own
-        is_missing = isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}.")
-        if not is_missing:
-            sys.stderr.writelines(traceback.format_exception(error))
-        raise click.UsageError(f"{function} cannot be imported: {str(error) or repr(error)}") from error
-    try:
-        for part in name.split("."):
-            found = getattr(found, part)
-    except AttributeError as error:
-        raise click.UsageError(f"{function} cannot be imported: {error}") from error
+    found = import_named(module, name)
     if not callable(found):
         raise click.UsageError(f"{function} is not a function")
     called: Callable[..., Any] = found

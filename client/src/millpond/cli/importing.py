@@ -1,0 +1,32 @@
+"""Imports what the user names as MODULE:NAME."""
+
+from __future__ import annotations
+
+import os
+import sys
+import traceback
+from importlib import import_module
+from typing import Any
+
+import click
+
+
+def import_named(module: str, name: str) -> Any:
+    """Return an attribute of a module, which is also looked for in the current directory. Raises UsageError,
+    after printing the traceback of an error in the module.
+    """
+    if (here := os.getcwd()) not in sys.path[:1]:  # noqa: PTH109 - as `python -m` has it
+        sys.path.insert(0, here)
+    try:
+        found: Any = import_module(module)
+    except (Exception, SystemExit) as error:  # the program's own
+        is_missing = isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}.")
+        if not is_missing:
+            sys.stderr.writelines(traceback.format_exception(error))
+        raise click.UsageError(f"{module}:{name} cannot be imported: {str(error) or repr(error)}") from error
+    try:
+        for part in name.split("."):
+            found = getattr(found, part)
+    except AttributeError as error:
+        raise click.UsageError(f"{module}:{name} cannot be imported: {error}") from error
+    return found
