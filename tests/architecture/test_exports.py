@@ -122,6 +122,10 @@ ERRORS = [
     "InvalidSchema",
     "IncompatibleSchema",
     "SchemaProtected",
+    "UnknownJob",
+    "UnknownTask",
+    "InvalidArguments",
+    "JobFailed",
 ]
 
 

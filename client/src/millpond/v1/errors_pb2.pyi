@@ -65,6 +65,10 @@ class ErrorCode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ERROR_CODE_TRANSACTION_ABORTED: _ClassVar[ErrorCode]
     ERROR_CODE_VERSION_CONFLICT: _ClassVar[ErrorCode]
     ERROR_CODE_TOO_MANY_KEYS: _ClassVar[ErrorCode]
+    ERROR_CODE_UNKNOWN_JOB: _ClassVar[ErrorCode]
+    ERROR_CODE_UNKNOWN_TASK: _ClassVar[ErrorCode]
+    ERROR_CODE_INVALID_ARGUMENTS: _ClassVar[ErrorCode]
+    ERROR_CODE_JOB_FAILED: _ClassVar[ErrorCode]
 ERROR_CODE_UNSPECIFIED: ErrorCode
 ERROR_CODE_UNKNOWN_TOPIC: ErrorCode
 ERROR_CODE_TOPIC_EXISTS: ErrorCode
@@ -121,6 +125,10 @@ ERROR_CODE_SCHEMA_PROTECTED: ErrorCode
 ERROR_CODE_TRANSACTION_ABORTED: ErrorCode
 ERROR_CODE_VERSION_CONFLICT: ErrorCode
 ERROR_CODE_TOO_MANY_KEYS: ErrorCode
+ERROR_CODE_UNKNOWN_JOB: ErrorCode
+ERROR_CODE_UNKNOWN_TASK: ErrorCode
+ERROR_CODE_INVALID_ARGUMENTS: ErrorCode
+ERROR_CODE_JOB_FAILED: ErrorCode
 
 class ErrorDetail(_message.Message):
     __slots__ = ("code", "message", "facts")

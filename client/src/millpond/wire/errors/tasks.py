@@ -1,0 +1,52 @@
+"""The errors of `millpond.tasks`."""
+
+from __future__ import annotations
+
+from millpond.wire.errors.base import MillpondError
+from millpond.wire.errors.codes import ErrorCode
+
+
+class UnknownJob(MillpondError, LookupError, code=ErrorCode.UNKNOWN_JOB, status="NOT_FOUND"):
+    """No job has this id, or the job ended longer ago than its task's `keep`."""
+
+    id: str
+    message = "there is no job {id!r}, or it is no longer kept"
+
+
+class UnknownTask(MillpondError, LookupError, code=ErrorCode.UNKNOWN_TASK, status="NOT_FOUND"):
+    """No task has this name."""
+
+    task: str
+    message = "there is no task {task!r}"
+
+
+class InvalidArguments(
+    MillpondError, TypeError, ValueError, code=ErrorCode.INVALID_ARGUMENTS, status="INVALID_ARGUMENT"
+):
+    """The arguments do not fit the task. `argument` names the one at fault, if it is a single one."""
+
+    task: str
+    reason: str
+    argument: str = ""
+
+    def __str__(self) -> str:
+        what = f"argument {self.argument!r}" if self.argument else "the arguments"
+        return f"{what} of task {self.task}: {self.reason}"
+
+
+class JobFailed(MillpondError, code=ErrorCode.JOB_FAILED, status="ABORTED"):
+    """A job has ended without a result: its `state` is failed, cancelled or expired.
+
+    `type`, `message` and `traceback` describe the exception of the last attempt of a failed job.
+    """
+
+    id: str
+    task: str
+    state: str
+    type: str = ""
+    message: str = ""  # type: ignore[misc] # a fact here, as on other exceptions, and no template
+    traceback: str = ""
+
+    def __str__(self) -> str:
+        how = f"has failed: {self.type}: {self.message}" if self.state == "failed" else f"is {self.state}"
+        return f"job {self.id} of task {self.task} {how}"
