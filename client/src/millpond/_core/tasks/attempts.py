@@ -1,0 +1,230 @@
+"""What a worker does before and after the body of a job.
+
+A status is stored before its message is settled. A message that comes again finds the status, repeats what
+follows from it, and does not run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final, Literal, NamedTuple
+
+from msgspec import Raw
+from msgspec.structs import replace
+
+from millpond._core.tasks.call import NULL, Call
+from millpond._core.tasks.jobs import Jobs, Known, known_of
+from millpond._core.tasks.port import ROUNDS_MAX, Lease, too_many_conflicts
+from millpond._core.tasks.status import Failure, Progress, Status, cancelled, has_expired, put_of
+from millpond.wire.errors import LeaseLost, UnknownJob
+
+UNFIT_MS: Final = 3_600_000
+"""How long a job waits for a release that knows its task and takes its arguments."""
+UNFIT_WAIT_SECONDS: Final = (1.0, 30.0)
+"""The least and the most time between two tries of such a job."""
+MEMBER_SECONDS: Final = 1.0
+"""How often a reminder looks whether its member has ended."""
+FAILED_MEMBER_SECONDS: Final = 60.0
+"""How often a reminder looks whether a member that has failed was retried."""
+
+
+class Ending(NamedTuple):
+    """How an attempt has ended.
+
+    `error` is retried and `fail` is not. `unfit`: the body did not run, because the worker does not know the
+    task or refuses the arguments. `lost`: it did not run, because too many workers have died with the job.
+    """
+
+    kind: Literal["done", "error", "fail", "snooze", "cancelled", "unfit", "lost"]
+    result: bytes = b"null"
+    error: tuple[str, str, str] = ("", "", "")
+    """The exception's type, message and traceback."""
+    module: str = ""
+    """The module of the exception's class."""
+    seconds: float = 0.0
+    """How long to snooze."""
+    started_ms: int | None = None
+    progress: Progress | None = None
+
+
+class Ended(NamedTuple):
+    """An attempt whose ending is to be stored."""
+
+    call: Call
+    lease: Lease
+    known: Known
+    ending: Ending
+    wait_s: float | None
+    """The wait before the next attempt after an error. None if there is none."""
+    now_ms: int
+
+
+def wait_after(waits: Sequence[float], attempt: int) -> float | None:
+    """Return the seconds between a failed attempt and the next, or None if it was the last."""
+    return waits[attempt - 1] if attempt <= len(waits) else None
+
+
+def lost_ending(waits: Sequence[float], attempt: int) -> Ending | None:
+    """Return the ending of a job whose attempts have all gone to workers that died.
+
+    A job with retries gets one more, since another job may have killed the worker (rule Q6).
+    """
+    if attempt <= len(waits) + 1 + bool(waits):
+        return None
+    return Ending("lost", error=("WorkerLost", "the worker died or was cut off during the last attempt", ""))
+
+
+def needs_status(call: Call, lease: Lease) -> bool:
+    """Whether a message has to pass `Attempts.admit`. The first delivery of an ordinary job does not."""
+    return call.claim is not None or call.expires_ms is not None or lease.may_have_run or lease.attempt > 1
+
+
+class Attempts:
+    """Decides whether the messages of one worker run, and stores how they end."""
+
+    def __init__(self, jobs: Jobs, worker: str) -> None:
+        self._jobs = jobs
+        self._port = jobs.port
+        self._worker = worker
+
+    # --- before -----------------------------------------------------------------------------------------
+
+    async def admit(self, call: Call, lease: Lease) -> Known | None:
+        """Return the job's status if its body is to run. Otherwise settle the message, and return None."""
+        jobs, is_reopened = self._jobs, False
+        for _ in range(ROUNDS_MAX):
+            known = await jobs.read(call.id)
+            status, now_ms = known.status or Status(call), self._port.now_ms()
+            is_own = status.call.token == call.token
+            is_closed = known.status is None or status.phase in ("failing", "failed")
+            if is_own and is_closed and lease.is_redriven and not is_reopened:
+                if not await jobs.reopen(call, known.version):
+                    await lease.reject("an unfinished job has its unique key")
+                    return None
+                is_reopened = (await jobs.read(call.id)).version != known.version
+            elif call.claim is not None and (known.status is None or not is_own):
+                if not await jobs.claim(call):
+                    lease.ack()
+                    return None
+            elif not is_own or status.phase != "open":
+                await self._settle(call, lease, status)
+                return None
+            elif status.cancel_ms is not None:
+                await jobs.write(cancelled(status, now_ms, may_have_run=lease.may_have_run), known.version)
+            elif has_expired(call, now_ms) and not lease.is_redriven:
+                await jobs.write(status.ended("expired", now_ms), known.version)
+            elif (call.key or call.is_debounced) and not status.has_begun:
+                known = await jobs.write(begun := replace(status, has_begun=True), known.version)
+                if known.status == begun:
+                    return known
+            else:
+                return known
+        raise too_many_conflicts()
+
+    async def handle_other(self, call: Call, lease: Lease, due_ms: int) -> None:
+        """Handle and settle a tick that was due at this time, or a reminder."""
+        if call.kind == "tick":
+            job = replace(call, kind="job", id=f"{call.task}-{due_ms}", token="", due_ms=due_ms)
+            job = replace(job, enqueued_ms=min(due_ms, self._port.now_ms()))
+            await self._jobs.enqueue(job, is_named=True, skips_overlap=call.is_unique)
+        elif call.member is not None:
+            with suppress(UnknownJob):
+                status = (await self._jobs.look(call.id)).status
+                if status.phase != "done" and not (status.is_final and call.member.collects):
+                    lease.release(FAILED_MEMBER_SECONDS if status.is_final else MEMBER_SECONDS)
+                    return
+                await self._jobs.count_members([call])
+        lease.ack()
+
+    # --- after ------------------------------------------------------------------------------------------
+
+    async def finish(self, attempts: Sequence[Ended]) -> list[Status]:
+        """Store the endings of attempts with one write, and settle their messages. It can be repeated after
+        an error. Returns the status of each job.
+        """
+        now_ms = self._port.now_ms()
+        statuses = [self._after(each, each.known.status or Status(each.call)) for each in attempts]
+        writes = [put_of(it, each.known.version, now_ms) for it, each in zip(statuses, attempts, strict=True)]
+        others: dict[int, Known] = {}
+        done: list[int] = []
+        for index, stored in enumerate(await self._port.put(writes)):
+            if stored.value != writes[index].value:
+                others[index] = known_of(stored)
+            elif statuses[index].phase == "done":
+                done.append(index)
+            else:
+                others[index] = Known(statuses[index], stored.version)
+        await self._jobs.follow_up([statuses[index] for index in done])
+        for index in done:
+            attempts[index].lease.ack()
+        if others:
+            rest = [self._finish_one(attempts[index], statuses[index], it) for index, it in others.items()]
+            for index, status in zip(others, await self._port.together(rest), strict=True):
+                statuses[index] = status
+        return statuses
+
+    async def _finish_one(self, ended: Ended, wanted: Status, known: Known) -> Status:
+        if known.status != wanted:
+            known = await self._jobs.change(ended.call, known, partial(self._after, ended))
+        status, lease = known.status, ended.lease
+        assert status is not None, "it was written, or another was found"
+        if status.phase != "open" or status.call.token != ended.call.token:
+            return await self._settle(ended.call, lease, status)
+        if status.unfit_since_ms is not None:
+            least, most = UNFIT_WAIT_SECONDS
+            lease.release(min(most, max(least, (ended.now_ms - status.unfit_since_ms) / 4000)))
+        else:
+            lease.nack(ended.wait_s or 0.0, _reason_of(status))
+        return status
+
+    def _after(self, ended: Ended, status: Status) -> Status:
+        """Return the status of an unfinished job after an attempt."""
+        ending, now_ms, kind = ended.ending, ended.now_ms, ended.ending.kind
+        has_run = ending.started_ms is not None or kind in ("error", "fail")
+        attempts = max(status.attempts, status.earlier_attempts + ended.lease.attempt - (not has_run))
+        unfit_since_ms = status.unfit_since_ms
+        status = replace(
+            status,
+            phase="done" if kind == "done" else status.phase,
+            result=Raw(ending.result) if kind == "done" else NULL,
+            attempts=attempts,
+            progress=ending.progress or status.progress,
+            started_ms=ending.started_ms or status.started_ms,
+            finished_ms=now_ms,
+            worker=self._worker,
+            unfit_since_ms=(unfit_since_ms or now_ms) if kind == "unfit" else None,
+        )
+        if kind == "done":
+            return status
+        if kind == "cancelled":
+            return cancelled(status, now_ms, may_have_run=ended.lease.may_have_run)
+        if kind == "unfit" and unfit_since_ms is not None:  # its error takes the place of the last try's
+            status = replace(status, errors=status.errors[:-1])
+        status = status.with_error(Failure(attempts, *ending.error, now_ms, self._worker, ending.module))
+        if status.cancel_ms is not None:
+            return cancelled(status, now_ms, may_have_run=has_run)
+        if kind == "unfit":
+            is_last = now_ms - (unfit_since_ms or now_ms) >= UNFIT_MS
+        else:
+            is_last = kind != "error" or ended.wait_s is None
+        return replace(status, phase="failing") if is_last else status
+
+    async def _settle(self, call: Call, lease: Lease, status: Status) -> Status:
+        """Settle a message whose job is over, or belongs to another message. Returns the job's status."""
+        if status.call.token != call.token:
+            lease.ack()
+        elif status.phase in ("failing", "failed"):
+            await self._jobs.secure_count(call)
+            with suppress(LeaseLost, UnknownJob):  # the next holder of the message does the rest
+                await lease.reject(_reason_of(status))
+                status = (await self._jobs.look(call.id, call.lane)).status  # which makes it final
+        else:
+            await self._jobs.follow_up([status])
+            lease.expire() if status.phase == "expired" else lease.ack()
+        return status
+
+
+def _reason_of(status: Status) -> str:
+    return f"{status.errors[-1].type}: {status.errors[-1].message}" if status.errors else ""

@@ -1,0 +1,274 @@
+"""The message of a job, and the description of a task from which it is made.
+
+Both are stored as JSON. Readers ignore fields that they do not know, so new fields need defaults.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from string import Formatter
+from typing import Any, Final, Literal
+
+from msgspec import Raw, Struct, json
+
+from millpond._core.durations import Duration, delay_ms, ttl_ms
+from millpond._core.timestamps import milliseconds
+from millpond.wire.companions import Priority, companion
+from millpond.wire.errors import InvalidArguments, InvalidConfig
+from millpond.wire.schedules import AHEAD_MS_MAX
+
+VALUE_BYTES_MAX: Final = 900_000
+"""The most JSON of a job's arguments, or of its result. The rest of a record's 1 MiB is for its errors."""
+NAME_CHARACTERS_MAX: Final = 120
+"""The longest name of a task. With those of its app and its queue, it has to fit the name of a topic."""
+ID_CHARACTERS_MAX: Final = 200
+NULL: Final = Raw(b"null")
+ALL_ARGUMENTS: Final = "*"
+"""The template that stands for all arguments of a call."""
+
+_QUEUE_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,50}")
+_FIELD: Final = re.compile(r"\w+(\.\w+)*")
+
+
+class Claim(Struct, frozen=True, omit_defaults=True):
+    """The condition on which a message counts: the versions that its sender saw before sending it.
+
+    Versions never come back, so sender and worker reach the same verdict, whoever asks first.
+    """
+
+    version: int
+    """The version of the job's status."""
+    key_version: int | None = None
+    """The version of the job's unique key. None if the message does not take that key."""
+    is_retry: bool = False
+    """Whether the job keeps its earlier attempts and errors."""
+
+
+class Member(Struct, frozen=True, omit_defaults=True):
+    """A job's place in a batch that has a continuation. The batch has the id of that continuation."""
+
+    batch: str
+    index: int
+    size: int
+    collects: bool = False
+    """Whether the member counts as finished however it ends, and not only when it is done."""
+
+
+class Call(Struct, frozen=True, omit_defaults=True):
+    """A message in a queue of tasks. Times are in ms since 1970."""
+
+    id: str
+    task: str
+    lane: str
+    """The name of the queue; for a task with a rate, followed by `.task-` and the task's name."""
+    arguments: Raw
+    """A JSON object, by the names of the parameters."""
+    enqueued_ms: int
+    keep_ms: int
+    kind: Literal["job", "tick", "reminder"] = "job"
+    """A tick makes a job of a periodic task. A reminder counts the job `id` for its batch once it ends."""
+    token: str = ""
+    """The key of the message, if the job can have several. Only the one that its status names counts."""
+    due_ms: int | None = None
+    expires_ms: int | None = None
+    priority: Priority = "normal"
+    key: str = ""
+    """A digest of what makes the job unique, or of what it is debounced by."""
+    is_unique: bool = False
+    is_debounced: bool = False
+    claim: Claim | None = None
+    member: Member | None = None
+    batch_size: int | None = None
+    """For a continuation: the number of jobs that it waits for."""
+
+    @property
+    def message_key(self) -> str:
+        return self.token or self.id
+
+    @property
+    def queue(self) -> str:
+        return queue_of(self.lane)
+
+
+class Parameter(Struct, frozen=True, omit_defaults=True):
+    """A parameter of a task. `*args` is one parameter that takes a list, and `**kwargs` takes an object."""
+
+    name: str
+    annotation: str = ""
+    is_required: bool = False
+    default: Any = None
+    """The default as a JSON value; None if it has no JSON form."""
+
+
+class TaskInfo(Struct, frozen=True, kw_only=True):
+    """A task as workers declare it. `every` and `keep` are seconds, and `unique` is `*` for all arguments."""
+
+    name: str
+    queue: str
+    aliases: tuple[str, ...] = ()
+    parameters: tuple[Parameter, ...] = ()
+    priority: Priority = "normal"
+    keep: float
+    unique: str | None = None
+    rate: float | None = None
+    cron: str | None = None
+    every: float | None = None
+    timezone: str = "UTC"
+    overlap: Literal["allow", "skip"] = "allow"
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON."""
+        found: dict[str, Any] = json.decode(encode(self))
+        return found
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """The options of one enqueueing; `Task.using` describes them. Raises TypeError and ValueError."""
+
+    delay: Duration | None = None
+    at: int | datetime | None = None
+    ttl: Duration | None = None
+    priority: Priority | None = None
+    queue: str | None = None
+    id: str | None = None
+    debounce: Duration | None = None
+
+    def __post_init__(self) -> None:
+        if sum(each is not None for each in (self.delay, self.at, self.debounce)) > 1:
+            raise TypeError("give only one of delay=, at= and debounce=")
+        if self.debounce is not None:
+            checked_ms(self.debounce, "debounce")
+        self.due_ms(0)
+        if self.ttl is not None:
+            ttl_ms(self.ttl)
+        if self.priority is not None:
+            companion("", self.priority)
+        if self.queue is not None:
+            check_queue_name(self.queue)
+        if self.id is not None and not is_id(self.id):
+            raise ValueError(f"id must be 1 to {ID_CHARACTERS_MAX} printable characters, not {self.id!r}")
+
+    def due_ms(self, now_ms: int) -> int | None:
+        """When the job is due; None for at once."""
+        if self.at is not None:
+            return milliseconds(self.at, "at")
+        delay = self.debounce if self.delay is None else self.delay
+        return None if delay is None else now_ms + delay_ms(delay)
+
+
+encode: Final = json.Encoder().encode
+decode_call: Final = json.Decoder(Call).decode
+"""Raises ValueError."""
+
+
+def is_id(text: object) -> bool:
+    """Whether a job can have this id."""
+    return isinstance(text, str) and 0 < len(text) <= ID_CHARACTERS_MAX and text.isprintable()
+
+
+def checked_ms(duration: Duration, name: str) -> int:
+    """Convert the option `name`, a duration greater than 0, to ms. Raises InvalidConfig."""
+    try:
+        return ttl_ms(duration)
+    except (TypeError, ValueError):
+        reason = f"must be a timedelta or a number of seconds greater than 0, not {duration!r}"
+        raise InvalidConfig(key=name, reason=reason) from None
+
+
+def check_queue_name(name: str) -> None:
+    """Raise InvalidConfig unless a queue of tasks can have this name."""
+    if not isinstance(name, str) or not _QUEUE_NAME.fullmatch(name):
+        raise InvalidConfig(key="queue", reason=f"{name!r} is not 1 to 50 of the characters a-z A-Z 0-9 _ -")
+
+
+def lane_of(task: TaskInfo, queue: str | None = None) -> str:
+    """Return where a task's jobs wait. A rate holds for a whole topic, so a task with one has its own."""
+    queue = queue or task.queue
+    return queue if task.rate is None else f"{queue}.task-{re.sub(r'[^A-Za-z0-9_-]', '-', task.name)}"
+
+
+def queue_of(lane: str) -> str:
+    """Return the name of the queue to which a lane belongs."""
+    return lane.partition(".")[0]
+
+
+def call_of(task: TaskInfo, arguments: bytes, options: Options, new_id: str, now_ms: int) -> Call:
+    """Return the message of a new job. Raises InvalidArguments and ValueError."""
+    if len(arguments) > VALUE_BYTES_MAX:
+        reason = f"they are {len(arguments)} bytes of JSON; {VALUE_BYTES_MAX} are allowed"
+        raise InvalidArguments(task=task.name, reason=reason)
+    due_ms, is_debounced = options.due_ms(now_ms), options.debounce is not None
+    if due_ms is not None and due_ms > now_ms + AHEAD_MS_MAX:
+        raise ValueError("a job cannot be due more than ten years ahead")
+    template = task.unique or (ALL_ARGUMENTS if is_debounced and options.id is None else None)
+    return Call(
+        options.id or new_id,
+        task.name,
+        lane_of(task, options.queue),
+        Raw(arguments),
+        now_ms,
+        round(task.keep * 1000),
+        due_ms=due_ms,
+        expires_ms=None if options.ttl is None else max(due_ms or 0, now_ms) + ttl_ms(options.ttl),
+        priority=options.priority or task.priority,
+        key="" if template is None else key_of(task, template, arguments),
+        is_unique=task.unique is not None,
+        is_debounced=is_debounced,
+    )
+
+
+def checked_arguments(task: TaskInfo, given: Mapping[str, Any]) -> bytes:
+    """Encode JSON values as a task's arguments, checking only their names. Raises InvalidArguments."""
+    if not isinstance(given, Mapping):
+        raise InvalidArguments(task=task.name, reason="they must be a mapping by the names of the parameters")
+    check_names(task, given)
+    try:
+        return encode(dict(given))
+    except (TypeError, ValueError, OverflowError, RecursionError) as error:
+        raise InvalidArguments(task=task.name, reason=str(error)) from None
+
+
+def check_names(task: TaskInfo, given: Mapping[str, Any]) -> None:
+    """Raise InvalidArguments if an argument is missing, or the task has no such parameter."""
+    for each in task.parameters:
+        if each.is_required and each.name not in given:
+            raise InvalidArguments(task=task.name, argument=each.name, reason="it is missing")
+    for name in given.keys() - {each.name for each in task.parameters}:
+        raise InvalidArguments(task=task.name, argument=str(name), reason="there is no such parameter")
+
+
+# --- templates ------------------------------------------------------------------------------------------
+
+
+def fields_of(template: str) -> list[list[str]]:
+    """Return the fields of a template such as "{order.customer}", each as a path. Raises ValueError."""
+    paths = []
+    for _, field, form, conversion in Formatter().parse(template):
+        if field is not None:
+            if form or conversion or not _FIELD.fullmatch(field):
+                raise ValueError("a field is a parameter, or an attribute of one such as {order.customer}")
+            paths.append(field.split("."))
+    return paths
+
+
+def key_of(task: TaskInfo, template: str, arguments: bytes) -> str:
+    """Return a digest of the task and of the values that a template names. Raises InvalidArguments.
+
+    It is made from JSON, so that a caller without the task's code gets the same.
+    """
+    values = {each.name: each.default for each in task.parameters} | json.decode(arguments)
+    parts: list[Any] = [task.name]
+    for path in [[]] if template == ALL_ARGUMENTS else fields_of(template):
+        value: Any = values
+        for name in path:
+            if not isinstance(value, dict) or name not in value:
+                reason = f"its JSON has no field {name!r}, which the template {template!r} names"
+                raise InvalidArguments(task=task.name, argument=path[0], reason=reason)
+            value = value[name]
+        parts.append(value)
+    return hashlib.blake2b(json.encode(parts, order="sorted"), digest_size=16).hexdigest()

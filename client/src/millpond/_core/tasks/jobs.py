@@ -1,0 +1,537 @@
+"""What callers do with jobs: enqueue, look, wait, cancel and retry. Workers use the same steps.
+
+Any process may die between two steps, so three rules hold throughout:
+
+- The message comes first. A job with an id or a unique key is claimed after its message was sent, and the
+  worker repeats the claim. So no key is held by a job that will never run.
+- A status is written only on the condition that it has not changed, so a job gets one final state.
+- Whoever sees an unfinished step completes it: a claim, or the end of a job that its queue has lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+from msgspec import Struct, json
+from msgspec.structs import replace
+
+from millpond._core.tasks.call import NULL, Call, Claim, Member, decode_call, encode, is_id
+from millpond._core.tasks.members import add_members
+from millpond._core.tasks.port import ROUNDS_MAX, Found, Outgoing, Port, Put, Stored, too_many_conflicts
+from millpond._core.tasks.status import (
+    DONE_MS_MIN,
+    JOB,
+    JobInfo,
+    Progress,
+    Status,
+    View,
+    cancelled,
+    concluded,
+    decode_status,
+    info_of,
+    opened,
+    put_of,
+)
+from millpond.wire.errors import Forbidden, InvalidRequest, MillpondError, UnknownJob
+
+LOOK_SECONDS: Final = (1.0, 2.0, 4.0)
+"""The times after which a waiting caller asks the queue whether it has lost the job. The last repeats."""
+OUTAGE_MS: Final = 60_000
+"""How long a caller that waits without a timeout bears with a cluster that is away."""
+REMINDER_MS: Final = 5000
+TOGETHER: Final = 1000
+"""The most jobs in one step of a call for many."""
+PROGRESS: Final = "progress:"
+_UNIQUE: Final = "unique:"
+
+
+class Enqueued(NamedTuple):
+    """The job that stands for a call. It is not new if `id=`, `unique=` or `debounce=` found another."""
+
+    id: str
+    is_new: bool
+
+
+class Known(NamedTuple):
+    """A job's status, if it has one, and the version of that."""
+
+    status: Status | None
+    version: int
+
+
+UNKNOWN: Final = Known(None, 0)
+
+
+class _Key(Struct, omit_defaults=True):
+    """The value of a unique key: the call that has taken it, or when its last job ended."""
+
+    call: Call | None = None
+    freed_ms: int = 0
+
+
+class _Holder(NamedTuple):
+    """The unfinished job that has a unique key, if any."""
+
+    job: Known
+    key_version: int
+    freed_ms: int = 0
+
+
+_decode_key: Final = json.Decoder(_Key).decode
+_decode_progress: Final = json.Decoder(Progress).decode
+
+
+def known_of(stored: Stored) -> Known:
+    """Decode the value of a job's key."""
+    return UNKNOWN if stored.value is None else Known(decode_status(stored.value), stored.version)
+
+
+class Jobs:
+    """The jobs of one app. It has no state of its own."""
+
+    def __init__(self, port: Port) -> None:
+        self.port = port
+
+    # --- statuses ---------------------------------------------------------------------------------------
+
+    async def read(self, job: str) -> Known:
+        return known_of((await self.port.get([JOB + job]))[0])
+
+    async def write(self, status: Status, version: int) -> Known:
+        """Store a status if the version is still this one. Returns what is stored then."""
+        return known_of((await self.port.put([put_of(status, version, self.port.now_ms())]))[0])
+
+    async def change(self, call: Call, known: Known, change: Callable[[Status], Status]) -> Known:
+        """Change the status of a message's job, unless that has ended or belongs to another message."""
+        for _ in range(ROUNDS_MAX):
+            status = known.status or Status(call)
+            if status.is_final or status.call.token != call.token:
+                return known
+            write = put_of(changed := change(status), known.version, self.port.now_ms())
+            (stored,) = await self.port.put([write])
+            if stored.value == write.value:
+                return Known(changed, stored.version)
+            known = known_of(stored)
+        raise too_many_conflicts()
+
+    # --- enqueueing -------------------------------------------------------------------------------------
+
+    async def send(self, calls: Sequence[Call]) -> None:
+        now_ms = self.port.now_ms()
+        await self.port.append(
+            [
+                Outgoing(each.lane, each.message_key, encode(each), each.priority, _delay_ms(each, now_ms))
+                for each in calls
+            ]
+        )
+
+    async def enqueue(self, call: Call, *, is_named: bool, skips_overlap: bool = False) -> Enqueued:
+        """Enqueue a job. `is_named`: its id may have been used before. `skips_overlap`: not if another job
+        had its key when it was due.
+        """
+        if not (is_named or call.key):
+            await self.send([call])
+            return Enqueued(call.id, is_new=True)
+        for _ in range(ROUNDS_MAX):
+            own = await self.read(call.id) if is_named else UNKNOWN
+            if own.status is not None and not own.status.is_forgotten(self.port.now_ms()):
+                other = UNKNOWN if call.is_debounced and own.status.is_final else own
+            else:
+                other = UNKNOWN
+            claim = Claim(own.version)
+            if call.key and other.status is None:
+                other, key_version, freed_ms = await self._holder(call.key)
+                claim = Claim(own.version, key_version)
+                if skips_overlap and freed_ms > (call.due_ms or 0):
+                    return Enqueued(call.id, is_new=False)
+            status = other.status
+            if status is not None and call.is_debounced and _is_replaceable(status):
+                if await self._replace(status.call, other.version, call):
+                    return Enqueued(status.call.id, is_new=False)
+            elif status is not None and (call.is_unique or status.call.id == call.id):
+                return Enqueued(status.call.id, is_new=False)
+            elif await self._start(call, claim):
+                return Enqueued(call.id, is_new=True)
+        raise too_many_conflicts()
+
+    async def enqueue_many(self, calls: Sequence[Call], *, is_named: bool) -> list[Enqueued]:
+        """Enqueue jobs, in steps that are not atomic."""
+        found: list[Enqueued] = []
+        for start in range(0, len(calls), TOGETHER):
+            part = calls[start : start + TOGETHER]
+            if is_named or any(call.key for call in part):
+                found += await self.port.together([self._enqueue_one(call, is_named) for call in part])
+            else:
+                await self.send(part)
+                found += [Enqueued(call.id, is_new=True) for call in part]
+        return found
+
+    async def _enqueue_one(self, call: Call, is_named: bool) -> Enqueued:
+        job = await self.enqueue(call, is_named=is_named)
+        if not job.is_new and call.member is not None:  # the other job does not know this batch
+            await self._remind(replace(call, id=job.id), 0)
+        return job
+
+    async def enqueue_batch(self, calls: Sequence[Call], then: Call, *, collects: bool) -> list[Enqueued]:
+        """Enqueue jobs, and a continuation that is held until they have finished."""
+        await self.write(Status(replace(then, batch_size=len(calls)), "held"), 0)
+        if not calls:
+            await self._continue(then.id)
+        members = [
+            replace(call, member=Member(then.id, index, len(calls), collects))
+            for index, call in enumerate(calls)
+        ]
+        return await self.enqueue_many(members, is_named=False)
+
+    async def _start(self, call: Call, claim: Claim) -> bool:
+        """Send a message that counts only if it wins its claim. Returns whether it has."""
+        call = replace(call, token=self.port.new_id(), claim=claim)
+        await self.send([call])
+        if await self.claim(call):
+            return True
+        await self._discard(call)
+        return False
+
+    async def _replace(self, old: Call, version: int, new: Call) -> bool:
+        """Give a waiting job other arguments and another time."""
+        if not await self._start(replace(new, id=old.id, key=old.key, member=old.member), Claim(version)):
+            return False
+        await self._discard(old)
+        return True
+
+    async def _discard(self, call: Call) -> None:
+        """Take back a message that does not count. If it is in its queue already, a worker will drop it."""
+        if _delay_ms(call, self.port.now_ms()):
+            await self.port.unschedule(call.lane, call.message_key)
+
+    async def claim(self, call: Call) -> bool:
+        """Take the unique key and the status for a message, if it can. Returns whether the message counts."""
+        assert call.claim is not None, "an ordinary message counts anyway"
+        has_key = True
+        if call.claim.key_version is not None:
+            write = Put(_UNIQUE + call.key, encode(_Key(call)), call.claim.key_version)
+            (stored,) = await self.port.put([write])
+            taker = None if stored.value is None else _decode_key(stored.value).call
+            has_key = taker is not None and (taker.token, taker.claim) == (call.token, call.claim)
+        status = (await self._open(call) if has_key else await self.read(call.id)).status
+        return status is not None and status.call.token == call.token
+
+    async def _open(self, call: Call) -> Known:
+        """The second step of a claim: give the job its status, unless that has changed."""
+        assert call.claim is not None, "it is being claimed"
+        known = await self.read(call.id) if call.claim.is_retry else Known(None, call.claim.version)
+        if known.version != call.claim.version:
+            return known
+        return await self.write(opened(call, known.status), known.version)
+
+    async def _holder(self, key: str) -> _Holder:
+        """Return the unfinished job that has a unique key. A key whose job has ended is free."""
+        for _ in range(ROUNDS_MAX):
+            (stored,) = await self.port.get([_UNIQUE + key])
+            taken = _Key() if stored.value is None else _decode_key(stored.value)
+            if (call := taken.call) is None:
+                return _Holder(UNKNOWN, stored.version, taken.freed_ms)
+            assert call.claim is not None, "only a claim takes a key"
+            known = await self.read(call.id)
+            if known.version == call.claim.version:
+                known = await self._open(call)
+            status = known.status
+            if status is None or status.is_final or status.call.key != key:
+                return _Holder(UNKNOWN, stored.version, 0 if status is None else status.finished_ms or 0)
+            view = await self._join(status, known.version)
+            if view is not None and not view.status.is_final:
+                return _Holder(known, stored.version)
+        raise too_many_conflicts()
+
+    # --- after the end ----------------------------------------------------------------------------------
+
+    async def follow_up(self, statuses: Sequence[Status]) -> None:
+        """Free the keys of jobs that have ended, and count them for their batches. It can be repeated."""
+        members = [
+            each.call
+            for each in statuses
+            if (it := each.call.member) and (each.phase == "done" or it.collects)
+        ]
+        if members:
+            await self.count_members(members)
+        if keys := {each.call.key for each in statuses if each.call.key}:
+            await self.port.together([self._free(key) for key in keys])
+
+    async def count_members(self, calls: Sequence[Call]) -> None:
+        """Count jobs as finished, and continue the batches that are then complete."""
+        for batch in await add_members(self.port, calls):
+            await self._continue(batch)
+
+    async def _free(self, key: str) -> None:
+        """Let a unique key expire, if its job has ended."""
+        job, version, freed_ms = await self._holder(key)
+        if job.status is None and version:
+            value = encode(_Key(freed_ms=freed_ms))
+            await self.port.put([Put(_UNIQUE + key, value, version, 24 * DONE_MS_MIN)])
+
+    async def _continue(self, batch: str) -> None:
+        """Send the message of a held continuation. Of several such messages, one wins the claim."""
+        for _ in range(ROUNDS_MAX):
+            status, version = await self.read(batch)
+            if status is None or status.phase != "held":
+                return
+            call = status.call
+            held_ms = self.port.now_ms() - call.enqueued_ms  # its delay and its time to live begin now
+            due_ms, expires_ms = (each and each + held_ms for each in (call.due_ms, call.expires_ms))
+            if await self._start(replace(call, due_ms=due_ms, expires_ms=expires_ms), Claim(version)):
+                return
+        raise too_many_conflicts()
+
+    async def secure_count(self, call: Call) -> None:
+        """Make sure that a batch learns of a member's end, although the member's message is about to go."""
+        if call.member is not None and call.member.collects:
+            await self._remind(call, REMINDER_MS)
+
+    async def _remind(self, call: Call, delay_ms: int) -> None:
+        now_ms, token = self.port.now_ms(), self.port.new_id()
+        reminder = Call(call.id, call.task, call.queue, NULL, now_ms, 0, "reminder", token, now_ms + delay_ms)
+        await self.send([replace(reminder, member=call.member)])
+
+    # --- looking ----------------------------------------------------------------------------------------
+
+    async def look(self, job: str, lane: str | None = None) -> View:
+        """Return a job as it is now. `lane`: where its message is, if that is known. Raises UnknownJob."""
+        if not is_id(job):
+            raise UnknownJob(id=job)
+        for _ in range(ROUNDS_MAX):
+            status, version = await self.read(job)
+            if status is None:
+                view = await self._look_in_queues(job, lane)
+            elif status.is_forgotten(self.port.now_ms()):
+                raise UnknownJob(id=job)
+            elif status.phase == "failed":
+                view = await self._look_at_failed(status, version)
+            else:
+                view = View(status) if status.is_final else await self._join(status, version)
+            if view is not None:
+                return view
+        raise too_many_conflicts()
+
+    async def info(self, job: str, lane: str | None = None) -> JobInfo:
+        view = await self.look(job, lane)
+        return (await self.described([view]))[0]
+
+    async def described(self, views: Sequence[View]) -> list[JobInfo]:
+        """Describe jobs, with the progress of those that run."""
+        running = [view.status.call.id for view in views if view.state == "running"]
+        found = await self.port.get([PROGRESS + job for job in running]) if running else []
+        progress = {
+            job: _decode_progress(it.value) for job, it in zip(running, found, strict=True) if it.value
+        }
+        return [info_of(view, progress.get(view.status.call.id)) for view in views]
+
+    async def _look_in_queues(self, job: str, lane: str | None) -> View | None:
+        """Look for a job without a status. None: it has one now."""
+        now_ms = self.port.now_ms()
+        lanes = await self.port.lanes() if lane is None else [lane]
+        for found in await self.port.together([self.port.find(each, job) for each in lanes]):
+            call = None if found is None else call_in(found)
+            if found is None or call is None or call.id != job or call.token:
+                continue
+            # A job that was done before this time has no status either, because that has expired.
+            remembered_ms = max(call.enqueued_ms, call.due_ms or 0) + max(call.keep_ms, DONE_MS_MIN)
+            if found.place != "settled" or now_ms < remembered_ms:
+                return await self._conclude(Status(call), 0, found, now_ms)
+        if (await self.read(job)).status is None:
+            raise UnknownJob(id=job)
+        return None
+
+    async def _join(self, status: Status, version: int) -> View | None:
+        """Ask the queue about an unfinished job. None: its status has changed."""
+        if status.phase == "held":
+            return View(status)
+        now_ms = self.port.now_ms()
+        found = await self.port.find(status.call.lane, status.call.message_key)
+        return await self._conclude(status, version, found, now_ms)
+
+    async def _conclude(self, status: Status, version: int, found: Found | None, now_ms: int) -> View | None:
+        final = concluded(status, found, now_ms)
+        if final is None:
+            return View(status, found)
+        try:
+            if (await self.write(final, version)).status != final:
+                return None
+            await self.follow_up([final])
+        except Forbidden:  # this caller may only read, and leaves the writing to the next
+            if (await self.read(status.call.id)).version != version:
+                return None
+        return View(final)
+
+    async def _look_at_failed(self, status: Status, version: int) -> View | None:
+        """Notice that the dead letter of a failed job was redriven. None: its status has changed."""
+        found = await self.port.find(status.call.lane, status.call.message_key)
+        if found is None or found.place in ("dead", "settled"):
+            return View(status)
+        try:
+            return None if await self.reopen(status.call, version) else View(status)
+        except Forbidden:  # as in `_conclude`
+            return View(replace(status, phase="open"), found)
+
+    async def reopen(self, call: Call, version: int) -> bool:
+        """Try to open a job again for its redriven message. False: another job has its unique key."""
+        claim = await self._claim_for_retry(call, version)
+        if claim is not None:
+            await self.claim(replace(call, claim=claim, expires_ms=None))
+        return claim is not None
+
+    async def _claim_for_retry(self, call: Call, version: int) -> Claim | None:
+        if not call.is_unique:
+            return Claim(version, is_retry=True)
+        (other, _), key_version, _ = await self._holder(call.key)
+        if other is not None and other.call.id != call.id:
+            return None
+        return Claim(version, key_version, is_retry=True)
+
+    # --- waiting ----------------------------------------------------------------------------------------
+
+    async def wait(self, job: str, lane: str | None, until_ms: int | None) -> View:
+        """Return a job when it has ended, or as it is at `until_ms`. With a `lane`, it is known to exist."""
+        view = await self.look(job) if lane is None else None
+        version, turn, answered_ms = 0, 0, self.port.now_ms()
+        while view is None or not view.status.is_final:
+            lane = lane if view is None else view.status.call.lane
+            seconds = LOOK_SECONDS[min(turn, len(LOOK_SECONDS) - 1)]
+            left = seconds if until_ms is None else max(0.0, (until_ms - self.port.now_ms()) / 1000)
+            if left == 0 and view is not None:
+                break
+            try:
+                stored = await self.port.wait(JOB + job, version, min(seconds, left)) if left else None
+                turn += stored is None
+                status, version = (None, version) if stored is None else known_of(stored)
+                if status is not None and status.phase == "done":
+                    if status.is_forgotten(answered_ms):
+                        raise UnknownJob(id=job)
+                    return View(status)
+                view = await self.look(job, lane)
+                answered_ms = self.port.now_ms()
+            except MillpondError as error:  # a fail-over must not end a long wait
+                limit_ms = answered_ms + OUTAGE_MS if until_ms is None else until_ms
+                if not error.retriable or self.port.now_ms() >= limit_ms:
+                    raise
+        return view
+
+    async def wait_for_all(
+        self, jobs: Sequence[str], lane: str | None, until_ms: int | None, *, collects: bool
+    ) -> list[Status]:
+        """Return the statuses of jobs when all have ended. It ends early at a job that is unfinished at
+        `until_ms` or, unless it `collects`, has ended without a result; the list then has only that one.
+        """
+        ended: dict[str, Status] = {}
+        for start in range(0, len(jobs), TOGETHER):
+            left = list(jobs[start : start + TOGETHER])
+            while left:
+                doubtful = left[-1]
+                now_ms = self.port.now_ms()
+                for job, stored in zip(left, await self._get_or_nothing(left), strict=False):
+                    status = known_of(stored).status
+                    if status is not None and status.phase == "done" and not status.is_forgotten(now_ms):
+                        ended[job] = status
+                    elif status is not None and status.is_final:
+                        doubtful = job
+                if left := [job for job in left if job not in ended]:
+                    doubtful = left[-1] if doubtful in ended else doubtful
+                    status = ended[doubtful] = (await self.wait(doubtful, lane, until_ms)).status
+                    if status.phase != "done" and not (collects and status.is_final):
+                        return [status]
+                    left = [job for job in left if job != doubtful]
+        return [ended[job] for job in jobs]
+
+    async def _get_or_nothing(self, jobs: Sequence[str]) -> list[Stored]:
+        try:
+            return await self.port.get([JOB + job for job in jobs])
+        except MillpondError as error:
+            if not error.retriable:
+                raise
+            return []  # `wait` decides how long to bear with it
+
+    # --- cancelling and retrying ------------------------------------------------------------------------
+
+    async def cancel(self, job: str, lane: str | None = None) -> View:
+        """Cancel a job. The wish is stored first, so that its message's absence is understood."""
+        for _ in range(ROUNDS_MAX):
+            view = await self.look(job, lane)
+            call, now_ms = view.status.call, self.port.now_ms()
+            if view.status.is_final:
+                return view
+            await self.secure_count(call)
+            known = await self.change(call, await self.read(job), partial(_cancelling, now_ms=now_ms))
+            if known.status is not None and known.status.call.token == call.token:
+                if not known.status.is_final:
+                    await self._withdraw(call, known)
+                return await self.look(job, call.lane)
+        raise too_many_conflicts()
+
+    async def _withdraw(self, call: Call, known: Known) -> None:
+        if call.due_ms is not None and await self.port.unschedule(call.lane, call.message_key):
+            may_have_run = False
+        else:
+            is_cancelled, may_have_run = await self.port.withdraw(call.lane, call.message_key)
+            if not is_cancelled:
+                found = await self.port.find(call.lane, call.message_key)
+                if found is not None and found.place != "settled":
+                    return
+                may_have_run = True  # an earlier caller has withdrawn it, and its knowledge is gone
+        now_ms = self.port.now_ms()
+        status, _ = await self.change(
+            call, known, lambda it: cancelled(it, now_ms, may_have_run=may_have_run)
+        )
+        if status is not None and status.is_final:
+            await self.follow_up([status])
+
+    async def retry(self, job: str, lane: str | None = None) -> View:
+        """Run a failed, cancelled or expired job again. Raises InvalidRequest."""
+        view = await self.look(job, lane)
+        if view.status.is_final:
+            status, version = await self.read(job)
+            if status is not None and status.is_final:
+                await self._retry(status, version)
+            view = await self.look(job, view.status.call.lane)
+        return view
+
+    async def _retry(self, status: Status, version: int) -> None:
+        call = status.call
+        if status.phase == "done":
+            raise InvalidRequest(reason=f"job {call.id} is done, and does not run again; enqueue a new one")
+        for _ in range(ROUNDS_MAX):
+            claim = await self._claim_for_retry(call, version)
+            if claim is None:
+                raise InvalidRequest(reason=f"an unfinished job has the unique key of job {call.id}")
+            if status.phase == "failed" and await self.port.redrive(call.lane, call.message_key):
+                return
+            if await self._start(replace(call, due_ms=None, expires_ms=None), claim):
+                return
+            if (await self.read(call.id)).version != version:  # somebody else has retried it
+                return
+        raise too_many_conflicts()
+
+
+def call_in(found: Found) -> Call | None:
+    """Return the job's call in a message, or None if the message is something else."""
+    try:
+        call = decode_call(found.value)
+    except ValueError:
+        return None
+    return call if call.kind == "job" else None
+
+
+def _delay_ms(call: Call, now_ms: int) -> int:
+    return 0 if call.due_ms is None else max(0, call.due_ms - now_ms)
+
+
+def _is_replaceable(status: Status) -> bool:
+    """Whether a job still waits. Workers store `has_begun` only for jobs with a key or `debounce`."""
+    is_tracked = bool(status.call.key) or status.call.is_debounced
+    return is_tracked and status.phase == "open" and not status.has_begun and status.cancel_ms is None
+
+
+def _cancelling(status: Status, now_ms: int) -> Status:
+    if status.phase == "held":  # it has no message
+        return cancelled(status, now_ms, may_have_run=False)
+    return replace(status, cancel_ms=now_ms)

@@ -1,0 +1,159 @@
+"""Lists and counts the jobs of an app, from the statuses and from the messages in its queues.
+
+Memory is bounded by the size of a page, however many results are kept.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Final, NamedTuple
+
+from millpond._core.tasks.call import Call, queue_of
+from millpond._core.tasks.jobs import TOGETHER, Jobs, call_in, known_of
+from millpond._core.tasks.port import Place, Port
+from millpond._core.tasks.status import (
+    FINAL,
+    JOB,
+    STATES,
+    JobInfo,
+    State,
+    Status,
+    View,
+    concluded,
+    decode_status,
+)
+from millpond.wire.errors import InvalidConfig
+
+PEEK_MAX: Final = 10_000
+"""The most messages that are read in each place of a queue, and the most jobs of one list."""
+
+_PLACES: Final[dict[State | None, tuple[Place, ...]]] = {
+    None: ("scheduled", "ready", "leased", "waiting", "dead"),
+    "scheduled": ("scheduled", "waiting"),
+    "queued": ("ready", "leased", "waiting"),
+    "running": ("leased",),
+    "retrying": ("ready", "leased", "waiting"),
+    "failed": ("dead",),
+    "expired": ("ready", "waiting"),
+}
+"""Where the messages of jobs in a state can be."""
+
+Position = tuple[int, str]
+
+
+class Filter(NamedTuple):
+    """Which jobs to list. `tasks` has full names, or their last parts."""
+
+    tasks: tuple[str, ...]
+    state: State | None
+    queue: str | None
+    before: Position | None
+
+    def takes(self, call: Call) -> bool:
+        if self.tasks and call.task not in self.tasks and call.task.rpartition(".")[2] not in self.tasks:
+            return False
+        return self.queue in (None, call.queue) and (self.before is None or _position(call) < self.before)
+
+
+async def list_jobs(
+    jobs: Jobs,
+    tasks: tuple[str, ...],
+    state: State | None,
+    queue: str | None,
+    *,
+    limit: int,
+    before: str | None,
+) -> list[JobInfo]:
+    """Return the newest jobs that match. Raises InvalidConfig, and UnknownJob for `before`."""
+    if state is not None and state not in STATES:
+        raise InvalidConfig(key="state", reason=f"{state!r} is not one of {', '.join(STATES)}")
+    if type(limit) is not int or not 1 <= limit <= PEEK_MAX:
+        raise InvalidConfig(key="limit", reason=f"must be from 1 to {PEEK_MAX}, not {limit!r}")
+    position = None if before is None else _position((await jobs.look(before)).status.call)
+    wanted, port = Filter(tasks, state, queue, position), jobs.port
+    views: list[View] = []
+    for lane in await port.lanes():
+        for place in _PLACES.get(state, ()) if queue in (None, queue_of(lane)) else ():
+            views = _newest([*views, *await _in_queue(port, lane, place, wanted, limit)], limit)
+    if state in (None, "scheduled", *FINAL):
+        async for statuses, rest_before_ms in _without_messages(port, wanted):
+            views = _newest([*views, *map(View, statuses)], limit)
+            if len(views) == limit and views[-1].status.call.enqueued_ms > (rest_before_ms or 1 << 62):
+                break
+    return await jobs.described(views)
+
+
+async def count_jobs(jobs: Jobs, queue: str | None) -> dict[State, int]:
+    """Count the jobs in each state. Unfinished ones are counted by their queues, without their statuses."""
+    counts, port = dict.fromkeys(STATES, 0), jobs.port
+    for lane in await port.lanes():
+        if queue not in (None, queue_of(lane)):
+            continue
+        places = await port.count(lane)
+        counts["queued"] += places["ready"] + places["leased"] + places["waiting"]
+        looked: tuple[Place, ...] = ("scheduled", "leased", "waiting")
+        for place in looked:
+            for found in await port.peek(lane, place, PEEK_MAX) if places.get(place, 1) else ():
+                counts["queued"] -= place != "scheduled"
+                if (call := call_in(found)) is not None:
+                    counts[View(Status(call), found).state] += 1
+    counts["queued"] = max(0, counts["queued"])
+    async for statuses, _ in _without_messages(port, Filter((), None, queue, None)):
+        for status in statuses:
+            counts[View(status).state] += 1
+    return counts
+
+
+async def _in_queue(port: Port, lane: str, place: Place, wanted: Filter, limit: int) -> list[View]:
+    """Return the newest matching jobs whose messages are in one place."""
+    peeked = ((call_in(found), found) for found in await port.peek(lane, place, PEEK_MAX))
+    messages = [(call, found) for call, found in peeked if call is not None and wanted.takes(call)]
+    messages.sort(key=lambda message: _position(message[0]), reverse=True)
+    views: list[View] = []
+    for start in range(0, len(messages), TOGETHER):
+        part, now_ms = messages[start : start + TOGETHER], port.now_ms()
+        for (call, found), stored in zip(part, await port.get([JOB + it.id for it, _ in part]), strict=True):
+            status = known_of(stored).status or (Status(call) if call.claim is None else None)
+            if status is not None and status.call.token == call.token and not status.is_final:
+                view = View(concluded(status, found, now_ms) or status, found)
+                views += [view] if wanted.state in (None, view.state) else []
+        if len(views) >= limit:
+            break
+    return views
+
+
+async def _without_messages(port: Port, wanted: Filter) -> AsyncIterator[tuple[list[Status], int | None]]:
+    """Yield pages of the jobs that have ended or are held, each with `History.rest_before_ms`."""
+    cursor: list[int] | None = None
+    phase = b"" if wanted.state in (None, "scheduled") else f'"phase":"{wanted.state}"'.encode()
+    while True:
+        writes, cursor, rest_before_ms = await port.history(cursor)
+        now_ms, statuses = port.now_ms(), []
+        doubtful: dict[tuple[str, int], Status] = {}
+        for key, (value, version) in writes:
+            if value is None or not key.startswith(JOB) or phase not in value:
+                continue
+            status = decode_status(value)
+            if not (status.is_final or status.phase == "held") or status.is_forgotten(now_ms):
+                continue
+            if wanted.takes(status.call) and wanted.state in (None, View(status).state):
+                if status.phase == "done" and not status.call.is_debounced:  # nothing overwrites it
+                    statuses.append(status)
+                else:
+                    doubtful[key, version] = status
+        current = await port.get([key for key, _ in doubtful]) if doubtful else []
+        for ((_, version), status), stored in zip(doubtful.items(), current, strict=True):
+            statuses += [status] if stored.version == version else []
+        yield statuses, rest_before_ms
+        if cursor is None:
+            return
+
+
+def _newest(views: list[View], limit: int) -> list[View]:
+    """Return the newest jobs. Of several views of one job, the last counts."""
+    unique = {view.status.call.id: view for view in views}
+    return sorted(unique.values(), key=lambda view: _position(view.status.call), reverse=True)[:limit]
+
+
+def _position(call: Call) -> Position:
+    return call.enqueued_ms, call.id

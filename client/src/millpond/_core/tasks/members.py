@@ -1,0 +1,76 @@
+"""The finished members of a batch: a set of job ids, so that a repeated job counts once.
+
+The set is split into chunks, each a key of its own, and one more key lists the chunks that are complete.
+Whoever has added a member goes through all later steps, so a worker that dies between two loses nothing:
+its message comes again, and the steps are repeated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import ceil
+from typing import Final
+
+from msgspec import json
+
+from millpond._core.tasks.call import Call, encode
+from millpond._core.tasks.port import ROUNDS_MAX, Port, Put, Stored, too_many_conflicts
+from millpond._core.tasks.status import FAILED_MS
+
+CHUNK: Final = 128
+"""The members in one key. A member that finishes alone rewrites about 3 KB."""
+
+_decode: Final = json.Decoder(dict[int, str]).decode
+
+
+async def add_members(port: Port, calls: Sequence[Call]) -> list[str]:
+    """Count these jobs as finished. Returns the batches among theirs that are complete."""
+    chunks: dict[str, dict[int, str]] = {}
+    places: dict[str, tuple[str, int, int]] = {}
+    for call in calls:
+        assert call.member is not None, "the caller has chosen them"
+        batch, number = call.member.batch, call.member.index // CHUNK
+        key = _chunk_key(batch, number)
+        chunks.setdefault(key, {})[call.member.index] = call.id
+        places[key] = batch, number, call.member.size
+    roots: dict[str, dict[int, str]] = {}
+    wanted: dict[str, tuple[str, int]] = {}
+    for key, count in (await _unite(port, chunks)).items():
+        batch, number, size = places[key]
+        if count == min(CHUNK, size - number * CHUNK):
+            roots.setdefault(f"batch:{batch}", {})[number] = ""
+            wanted[f"batch:{batch}"] = batch, ceil(size / CHUNK)
+    return [wanted[key][0] for key, count in (await _unite(port, roots)).items() if count == wanted[key][1]]
+
+
+async def member_ids(port: Port, batch: str, size: int) -> list[str]:
+    """Return the ids of the members that have finished, in the order in which they were enqueued."""
+    chunks = await port.get([_chunk_key(batch, number) for number in range(ceil(size / CHUNK))])
+    return [job for chunk in chunks for _, job in sorted(_members_in(chunk).items())]
+
+
+async def _unite(port: Port, additions: dict[str, dict[int, str]]) -> dict[str, int]:
+    """Add entries to the sets under these keys, and return the size of each."""
+    sizes: dict[str, int] = {}
+    keys = list(additions)
+    found = await port.get(keys) if keys else []
+    for _ in range(ROUNDS_MAX):
+        writes = []
+        for key, stored in zip(keys, found, strict=True):
+            members = _members_in(stored)
+            if additions[key].keys() <= members.keys():
+                sizes[key] = len(members)
+            else:
+                writes.append(Put(key, encode(members | additions[key]), stored.version, FAILED_MS))
+        if not writes:
+            return sizes
+        keys, found = [each.key for each in writes], await port.put(writes)
+    raise too_many_conflicts()
+
+
+def _members_in(stored: Stored) -> dict[int, str]:
+    return {} if stored.value is None else _decode(stored.value)
+
+
+def _chunk_key(batch: str, number: int) -> str:
+    return f"batch:{batch}:{number}"

@@ -1,0 +1,168 @@
+"""What the rules of tasks need from a backend: queues of messages, and keys with versions."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Coroutine, Sequence
+from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
+
+from millpond.wire.companions import Priority
+from millpond.wire.errors import InvalidRequest
+
+T = TypeVar("T")
+
+ROUNDS_MAX: Final = 1000
+"""How often a conditional write is tried. Each conflict means that somebody else has made progress."""
+
+Place: TypeAlias = Literal["scheduled", "ready", "leased", "waiting", "dead", "settled"]
+
+
+class Outgoing(NamedTuple):
+    """A message to send. With a delay it is scheduled, under the id `key`."""
+
+    lane: str
+    key: str
+    value: bytes
+    priority: Priority = "normal"
+    delay_ms: int = 0
+
+
+class Repeated(NamedTuple):
+    """When a message is sent again and again: by `cron`, or `every` so many seconds."""
+
+    cron: str | None
+    every: float | None
+    timezone: str
+
+
+class Found(NamedTuple):
+    """Where a message is. One that is `waiting` without `due_ms` waits for a slot of its limit."""
+
+    place: Place
+    value: bytes
+    failures: int = 0
+    reason: str = ""
+    due_ms: int | None = None
+    worker: str = ""
+    has_begun: bool = False
+    """False for a leased message that its worker has only prefetched."""
+
+
+class Withdrawal(NamedTuple):
+    """What became of a message that was to be cancelled."""
+
+    is_cancelled: bool
+    """False if it was too late, or if the handler has not stopped yet."""
+    may_have_run: bool
+
+
+class Stored(NamedTuple):
+    """The value of a key. An absent key has None, and the version 0."""
+
+    value: bytes | None
+    version: int
+
+
+class Put(NamedTuple):
+    """A write of a key, which happens only if the key has the version `if_version`, unless that is None."""
+
+    key: str
+    value: bytes
+    if_version: int | None
+    ttl_ms: int | None = None
+
+
+class History(NamedTuple):
+    """A page of all writes of keys, some of which may have been overwritten."""
+
+    writes: list[tuple[str, Stored]]
+    cursor: list[int] | None
+    """Where the next page begins. None after the last."""
+    rest_before_ms: int | None = None
+    """If it is known: a time before which all writes of later pages happened."""
+
+
+ABSENT: Final = Stored(None, 0)
+
+
+class Port(Protocol):
+    """A backend of one app. What a method has changed is durable when it returns, and seen by all others."""
+
+    def now_ms(self) -> int:
+        """The time in ms since 1970."""
+
+    def new_id(self) -> str:
+        """An id that was never used."""
+
+    async def together(self, works: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
+        """Run coroutines, side by side if possible, and return their results in order."""
+
+    # --- queues -----------------------------------------------------------------------------------------
+
+    async def append(self, messages: list[Outgoing]) -> None:
+        """Send or schedule messages, and create their lanes if necessary."""
+
+    async def repeat(self, message: Outgoing, when: Repeated) -> None:
+        """Schedule a message that repeats, in place of the one with the same key."""
+
+    async def unschedule(self, lane: str, key: str) -> bool:
+        """Cancel a scheduled message. Returns False if there is none."""
+
+    async def find(self, lane: str, key: str) -> Found | None:
+        """Return where the message with this key is."""
+
+    async def withdraw(self, lane: str, key: str) -> Withdrawal:
+        """Cancel a message that is in its queue, and stop its handler."""
+
+    async def redrive(self, lane: str, key: str) -> bool:
+        """Hand out a dead letter again. Returns False if there is none."""
+
+    async def lanes(self) -> list[str]:
+        """Return the lanes that exist."""
+
+    async def peek(self, lane: str, place: Place, limit: int) -> list[Found]:
+        """Return the first messages in a place other than `settled`."""
+
+    async def count(self, lane: str) -> dict[Place, int]:
+        """Return how many messages are ready, leased and waiting."""
+
+    # --- keys -------------------------------------------------------------------------------------------
+
+    async def get(self, keys: list[str]) -> list[Stored]:
+        """Read keys."""
+
+    async def put(self, writes: list[Put]) -> list[Stored]:
+        """Write keys, each on its own. Returns what each key has then: the new value, or the conflicting."""
+
+    async def wait(self, key: str, version: int, seconds: float) -> Stored | None:
+        """Return a key's value as soon as it has another version, or None after `seconds`."""
+
+    async def history(self, cursor: list[int] | None) -> History:
+        """Return the page at a cursor, or the first page."""
+
+
+class Lease(Protocol):
+    """A message that a worker holds. `millpond.Message` is one, and describes the members."""
+
+    @property
+    def attempt(self) -> int: ...
+    @property
+    def may_have_run(self) -> bool: ...
+    @property
+    def is_redriven(self) -> bool: ...
+    @property
+    def is_cancelled(self) -> bool: ...
+    @property
+    def outcome(self) -> object: ...
+    def take_slot(self, limit: int, key: str, /) -> bool: ...
+    def ack(self) -> object: ...
+    def nack(self, delay: float, reason: str, /) -> object: ...
+    def reject(self, reason: str, /) -> Awaitable[None]: ...
+    def release(self, delay: float, /) -> object: ...
+    def expire(self) -> None: ...
+
+
+def too_many_conflicts() -> InvalidRequest:
+    """The error after ROUNDS_MAX tries."""
+    error = InvalidRequest(reason=f"others have changed the same job {ROUNDS_MAX} times meanwhile")
+    error.retriable = True
+    return error

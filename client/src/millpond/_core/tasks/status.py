@@ -1,0 +1,282 @@
+"""The stored status of a job, and how its state follows from that and from where its message is.
+
+An ordinary job has no status until it ends or fails. A final status changes only by a retry.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, get_args
+
+from msgspec import Raw, Struct, json
+from msgspec.structs import replace
+
+from millpond._core.as_dict import AsDict
+from millpond._core.tasks.call import NULL, Call, encode
+from millpond._core.tasks.port import Found, Put
+from millpond.wire.errors import JobFailed
+
+State: TypeAlias = Literal[
+    "scheduled", "queued", "running", "retrying", "done", "failed", "cancelled", "expired"
+]
+Phase: TypeAlias = Literal["held", "open", "failing", "done", "failed", "cancelled", "expired"]
+"""`held`: it waits for its batch, without a message. `open`: its message says the state. `failing`: its last
+attempt has failed, and its message is to become a dead letter.
+"""
+STATES: Final[tuple[State, ...]] = get_args(State)
+FINAL: Final[dict[str, State]] = {state: state for state in STATES[4:]}
+
+JOB: Final = "job:"
+"""The prefix of the keys of statuses."""
+STATUS_BYTES_MAX: Final = 1_000_000
+ERRORS_MAX: Final = 10
+"""A status has the errors of this many attempts, the latest ones."""
+DONE_MS_MIN: Final = 3_600_000
+"""The least time for which a done job is remembered, so that its message finds it if it comes again."""
+FAILED_MS: Final = 30 * 86_400_000
+"""How long a job that was not done is remembered: as long as its dead letter, or a late message, may live."""
+CANCEL_MS: Final = 5000
+"""How long others leave it to the caller of `cancel`, which knows more, to write the final status."""
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+class Failure(Struct, frozen=True):
+    """The stored error of one attempt."""
+
+    attempt: int
+    type: str
+    message: str
+    traceback: str
+    at_ms: int
+    worker: str = ""
+    module: str = ""
+
+
+@dataclass(frozen=True)
+class Progress:
+    """What a job has last told `current().progress`."""
+
+    done: float
+    of: float | None = None
+    note: str = ""
+
+
+class Status(Struct, frozen=True, omit_defaults=True):
+    """What is stored about a job."""
+
+    call: Call
+    phase: Phase = "open"
+    attempts: int = 0
+    earlier_attempts: int = 0
+    """The attempts before the last `retry` or redrive, which the queue no longer counts."""
+    errors: tuple[Failure, ...] = ()
+    result: Raw = NULL
+    progress: Progress | None = None
+    started_ms: int | None = None
+    finished_ms: int | None = None
+    worker: str = ""
+    has_begun: bool = False
+    """Whether a worker has taken the job, so that it cannot be replaced. Stored only where that matters."""
+    cancel_ms: int | None = None
+    """When it was asked to cancel the job."""
+    unfit_since_ms: int | None = None
+    """Since when workers have not known the task, or have refused its arguments."""
+
+    @property
+    def is_final(self) -> bool:
+        return self.phase in FINAL
+
+    def is_forgotten(self, now_ms: int) -> bool:
+        """Whether `keep` has passed. A failed job stays as long as its dead letter."""
+        if self.finished_ms is None or not self.is_final or self.phase == "failed":
+            return False
+        return now_ms >= self.finished_ms + self.call.keep_ms
+
+    def ended(self, phase: Phase, now_ms: int) -> Status:
+        return replace(self, phase=phase, finished_ms=now_ms)
+
+    def with_error(self, failure: Failure) -> Status:
+        if failure in self.errors:  # a write whose outcome was unknown is repeated
+            return self
+        return replace(self, errors=(*self.errors, failure)[-ERRORS_MAX:])
+
+
+decode_status: Final = json.Decoder(Status).decode
+
+
+def put_of(status: Status, version: int, now_ms: int) -> Put:
+    """Return the write of a status. If it is too large, older errors and then a done job's arguments go."""
+    value, call = encode(status), status.call
+    while len(value) > STATUS_BYTES_MAX and len(status.errors) > 1:
+        value = encode(status := replace(status, errors=status.errors[1:]))
+    if len(value) > STATUS_BYTES_MAX:
+        value = encode(replace(status, call=replace(call, arguments=NULL)))
+    ttl_ms = None
+    if status.phase == "done":
+        ttl_ms = max(call.keep_ms, DONE_MS_MIN)
+    elif status.is_final:
+        ttl_ms = max(call.keep_ms, FAILED_MS + max(0, (call.due_ms or 0) - now_ms))
+    return Put(JOB + call.id, value, version, ttl_ms)
+
+
+def opened(call: Call, before: Status | None) -> Status:
+    """Return the status of a job whose message has just won its claim."""
+    if before is None or call.claim is None or not call.claim.is_retry:
+        return Status(call)
+    return Status(call, attempts=before.attempts, earlier_attempts=before.attempts, errors=before.errors)
+
+
+def concluded(status: Status, found: Found | None, now_ms: int) -> Status | None:
+    """Return the final status of an unfinished job that no worker will finish, or None if one still may."""
+    if found is not None and found.place == "dead":
+        if status.phase == "failing":
+            return replace(status, phase="failed")
+        attempts = max(status.attempts, status.earlier_attempts + found.failures)
+        status = status.with_error(Failure(attempts, "DeadLetter", found.reason, "", now_ms))
+        return replace(status, attempts=attempts).ended("failed", now_ms)
+    if found is None or found.place == "settled":
+        if status.cancel_ms is None:
+            return status.ended("failed" if status.phase == "failing" else "expired", now_ms)
+        if now_ms < status.cancel_ms + CANCEL_MS:
+            return None
+        return cancelled(status, now_ms, may_have_run=True)
+    if found.place in ("ready", "waiting") and status.phase == "open" and has_expired(status.call, now_ms):
+        return status.ended("expired", now_ms)
+    return None
+
+
+def cancelled(status: Status, now_ms: int, *, may_have_run: bool) -> Status:
+    """Return the status of a cancelled job. It has 0 attempts only if it certainly never ran."""
+    return replace(status, attempts=max(status.attempts, int(may_have_run))).ended("cancelled", now_ms)
+
+
+def has_expired(call: Call, now_ms: int) -> bool:
+    """Whether a job is past its time to live."""
+    return call.expires_ms is not None and now_ms >= call.expires_ms
+
+
+class View(NamedTuple):
+    """A job's status, and where its message is if the job is unfinished."""
+
+    status: Status
+    found: Found | None = None
+
+    @property
+    def state(self) -> State:
+        status, found = self
+        if status.is_final:
+            return FINAL[status.phase]
+        if found is None or found.place == "scheduled":
+            return "scheduled"
+        if found.place == "leased" and found.has_begun:
+            return "running"
+        if found.failures or status.unfit_since_ms is not None:
+            return "retrying"
+        return "scheduled" if found.place == "waiting" and found.due_ms else "queued"
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobError:
+    """Why an attempt has failed. `type` is the name of the exception's class, and `module` where that is."""
+
+    attempt: int
+    type: str
+    module: str
+    message: str
+    traceback: str
+    at: datetime
+    worker: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobInfo(AsDict):
+    """A job at one moment. `arguments` (by name) and `result` are JSON values. `attempts` includes the one
+    that runs, and `errors` has those of the last ten. `due_at` is when the job, or its retry, is planned.
+    `started_at` is when the last attempt that has ended began. `batch` is the id of the job that continues
+    this job's batch.
+    """
+
+    id: str
+    task: str
+    queue: str
+    state: State
+    priority: str
+    arguments: Any
+    result: Any
+    attempts: int
+    errors: tuple[JobError, ...]
+    progress: Progress | None
+    enqueued_at: datetime
+    due_at: datetime | None
+    started_at: datetime | None
+    finished_at: datetime | None
+    worker: str
+    batch: str | None
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the job is done, failed, cancelled or expired."""
+        return self.state in FINAL
+
+
+def info_of(view: View, progress: Progress | None = None) -> JobInfo:
+    """Describe a job. `progress`: what its running attempt has reported."""
+    (status, found), state = view, view.state
+    call, attempts, worker, due_ms = status.call, status.attempts, status.worker, status.call.due_ms
+    if found is not None and not status.is_final:
+        attempts = max(attempts, status.earlier_attempts + found.failures + (state == "running"))
+        worker = found.worker if state == "running" else worker
+        due_ms = found.due_ms if found.place == "waiting" and found.due_ms else due_ms
+    return JobInfo(
+        id=call.id,
+        task=call.task,
+        queue=call.queue,
+        state=state,
+        priority=call.priority,
+        arguments=json.decode(call.arguments),
+        result=json.decode(status.result),
+        attempts=attempts,
+        errors=tuple(_error_of(each) for each in status.errors),
+        progress=progress or status.progress,
+        enqueued_at=time_of(call.enqueued_ms),
+        due_at=None if due_ms is None else time_of(due_ms),
+        started_at=None if status.started_ms is None else time_of(status.started_ms),
+        finished_at=time_of(status.finished_ms) if status.is_final and status.finished_ms else None,
+        worker=worker,
+        batch=None if call.member is None else call.member.batch,
+    )
+
+
+def _error_of(failure: Failure) -> JobError:
+    return JobError(
+        attempt=failure.attempt,
+        type=failure.type,
+        module=failure.module,
+        message=failure.message,
+        traceback=failure.traceback,
+        at=time_of(failure.at_ms),
+        worker=failure.worker,
+    )
+
+
+def failure_of(status: Status) -> JobFailed:
+    """Return the error for those who wait for the result of a job that has ended without one."""
+    call, state = status.call, status.phase
+    if state != "failed" or not status.errors:
+        return JobFailed(id=call.id, task=call.task, state=state)
+    last = status.errors[-1]
+    return JobFailed(
+        id=call.id,
+        task=call.task,
+        state=state,
+        type=last.type,
+        message=last.message,
+        traceback=last.traceback,
+    )
+
+
+def time_of(time_ms: int) -> datetime:
+    """Convert ms since 1970 to an aware datetime."""
+    return _EPOCH + timedelta(milliseconds=time_ms)
