@@ -18,14 +18,14 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop
+    from asyncio import AbstractEventLoop, Server, StreamReader, StreamWriter
 
 IS_POSIX: Final = hasattr(os, "fork")
 """False on Windows, where brokers, gateways and the embedded queue do not run."""
@@ -161,6 +161,26 @@ def keep_alive(connection: socket.socket, idle_seconds: int) -> None:
     option = getattr(socket, "TCP_KEEPIDLE", getattr(socket, "TCP_KEEPALIVE", None))  # the latter on macOS
     if option is not None:
         connection.setsockopt(socket.IPPROTO_TCP, option, idle_seconds)
+
+
+async def listen_locally(
+    answer: Callable[[StreamReader, StreamWriter], Awaitable[None]], path: str
+) -> Server:
+    """Accept connections on a Unix socket. Only processes with an embedded queue do, so none on Windows."""
+    import asyncio  # noqa: PLC0415 - `millpond --help` does not load asyncio
+
+    if sys.platform == "win32":
+        raise NotImplementedError
+    return await asyncio.start_unix_server(answer, path, backlog=1024)
+
+
+async def connect_locally(path: str) -> tuple[StreamReader, StreamWriter]:
+    """Connect to a Unix socket. Raises OSError."""
+    import asyncio  # noqa: PLC0415 - as above
+
+    if sys.platform == "win32":
+        raise OSError(errno.ENOENT, os.strerror(errno.ENOENT))
+    return await asyncio.open_unix_connection(path)
 
 
 def lowest_ephemeral_port() -> int | None:

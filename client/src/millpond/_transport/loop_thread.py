@@ -153,6 +153,12 @@ class LoopThread:
         except RuntimeError:  # another thread has closed the last client meanwhile, and so the loop
             raise ClientClosed(what="client") from None
 
+    async def run_async(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """The same as `run`, for a coroutine of any other event loop. Cancelling it cancels the work."""
+        self.check()
+        fill_level_caches()
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work(), self._loop))
+
     def finish(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run a coroutine that closes something. Does nothing if the thread has ended."""
         with suppress(ForkedClient, ClientClosed):

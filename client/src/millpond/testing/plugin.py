@@ -1,4 +1,4 @@
-"""The pytest plugin, with fixtures for a cluster that the whole session shares and for unused topic names.
+"""The pytest plugin, with fixtures for a shared cluster, for unused topic names, and for tasks in memory.
 
 It is installed with the package (entry point `pytest11`), so pytest imports this module in every project of
 the environment. For that reason it imports only pytest and the standard library until a test uses a fixture.
@@ -16,6 +16,7 @@ import pytest
 
 if TYPE_CHECKING:
     from millpond.testing.cluster import LocalCluster
+    from millpond.testing.tasks import TasksInMemory
 
 _NAME_CHARACTERS_MAX = 100
 """The most characters of a test's name in a topic's name. 249 are allowed, but would be unreadable."""
@@ -46,3 +47,12 @@ def millpond_topic(request: pytest.FixtureRequest) -> str:
     """An unused topic name that contains the name of the test. The test creates the topic itself."""
     readable = re.sub(r"[^A-Za-z0-9_-]+", "-", request.node.name).strip("-_")[:_NAME_CHARACTERS_MAX]
     return f"{readable or 'topic'}-{uuid.uuid4().hex[:12]}"
+
+
+@pytest.fixture
+def millpond_tasks() -> Iterator[TasksInMemory]:
+    """Keeps the jobs of all apps in memory, with a clock of the test's own. `drain()` runs them."""
+    from millpond.testing.tasks import TasksInMemory  # noqa: PLC0415 - see above
+
+    with TasksInMemory() as tasks:
+        yield tasks

@@ -1,0 +1,52 @@
+"""Tasks: decorated functions that workers run, with results, retries and schedules.
+
+    app = App("shop")
+
+    @app.task
+    def add(a: int, b: int) -> int:
+        return a + b
+
+    add.enqueue(1, 2).result(timeout=30)  # while `millpond tasks run shop:app` runs
+
+The rules are in `_core.tasks`, and `backends` connects them to a cluster, a directory or memory. Importing
+this package loads neither gRPC nor asyncio.
+"""
+
+from millpond._core.durations import Backoff
+from millpond._core.tasks.call import Parameter, TaskInfo
+from millpond._core.tasks.jobs import Enqueued
+from millpond._core.tasks.status import STATES, JobError, JobInfo, Progress, State
+from millpond.tasks.admin import TaskAdmin, list_apps
+from millpond.tasks.app import App
+from millpond.tasks.context import Current, Fail, Snooze, current
+from millpond.tasks.job import Batch, Job
+from millpond.tasks.task import Bound, Prepared, Task
+from millpond.wire.errors import InvalidArguments, JobFailed, UnknownJob, UnknownTask
+
+__all__ = [
+    "STATES",
+    "App",
+    "Backoff",
+    "Batch",
+    "Bound",
+    "Current",
+    "Enqueued",
+    "Fail",
+    "InvalidArguments",
+    "Job",
+    "JobError",
+    "JobFailed",
+    "JobInfo",
+    "Parameter",
+    "Prepared",
+    "Progress",
+    "Snooze",
+    "State",
+    "Task",
+    "TaskAdmin",
+    "TaskInfo",
+    "UnknownJob",
+    "UnknownTask",
+    "current",
+    "list_apps",
+]

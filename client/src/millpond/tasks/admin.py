@@ -1,0 +1,121 @@
+"""The jobs of an app for programs that do not have its code, such as the command line and gateways."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Self
+
+from millpond._core.durations import Duration
+from millpond._core.tasks.call import Options, TaskInfo, call_of, checked_arguments
+from millpond._core.tasks.jobs import Enqueued, Jobs
+from millpond._core.tasks.listing import count_jobs, list_jobs
+from millpond._core.tasks.releases import declared_tasks, task_named
+from millpond._core.tasks.status import JobInfo, State
+from millpond.tasks.backends.names import app_in, check_app_name
+from millpond.tasks.session import Session
+from millpond.wire.companions import Priority
+
+if TYPE_CHECKING:
+    from millpond.client import Client
+
+
+async def list_apps(client: Client) -> list[str]:
+    """Return the names of the apps that have used this cluster."""
+    return [app for topic in await client.admin.list_topics() if (app := app_in(topic.name)) is not None]
+
+
+class JobCalls:
+    """The calls of `TaskAdmin`, on any backend."""
+
+    def __init__(self, jobs: Jobs) -> None:
+        self._jobs = jobs
+
+    async def tasks(self) -> list[TaskInfo]:
+        """Return the tasks that the newest release of the workers has declared."""
+        return await declared_tasks(self._jobs.port)
+
+    async def info(self, id: str) -> JobInfo:  # noqa: A002 - as jobs call it
+        """Describe one job. Raises UnknownJob."""
+        return await self._jobs.info(id)
+
+    async def wait(self, id: str, timeout: Duration | None = None) -> JobInfo:  # noqa: A002 - as above
+        """Describe a job when it has ended, or as it is after `timeout`. Raises UnknownJob."""
+        view = await self._jobs.wait(id, None, Session().until_ms(timeout))
+        return (await self._jobs.described([view]))[0]
+
+    async def jobs(
+        self,
+        *,
+        task: str | None = None,
+        state: State | None = None,
+        queue: str | None = None,
+        limit: int = 100,
+        before: str | None = None,
+    ) -> list[JobInfo]:
+        """List jobs, as `App.jobs` does. `task` is a full name, or the part after its last dot."""
+        return await list_jobs(
+            self._jobs, () if task is None else (task,), state, queue, limit=limit, before=before
+        )
+
+    async def counts(self, *, queue: str | None = None) -> dict[State, int]:
+        """Count the jobs in each state. This reads all kept results, and is not of one instant."""
+        return await count_jobs(self._jobs, queue)
+
+    async def cancel(self, id: str) -> State:  # noqa: A002 - as above
+        """Cancel a job, as `Job.cancel` does."""
+        return (await self._jobs.cancel(id)).state
+
+    async def retry(self, id: str) -> State:  # noqa: A002 - as above
+        """Run a job again, as `Job.retry` does."""
+        return (await self._jobs.retry(id)).state
+
+    async def enqueue(
+        self,
+        task: str,
+        arguments: Mapping[str, Any],
+        *,
+        delay: Duration | None = None,
+        at: int | datetime | None = None,
+        ttl: Duration | None = None,
+        priority: Priority | None = None,
+        queue: str | None = None,
+        id: str | None = None,  # noqa: A002 - as above
+        debounce: Duration | None = None,
+    ) -> Enqueued:
+        """Make a job from JSON values, by the names of the parameters. The options are those of `using`.
+
+        Only the names are checked here; the worker checks the values. Raises InvalidArguments, and
+        UnknownTask unless a worker has declared the task.
+        """
+        options, port = Options(delay, at, ttl, priority, queue, id, debounce), self._jobs.port
+        info = task_named(await self.tasks(), task)
+        call = call_of(info, checked_arguments(info, arguments), options, port.new_id(), port.now_ms())
+        return await self._jobs.enqueue(call, is_named=id is not None)
+
+
+class TaskAdmin(JobCalls):
+    """Looks at and changes the jobs of an app, through an open client and without the app's code.
+
+    Close it after use, or use it in an `async with` block. The client stays open.
+    """
+
+    def __init__(self, client: Client, app: str) -> None:
+        from millpond.tasks.backends.cluster import ClusterPort  # noqa: PLC0415 - it loads gRPC
+
+        check_app_name(app)
+        self._port = ClusterPort(client, app)
+        super().__init__(Jobs(self._port))
+
+    async def close(self) -> None:
+        """Close the producer, if one was opened."""
+        await self._port.close_producer()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.close()

@@ -1,0 +1,290 @@
+"""An app: a name, its tasks and hooks, and where its jobs are kept."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
+from weakref import WeakSet
+
+from millpond._core.durations import Duration
+from millpond._core.tasks.call import checked_ms
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.listing import list_jobs
+from millpond._core.tasks.status import JobInfo, State
+from millpond._system import at_fork
+from millpond.tasks import session as sessions
+from millpond.tasks.admin import JobCalls
+from millpond.tasks.backends.names import check_app_name
+from millpond.tasks.job import Job
+from millpond.tasks.options import TaskOptions
+from millpond.tasks.session import Session, Work
+from millpond.tasks.task import AsyncTask, Prepared, Task
+from millpond.wire.errors import InvalidConfig
+
+if TYPE_CHECKING:
+    from millpond.tasks.worker import Worker
+
+P = ParamSpec("P")
+R = TypeVar("R")
+F = TypeVar("F", bound=Callable[..., Any])
+
+TIMEOUT_SECONDS: Final = 4.0
+"""With the time for loading gRPC, a cluster that is away raises within five seconds."""
+
+apps: Final[WeakSet[App]] = WeakSet()
+"""All apps of this process, for the processes of a pool and for the fixture `millpond_tasks`."""
+_opening = threading.Lock()
+
+
+class WorkerOptions(TypedDict, total=False):
+    """The options of `app.run` and `app.running`; `App.running` describes them."""
+
+    queues: Sequence[str] | None
+    concurrency: int
+    processes: int | None
+    max_jobs: int | None
+    max_memory: int | None
+    grace: Duration
+    burst: bool
+    log_jobs: bool
+
+
+class _Decorator(Protocol):
+    @overload
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncTask[P, R]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> Task[P, R]: ...
+
+
+class App:
+    """The tasks of one program. It connects at its first use in each process.
+
+    name: the app's topics begin with `tasks.NAME.`.
+    directory: keep jobs in this directory, without a server.
+    bootstrap: the cluster; by default MILLPOND_BOOTSTRAP.
+    timeout: how long a call waits for a cluster that does not answer.
+    options: more arguments of `millpond.connect`, such as `token`.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        directory: str | os.PathLike[str] | None = None,
+        bootstrap: str | None = None,
+        timeout: Duration = TIMEOUT_SECONDS,
+        **options: Any,
+    ) -> None:
+        check_app_name(name)
+        self.name = name
+        self.directory = None if directory is None else Path(directory).absolute()
+        self.timeout = checked_ms(timeout, "timeout") / 1000
+        self.connect_options: dict[str, Any] = {}
+        self.tasks: dict[str, Task[Any, Any]] = {}
+        """The tasks by name."""
+        self.lifespans: list[Callable[..., Any]] = []
+        self.arounds: list[Callable[..., Any]] = []
+        self.services: list[Callable[[], Awaitable[object]]] = []
+        self._by_any_name: dict[str, Task[Any, Any]] = {}
+        self._session: Session | None = None
+        self.configure(bootstrap=bootstrap, **options)
+        apps.add(self)
+
+    def __repr__(self) -> str:
+        return f"<App {self.name}>"
+
+    def configure(self, **options: Any) -> None:
+        """Set arguments of `millpond.connect`, which count from the next connection on. None sets nothing."""
+        given = {name: value for name, value in options.items() if value is not None}
+        if given and self.directory is not None:
+            raise InvalidConfig(key=min(given), reason="is for a cluster, and this app has a directory")
+        self.connect_options |= given
+
+    @property
+    def session(self) -> Session:
+        if sessions.in_tests is not None:
+            return sessions.in_tests(self)
+        if self._session is None:
+            from millpond.tasks.backends.thread import ThreadSession  # noqa: PLC0415 - it loads asyncio
+
+            with _opening:
+                self._session = self._session or ThreadSession(self)
+        return self._session
+
+    def close(self) -> None:
+        """Close the connection or the directory. The next use opens it again. It also closes at exit."""
+        if self._session is not None:
+            self._session.close()
+
+    # --- declaring --------------------------------------------------------------------------------------
+
+    @overload
+    def task(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncTask[P, R]: ...
+    @overload
+    def task(self, function: Callable[P, R], /) -> Task[P, R]: ...
+    @overload
+    def task(self, /, **options: Unpack[TaskOptions]) -> _Decorator: ...
+    def task(self, function: Callable[..., Any] | None = None, /, **options: Unpack[TaskOptions]) -> Any:
+        """Make a function a task, as `@app.task` or `@app.task(…)`.
+
+        name, aliases: the task's name, by default `module.function`, and its earlier names.
+        queue, priority: where its jobs wait; by default "default" and "normal".
+        run_in: "process" runs it in the worker's pool. Otherwise a coroutine runs on the event loop, and a
+            function in a thread.
+        time_limit: how long an attempt may take; by default an hour.
+        retries: the waits before further attempts, or their number. By default they span half a day.
+        fail_on: the exceptions that fail the job without retries.
+        keep: how long a job is known after its end; by default a day.
+        unique: a template such as "{user}", or True for all arguments. While a job with the same values is
+            unfinished, `enqueue` returns that one.
+        limit: how many jobs may run at once in all workers: `2`, or `(2, "{tenant}")` for each tenant.
+        rate: how many jobs may begin each second in all workers.
+        cron, timezone, every: run it periodically, without arguments.
+        overlap: "skip" leaves out a run that is due while the last one is unfinished. The default is "allow".
+        """
+
+        def register(function: Callable[..., Any]) -> Task[Any, Any]:
+            task = Task[Any, Any](self, function, options)
+            for name in (task.name, *task.settings.info.aliases):
+                other = self._by_any_name.get(name)
+                if other is not None and _origin(other) != _origin(task):
+                    raise InvalidConfig(key="name", reason=f"app {self.name} already has a task {name!r}")
+            self.tasks[task.name] = task
+            self._by_any_name |= dict.fromkeys((task.name, *task.settings.info.aliases), task)
+            return task
+
+        return register if function is None else register(function)
+
+    def find_task(self, name: str) -> Task[Any, Any] | None:
+        """Return the task with this name or alias, or None."""
+        return self._by_any_name.get(name)
+
+    def lifespan(self, hook: F) -> F:
+        """Run a hook in each process that runs jobs: up to its `yield` before the first job, and the rest at
+        the end. It may be `async`, and may take the app.
+        """
+        self.lifespans.append(_checked_hook(hook))
+        return hook
+
+    def around(self, hook: F) -> F:
+        """Run each attempt at the `yield` of a hook, which may be `async`, and may take `current()`. It sees
+        the attempt's exception, and cannot suppress it.
+        """
+        self.arounds.append(_checked_hook(hook))
+        return hook
+
+    def service(self, run: F) -> F:
+        """Run a coroutine function once in each worker, beside the jobs. It is started again after an error,
+        and cancelled when the worker stops.
+        """
+        self.services.append(_checked_hook(run))
+        return run
+
+    # --- jobs -------------------------------------------------------------------------------------------
+
+    def job(self, id: str) -> Job[Any]:  # noqa: A002 - as jobs call it
+        """Return the handle of the job with this id. Its methods raise UnknownJob if there is none."""
+        if not isinstance(id, str):
+            raise TypeError(f"the id of a job is a str, not {type(id).__name__}")
+        return Job(self, id)
+
+    def jobs(
+        self,
+        *,
+        task: Task[Any, Any] | str | None = None,
+        state: State | None = None,
+        queue: str | None = None,
+        limit: int = 100,
+        before: str | None = None,
+    ) -> list[JobInfo]:
+        """List jobs, the newest first. For the next page, pass the id of the last one as `before`.
+
+        It sees only the first 10,000 jobs that wait in each queue.
+        """
+        known = self.find_task(task) if isinstance(task, str) else task
+        if known is not None:
+            names = (known.name, *known.settings.info.aliases)
+        else:
+            names = (task,) if isinstance(task, str) else ()
+        return self.session.call(
+            lambda jobs: list_jobs(jobs, names, state, queue, limit=limit, before=before), repeats=True
+        )
+
+    async def call_admin(self, work: Callable[[JobCalls], Coroutine[Any, Any, R]]) -> R:
+        """Run the calls of `TaskAdmin` on this app's backend, as in `lambda tasks: tasks.counts()`."""
+        return await self.session.acall(lambda jobs: work(JobCalls(jobs)))
+
+    def send(self, prepared: Prepared) -> Job[Any]:
+        """Enqueue what `task.prepare` has made. Sending it again returns the same job, for as long as that is
+        kept. `send_many` takes several, and `asend` and `asend_many` are the twins for coroutines.
+        """
+        return self.send_many([prepared])[0]
+
+    async def asend(self, prepared: Prepared) -> Job[Any]:
+        return (await self.asend_many([prepared]))[0]
+
+    def send_many(self, prepared: Iterable[Prepared]) -> list[Job[Any]]:
+        return self.session.call(self._sending(list(prepared)))
+
+    async def asend_many(self, prepared: Iterable[Prepared]) -> list[Job[Any]]:
+        return await self.session.acall(self._sending(list(prepared)))
+
+    def _sending(self, prepared: list[Prepared]) -> Work[list[Job[Any]]]:
+        for each in prepared:
+            if each.app_name != self.name:
+                raise InvalidConfig(
+                    key="app", reason=f"job {each.id} is for {each.app_name}, not {self.name}"
+                )
+
+        async def send(jobs: Jobs) -> list[Job[Any]]:
+            found = await jobs.enqueue_many([each.call for each in prepared], is_named=True)
+            pairs = zip(found, prepared, strict=True)
+            return [Job(self, job.id, each.call.lane, is_new=job.is_new) for job, each in pairs]
+
+        return send
+
+    # --- working ----------------------------------------------------------------------------------------
+
+    def running(self, **options: Unpack[WorkerOptions]) -> Worker:
+        """Return a worker, which runs jobs during its `async with` block. Coroutines run on that event loop.
+
+        queues: the queues to work on; by default all.
+        concurrency: how many jobs of each queue run at once; by default 16.
+        processes: the size of the pool for `run_in="process"`; by default the number of cores.
+        max_jobs, max_memory: a process of the pool is replaced after this many jobs, or above these bytes.
+        grace: how long running jobs get at the end, by default 25 seconds. Then they go back to their queue.
+        burst: stop when no job is ready or running.
+        log_jobs: log a line for each attempt, at level INFO of the logger `millpond.jobs`.
+        """
+        from millpond.tasks.worker import Worker  # noqa: PLC0415 - only workers need it
+
+        return Worker(self, **options)
+
+    def run(self, **options: Unpack[WorkerOptions]) -> None:
+        """Run jobs until SIGTERM or Ctrl-C. The options are those of `running`."""
+        self.running(**options).run()
+
+
+def _origin(task: Task[Any, Any]) -> tuple[str, str]:
+    """Where a task is defined. A script that is also imported defines its tasks twice."""
+    code = getattr(task.function, "__wrapped__", task.function).__code__
+    return os.path.realpath(code.co_filename), task.function.__qualname__
+
+
+def _checked_hook(hook: F) -> F:
+    if not callable(hook):
+        raise TypeError(f"a hook must be a function, not {type(hook).__name__}")
+    return hook
+
+
+def _after_fork() -> None:
+    global _opening  # noqa: PLW0603 - another thread may have held it
+    _opening = threading.Lock()
+    for app in apps:
+        app._session = None  # noqa: SLF001 - the child opens its own
+
+
+at_fork(after_in_child=_after_fork)

@@ -1,0 +1,89 @@
+"""What the backends with real queues share: the clock, concurrency, and converting the SDK's answers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Any, Final, Protocol, TypeVar
+
+from millpond._core.durations import RETRIES_MAX
+from millpond._core.tasks.port import ABSENT, Found, Port, Put, Stored
+from millpond._core.worker.messages import Message
+from millpond.tasks import session
+from millpond.wire.errors import VersionConflict
+
+T = TypeVar("T")
+
+LOST_WAITS: Final = (1.0,) * RETRIES_MAX
+"""The retries of the queue itself, which only a lost worker uses. Each task counts its own attempts."""
+CANCEL_SECONDS: Final = 2.0
+"""How long `cancel` waits for a running body to stop."""
+
+Handler = Callable[[Message[Any, Any]], Coroutine[Any, Any, None]]
+
+
+class Taker(Protocol):
+    """The SDK's worker on one lane."""
+
+    async def run(self, handler: Handler, grace: float, /) -> None:
+        """Handle messages until this call is cancelled, and then give handlers `grace` seconds."""
+
+    def troubles(self) -> list[str]:
+        """What blocks the worker."""
+
+
+class Backend(Port, Protocol):
+    """A port that workers can take messages from."""
+
+    async def begin_work(self) -> None:
+        """Prepare for a worker. Each call needs an `end_work`."""
+
+    def end_work(self) -> None:
+        """Note that a worker has ended."""
+
+    def taker(self, lane: str, concurrency: int, rate: float | None) -> AbstractAsyncContextManager[Taker]:
+        """Open a worker. Leaving the block waits until its outcomes are durable."""
+
+    async def close(self) -> None:
+        """Release the connection or the directory."""
+
+
+class RealPort:
+    """The parts of a port that need only this machine."""
+
+    def now_ms(self) -> int:
+        return session.now_ms()
+
+    def new_id(self) -> str:
+        return session.new_id()
+
+    async def together(self, works: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
+        if len(works) == 1:
+            return [await works[0]]
+        results: list[Any] = await asyncio.gather(*works, return_exceptions=True)  # none outlives the call
+        for each in results:
+            if isinstance(each, BaseException):
+                raise each
+        return results
+
+
+def stored_of(entry: Any) -> Stored:
+    """Convert the entry of a lazy table, or None."""
+    return ABSENT if entry is None else Stored(entry.value, entry.version)
+
+
+def stored_after(writes: Sequence[Put], outcomes: Sequence[int | VersionConflict]) -> list[Stored]:
+    """Convert the outcomes of a lazy table's `set_many`."""
+    return [
+        Stored(write.value, outcome) if isinstance(outcome, int) else stored_of(outcome.current)
+        for write, outcome in zip(writes, outcomes, strict=True)
+    ]
+
+
+def found_of(message: Any) -> Found:
+    """Convert what `find_message` or `peek` has found. The latter does not tell prefetched from begun."""
+    value, has_begun = message.record.value or b"", getattr(message, "has_begun", True)
+    return Found(
+        message.state, value, message.attempts, message.reason, message.due, message.worker, has_begun
+    )

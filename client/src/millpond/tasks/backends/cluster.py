@@ -1,0 +1,258 @@
+"""Jobs on a cluster: a topic and its queue for each lane, and a compacted topic with a key index."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Final, TypeVar
+
+from millpond import Write
+from millpond._core.tasks.port import (
+    ABSENT,
+    Found,
+    History,
+    Outgoing,
+    Place,
+    Put,
+    Repeated,
+    Stored,
+    Withdrawal,
+)
+from millpond.client import Client
+from millpond.producer import Producer
+from millpond.tasks.backends.base import (
+    CANCEL_SECONDS,
+    LOST_WAITS,
+    RealPort,
+    Taker,
+    found_of,
+    stored_after,
+    stored_of,
+)
+from millpond.tasks.backends.names import LANE, lane_in, prefix_of
+from millpond.wire.companions import Priority
+from millpond.wire.errors import Forbidden, OperationTimeout, PartialDelivery, UnknownGroup, UnknownTopic
+
+T = TypeVar("T")
+
+STATE_PARTITIONS: Final = 6
+"""Few enough for results to share batches, and enough to rebuild an index of a million keys in a second."""
+STATE_CONFIG: Final = {"cleanup_policy": "compact", "key_index": "true"}
+PAGE_OFFSETS: Final = (200, 5000)
+"""How many offsets of each partition the first page of the history spans, and each later one."""
+PAGE_BYTES_MAX: Final = 4 << 20
+"""The read-ahead of each partition while a page is read."""
+
+
+class ClusterPort(RealPort):
+    """The port of one app on an open client. Topics are created when something is first written to them."""
+
+    def __init__(self, client: Client, app: str, timeout: float = 30.0) -> None:
+        self._client = client
+        self._timeout = timeout
+        self._prefix = prefix_of(app)
+        self._state = self._prefix + "state"
+        self._table = client.table(self._state, lazy=True)
+        self._producer: Producer[bytes, bytes] | None = None
+
+    def _topic(self, lane: str) -> str:
+        return self._prefix + LANE + lane
+
+    async def _opened_producer(self) -> Producer[bytes, bytes]:
+        if self._producer is None:
+            self._producer = self._client.producer(delivery_timeout=self._timeout)
+        return await self._producer
+
+    async def close_producer(self) -> None:
+        if self._producer is not None:
+            producer, self._producer = self._producer, None
+            await producer.close()
+
+    async def close(self) -> None:
+        await self._client.close()
+
+    # --- topics -----------------------------------------------------------------------------------------
+
+    async def _create(self, lane: str | None) -> None:
+        admin = self._client.admin
+        await admin.create_topic(self._state, partitions=STATE_PARTITIONS, config=STATE_CONFIG, exist_ok=True)
+        if lane is not None:
+            await admin.create_topic(topic := self._topic(lane), exist_ok=True)
+            with suppress(
+                Forbidden
+            ):  # retention spares the messages of a queue; its first worker makes it too
+                await admin.alter_queue(topic, topic)
+
+    async def _creating(self, lane: str | None, work: Callable[[], Awaitable[T]]) -> T:
+        try:
+            return await work()
+        except UnknownTopic:
+            await self._create(lane)
+            return await work()
+
+    # --- queues -----------------------------------------------------------------------------------------
+
+    async def append(self, messages: list[Outgoing]) -> None:
+        groups: dict[tuple[str, Priority, bool], list[Outgoing]] = {}
+        for each in messages:
+            groups.setdefault((each.lane, each.priority, each.delay_ms > 0), []).append(each)
+        for (lane, _, is_delayed), group in groups.items():
+            if is_delayed:  # the first one alone, which may have to create the topic
+                await self._creating(lane, lambda: self._schedule(group[0]))  # noqa: B023 - awaited at once
+                await self.together([self._schedule(each) for each in group[1:]])
+            else:
+                await self._creating(lane, lambda: self._send(group))  # noqa: B023 - as above
+
+    async def _send(self, messages: list[Outgoing]) -> None:
+        producer, (lane, key, value, priority, _) = await self._opened_producer(), messages[0]
+        bound = producer.topic(self._topic(lane), priority=None if priority == "normal" else priority)
+        if len(messages) == 1:
+            await bound.send(value, key=key.encode())
+        else:
+            await bound.send_many([it.value for it in messages], keys=[it.key.encode() for it in messages])
+
+    async def _schedule(self, message: Outgoing, **when: Any) -> None:
+        lane, key, value, priority, delay_ms = message
+        when = when or {"delay": delay_ms / 1000}
+        producer = await self._opened_producer()
+        await producer.schedule(self._topic(lane), value, id=key, key=key.encode(), priority=priority, **when)
+
+    async def repeat(self, message: Outgoing, when: Repeated) -> None:
+        await self._creating(message.lane, lambda: self._schedule(message, **when._asdict()))
+
+    async def unschedule(self, lane: str, key: str) -> bool:
+        with suppress(UnknownTopic):
+            return await (await self._opened_producer()).cancel(self._topic(lane), key)
+        return False
+
+    async def find(self, lane: str, key: str) -> Found | None:
+        admin, topic = self._client.admin, self._topic(lane)
+        with suppress(UnknownTopic):
+            # Most messages were never scheduled. One that is posted meanwhile is found by the third call.
+            message = await admin.find_message(topic, topic, key=key.encode())
+            if message is None:
+                if (scheduled := await admin.find_scheduled(topic, key)) is not None:
+                    return Found("scheduled", scheduled.value or b"")
+                message = await admin.find_message(topic, topic, key=key.encode())
+            return None if message is None else found_of(message)
+        return None
+
+    async def withdraw(self, lane: str, key: str) -> Withdrawal:
+        admin, topic = self._client.admin, self._topic(lane)
+        await self.find(lane, key)  # which waits for a scheduled message that is being posted
+        done = await admin.cancel_message(topic, topic, key=key.encode(), wait=CANCEL_SECONDS)
+        return Withdrawal(done is not None and done.state == "cancelled", done is None or done.may_have_run)
+
+    async def redrive(self, lane: str, key: str) -> bool:
+        with suppress(UnknownTopic, UnknownGroup):
+            topic = self._topic(lane)
+            return await self._client.admin.redrive(topic, topic, key=key.encode()) > 0
+        return False
+
+    async def lanes(self) -> list[str]:
+        names = [it.name for it in await self._client.admin.list_topics() if it.name.startswith(self._prefix)]
+        return [lane for name in names if (lane := lane_in(name.removeprefix(self._prefix))) is not None]
+
+    async def peek(self, lane: str, place: Place, limit: int) -> list[Found]:
+        admin, topic = self._client.admin, self._topic(lane)
+        assert place != "settled", "a queue does not list these"
+        with suppress(UnknownTopic, UnknownGroup):
+            if place == "scheduled":
+                scheduled = await admin.list_scheduled(topic, limit=limit, values=True)
+                return [Found(place, each.value or b"") for each in scheduled]
+            return [found_of(each) for each in await admin.peek(topic, topic, state=place, limit=limit)]
+        return []
+
+    async def count(self, lane: str) -> dict[Place, int]:
+        with suppress(UnknownTopic, UnknownGroup):
+            queue = await self._client.admin.describe_queue(self._topic(lane), self._topic(lane))
+            return {"ready": queue.ready, "leased": queue.leased, "waiting": queue.waiting}
+        return {"ready": 0, "leased": 0, "waiting": 0}
+
+    # --- keys -------------------------------------------------------------------------------------------
+
+    async def get(self, keys: list[str]) -> list[Stored]:
+        try:
+            return [stored_of(entry) for entry in await self._table.get_many([it.encode() for it in keys])]
+        except UnknownTopic:
+            return [ABSENT] * len(keys)
+
+    async def put(self, writes: list[Put]) -> list[Stored]:
+        given = [
+            Write(key.encode(), value, if_version=version, ttl=ttl_ms and ttl_ms / 1000)
+            for key, value, version, ttl_ms in writes
+        ]
+        try:
+            return stored_after(writes, await self._creating(None, lambda: self._table.set_many(given)))
+        except PartialDelivery as error:  # callers repeat the whole step, so the cause says more
+            raise next(iter(error.failed.values())) from None
+
+    async def wait(self, key: str, version: int, seconds: float) -> Stored | None:
+        try:
+            entry = await self._creating(
+                None, lambda: self._table.wait(key.encode(), version, timeout=seconds)
+            )
+        except OperationTimeout:  # if the cluster is away, the caller's next question says so
+            return None
+        return stored_of(entry)
+
+    async def history(self, cursor: list[int] | None) -> History:
+        """Read all partitions backwards. A cursor has the offset of each at which the last page began."""
+        try:
+            partitions = (await self._client.admin.describe_topic(self._state)).partitions
+        except UnknownTopic:
+            return History([], None)
+        if cursor is None:
+            found = await self._client.admin.list_offsets(self._state, at="end")
+            ends = [end for _, end in sorted(found.items())]
+        else:
+            ends = cursor
+        starts = [
+            max(each.log_start or 0, end - PAGE_OFFSETS[cursor is not None])
+            for each, end in zip(partitions, ends, strict=True)
+        ]
+        pages = await self.together([self._read(*each) for each in enumerate(zip(starts, ends, strict=True))])
+        writes = [write for page, _ in pages for write in page]
+        left = [
+            at
+            for (_, at), start, it in zip(pages, starts, partitions, strict=True)
+            if start > (it.log_start or 0)
+        ]
+        return History(writes, starts if left else None, max(left, default=None))
+
+    async def _read(self, partition: int, span: tuple[int, int]) -> tuple[list[tuple[str, Stored]], int]:
+        """Return the writes from one offset up to another, and a time before which all earlier ones were."""
+        (start, end), writes, first_ms = span, [], self.now_ms()
+        if start < end:
+            async with self._client.consumer(
+                self._state,
+                partitions=(partition,),
+                start=start,
+                stop="end",
+                buffer_bytes=PAGE_BYTES_MAX,
+                trouble_timeout=self._timeout,
+            ) as consumer:
+                async for record in consumer:
+                    first_ms = min(first_ms, record.timestamp)
+                    if record.offset >= end:
+                        break
+                    key = (record.key or b"").decode(errors="replace")
+                    writes.append((key, Stored(record.value, record.offset + 1)))
+        return writes, first_ms
+
+    # --- workers ----------------------------------------------------------------------------------------
+
+    async def begin_work(self) -> None:
+        await self._create(None)
+
+    def end_work(self) -> None:
+        pass
+
+    @asynccontextmanager
+    async def taker(self, lane: str, concurrency: int, rate: float | None) -> AsyncIterator[Taker]:
+        await self._create(lane)
+        topic = self._topic(lane)
+        async with self._client.worker(
+            topic, group=topic, concurrency=concurrency, retries=LOST_WAITS, time_limit=None, rate=rate
+        ) as worker:
+            yield worker

@@ -1,0 +1,260 @@
+"""Jobs in memory, for tests. Nothing runs by itself, and time passes only when the test says so.
+
+No method of the port ever waits, so the rules run in the caller's thread without an event loop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Generator, Sequence
+from dataclasses import dataclass
+from heapq import heappop, heappush
+from itertools import count
+from typing import Any, Final, TypeVar
+
+from millpond._core.schedule_times import when_of
+from millpond._core.tasks.port import (
+    ABSENT,
+    Found,
+    History,
+    Outgoing,
+    Place,
+    Put,
+    Repeated,
+    Stored,
+    Withdrawal,
+)
+from millpond.tasks import session
+from millpond.wire.companions import PRIORITIES
+
+T = TypeVar("T")
+
+RUNS_MAX: Final = 1000
+"""The most runs of one schedule that a single step of the clock makes."""
+
+
+@dataclass
+class Clock:
+    """The time of a test, in ms since 1970."""
+
+    now_ms: int
+
+
+class _Done:
+    """An outcome that is durable at once."""
+
+    def __await__(self) -> Generator[None, None, None]:
+        yield from ()
+
+
+class MemoryMessage:
+    """A message, which is its own lease."""
+
+    def __init__(self, port: MemoryPort, sent: Outgoing, number: int) -> None:
+        self._port = port
+        self.sent = sent
+        self.number = number
+        self.place: Place = "ready"
+        self.due_ms = 0
+        self.failures = 0
+        self.reason = ""
+        self.outcome: str | None = None
+        self.may_have_run = self.is_redriven = self.is_cancelled = False
+
+    @property
+    def attempt(self) -> int:
+        return self.failures + 1
+
+    @property
+    def found(self) -> Found:
+        due_ms = self.due_ms if self.place == "waiting" else None
+        is_leased = self.place == "leased"
+        return Found(self.place, self.sent.value, self.failures, self.reason, due_ms, "test", is_leased)
+
+    def take_slot(self, _limit: int, _key: str) -> bool:
+        return True  # one job runs at a time
+
+    def ack(self) -> None:
+        self._settle("ack", "settled")
+
+    def expire(self) -> None:
+        self._settle("expire", "settled")
+
+    def nack(self, delay: float, reason: str) -> None:
+        self.failures, self.reason = self.failures + 1, reason
+        self._settle("nack", "waiting", delay)
+
+    def reject(self, reason: str) -> _Done:
+        self.failures, self.reason = self.failures + 1, reason
+        self._settle("reject", "dead")
+        return _Done()
+
+    def release(self, delay: float) -> None:
+        self._settle("release", "waiting", delay)
+
+    def _settle(self, outcome: str, place: Place, delay: float = 0.0) -> None:
+        if self.outcome is None:
+            self.outcome, self.may_have_run = outcome, True
+            self._port.move(self, "settled" if self.is_cancelled else place, round(delay * 1000))
+
+
+class MemoryPort:
+    """The port of one app. `work` runs jobs while a caller waits, until a condition holds."""
+
+    def __init__(
+        self, clock: Clock, work: Callable[[Callable[[], bool]], Coroutine[Any, Any, object]]
+    ) -> None:
+        self._clock = clock
+        self._work = work
+        self.messages: dict[tuple[str, str], MemoryMessage] = {}
+        self._ready: list[tuple[int, int, tuple[str, str]]] = []
+        self._timers: list[tuple[int, int, tuple[str, str]]] = []
+        self._repeated: dict[tuple[str, str], tuple[Outgoing, Repeated, int]] = {}
+        self._keys: dict[str, tuple[Stored, int | None]] = {}
+        self._numbers = count(1)
+
+    def now_ms(self) -> int:
+        return self._clock.now_ms
+
+    def new_id(self) -> str:
+        return session.new_id()
+
+    async def together(self, works: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
+        try:
+            return [await work for work in works]
+        finally:
+            for work in works:
+                work.close()
+
+    # --- for the test's worker --------------------------------------------------------------------------
+
+    def move(self, message: MemoryMessage, place: Place, delay_ms: int = 0) -> None:
+        name = message.sent.lane, message.sent.key
+        message.place, message.due_ms = place, self.now_ms() + delay_ms
+        if place == "ready":
+            heappush(self._ready, (PRIORITIES.index(message.sent.priority), next(self._numbers), name))
+        elif place in ("scheduled", "waiting"):
+            heappush(self._timers, (message.due_ms, message.number, name))
+
+    def _release_due(self) -> None:
+        while self._timers and self._timers[0][0] <= self.now_ms():
+            message = self.messages.get(heappop(self._timers)[2])
+            if message is not None and message.place in ("scheduled", "waiting"):
+                self.move(message, "ready")
+
+    def take(self) -> MemoryMessage | None:
+        """Lease the most urgent message that is due."""
+        self._release_due()
+        while self._ready:
+            message = self.messages[heappop(self._ready)[2]]
+            if message.place == "ready":
+                message.place, message.outcome = "leased", None
+                return message
+        return None
+
+    def ticks(self) -> list[tuple[MemoryMessage, int]]:
+        """Return the runs of schedules that have become due, each with its time."""
+        runs = []
+        for name, (sent, when, first_ms) in self._repeated.items():
+            due_ms = first_ms
+            for _ in range(RUNS_MAX):
+                if due_ms > self.now_ms():
+                    break
+                runs.append((MemoryMessage(self, sent, 0), due_ms))
+                due_ms = _next_run(when, due_ms)
+            self._repeated[name] = (
+                sent,
+                when,
+                due_ms if due_ms > self.now_ms() else _next_run(when, self.now_ms()),
+            )
+        return sorted(runs, key=lambda run: run[1])
+
+    # --- queues -----------------------------------------------------------------------------------------
+
+    async def append(self, messages: list[Outgoing]) -> None:
+        for sent in messages:
+            message = self.messages[sent.lane, sent.key] = MemoryMessage(self, sent, next(self._numbers))
+            self.move(message, "scheduled" if sent.delay_ms else "ready", sent.delay_ms)
+
+    async def repeat(self, message: Outgoing, when: Repeated) -> None:
+        known = self._repeated.get((message.lane, message.key))
+        due_ms = known[2] if known is not None and known[1] == when else _next_run(when, self.now_ms())
+        self._repeated[message.lane, message.key] = message, when, due_ms
+
+    async def unschedule(self, lane: str, key: str) -> bool:
+        found = await self.find(lane, key)
+        if found is not None and found.place == "scheduled":
+            del self.messages[lane, key]
+            return True
+        return self._repeated.pop((lane, key), None) is not None
+
+    async def find(self, lane: str, key: str) -> Found | None:
+        self._release_due()
+        message = self.messages.get((lane, key))
+        return None if message is None else message.found
+
+    async def withdraw(self, lane: str, key: str) -> Withdrawal:
+        message = self.messages.get((lane, key))
+        if message is None or message.place in ("dead", "settled"):
+            return Withdrawal(is_cancelled=False, may_have_run=True)
+        message.is_cancelled = True
+        if message.place == "leased":  # the job has cancelled itself
+            return Withdrawal(is_cancelled=False, may_have_run=True)
+        message.place = "settled"
+        return Withdrawal(is_cancelled=True, may_have_run=message.may_have_run)
+
+    async def redrive(self, lane: str, key: str) -> bool:
+        message = self.messages.get((lane, key))
+        if message is None or message.place != "dead":
+            return False
+        message.failures, message.is_redriven = 0, True
+        self.move(message, "ready")
+        return True
+
+    async def lanes(self) -> list[str]:
+        return sorted({lane for lane, _ in self.messages})
+
+    async def peek(self, lane: str, place: Place, limit: int) -> list[Found]:
+        self._release_due()
+        return [it.found for it in self.messages.values() if (it.sent.lane, it.place) == (lane, place)][
+            :limit
+        ]
+
+    async def count(self, lane: str) -> dict[Place, int]:
+        places: tuple[Place, ...] = ("ready", "leased", "waiting")
+        return {place: len(await self.peek(lane, place, len(self.messages))) for place in places}
+
+    # --- keys -------------------------------------------------------------------------------------------
+
+    def _stored(self, key: str) -> Stored:
+        stored, expires_ms = self._keys.get(key, (ABSENT, None))
+        return stored if expires_ms is None or self.now_ms() < expires_ms else ABSENT
+
+    async def get(self, keys: list[str]) -> list[Stored]:
+        return [self._stored(key) for key in keys]
+
+    async def put(self, writes: list[Put]) -> list[Stored]:
+        for key, value, if_version, ttl_ms in writes:
+            if if_version in (None, self._stored(key).version):
+                self._keys[key] = Stored(value, next(self._numbers)), ttl_ms and self.now_ms() + ttl_ms
+        return [self._stored(write.key) for write in writes]
+
+    async def wait(self, key: str, version: int, seconds: float) -> Stored | None:
+        """Run jobs, and let time pass, until the key changes."""
+        until_ms = self.now_ms() + round(seconds * 1000)
+        while True:
+            await self._work(lambda: self._stored(key).version != version)
+            if self._stored(key).version != version:
+                return self._stored(key)
+            if self.now_ms() >= until_ms:
+                return None
+            self._clock.now_ms = min(until_ms, self._timers[0][0] if self._timers else until_ms)
+
+    async def history(self, _cursor: list[int] | None) -> History:
+        return History([(key, self._stored(key)) for key in self._keys], None)
+
+
+def _next_run(when: Repeated, after_ms: int) -> int:
+    from millpond_broker.core.schedules.cron import next_run  # noqa: PLC0415 - only tests of schedules need it
+
+    parsed = when_of(delay=None, at=None, ttl=None, **when._asdict())
+    return next_run(parsed.cron, parsed.timezone, after_ms)

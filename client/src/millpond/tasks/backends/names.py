@@ -1,0 +1,38 @@
+"""The names of an app's topics. A queue's group has the name of its topic."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from millpond.wire.errors import InvalidConfig
+
+LANE: Final = "queue-"
+"""The prefix of a lane's topic or directory. With it, no lane is taken for a priority or for dead letters."""
+
+_APP: Final = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,49}"
+_STATE: Final = re.compile(rf"tasks\.({_APP})\.state")
+_LANE: Final = re.compile(rf"{LANE}([A-Za-z0-9_-]+(?:\.task-[A-Za-z0-9_-]+)?)")
+
+
+def check_app_name(name: str) -> None:
+    """Raise InvalidConfig unless an app can have this name."""
+    if not isinstance(name, str) or not re.fullmatch(_APP, name):
+        raise InvalidConfig(key="name", reason=f"{name!r} is not 1 to 50 of the characters a-z A-Z 0-9 _ . -")
+
+
+def prefix_of(app: str) -> str:
+    """Return how the names of all topics of an app begin."""
+    return f"tasks.{app}."
+
+
+def app_in(topic: str) -> str | None:
+    """Return the app whose statuses are in this topic, if any."""
+    found = _STATE.fullmatch(topic)
+    return None if found is None else found[1]
+
+
+def lane_in(name: str) -> str | None:
+    """Return the lane of a directory, or of a topic without its app's prefix, if it has one."""
+    found = _LANE.fullmatch(name)
+    return None if found is None else found[1]

@@ -1,0 +1,297 @@
+"""Lets several processes use one directory, although only one can hold its embedded queues.
+
+The holder answers the others' calls on a Unix socket. Whoever finds no holder becomes it. A worker has to be
+the holder, so a process without a worker hands the directory over when one asks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import tempfile
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    ExitStack,
+    asynccontextmanager,
+    closing,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
+from functools import cache
+from pathlib import Path
+from types import GenericAlias
+from typing import Any, Final, get_type_hints
+
+from msgspec import Raw, msgpack
+
+from millpond import _system
+from millpond._core.tasks.port import Port
+from millpond._transport.tasks import Tasks
+from millpond.tasks.backends.base import RealPort, Taker
+from millpond.tasks.backends.directory import DirectoryPort
+from millpond.wire.errors import (
+    ERRORS,
+    DirectoryInUse,
+    ErrorCode,
+    MillpondError,
+    OperationTimeout,
+    Outcome,
+    StorageFailed,
+    UnsupportedFormat,
+)
+
+ADDRESS: Final = "holder"
+"""The file with the path of the holder's socket."""
+SOCKET_PATH_BYTES_MAX: Final = 100
+"""Systems allow about this much. The socket of a directory with a longer path is in a temporary one."""
+HAND_OVER_SECONDS: Final = 30.0
+"""How long a worker tries to become the holder."""
+ABSTAIN_SECONDS: Final = 1.0
+"""How long a process that has handed the directory over does not take it back."""
+POLL_SECONDS: Final = 0.02
+CALLS_MAX: Final = 64
+"""The most calls that a process has at the holder, waits aside. Each takes a descriptor."""
+
+_CALLS: Final = frozenset(
+    "append repeat unschedule find withdraw redrive lanes peek count get put wait history".split()
+)
+_HAND_OVER: Final = "hand_over"
+_GREETING: Final = b"1"
+"""The holder's promise to answer. Until it has come, a caller knows that its call has had no effect."""
+
+
+class _NoHolder(Exception):
+    """The call has had no effect, and can go to the next holder."""
+
+
+class SharedDirectory(RealPort):
+    """The backend of an app with a directory. It has the methods of `Port` that `_CALLS` names."""
+
+    def __init__(self, path: Path, timeout: float) -> None:
+        self._path = path
+        self._timeout = timeout
+        self._loop = asyncio.get_running_loop()
+        self._holder: _Holder | None = None
+        self._taking = asyncio.Lock()
+        self._turns = asyncio.Semaphore(CALLS_MAX)
+        self._abstains_until = 0.0
+        self._workers = 0
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in _CALLS:
+            raise AttributeError(name)
+        return lambda *given: self._call(name, given)
+
+    async def _call(self, name: str, given: tuple[Any, ...]) -> Any:
+        deadline = None
+        while True:
+            with suppress(_NoHolder):
+                if self._holder is not None:
+                    return await self._holder.call(name, given)
+                return await self._ask(name, given)
+            deadline = deadline or self._loop.time() + self._timeout
+            if not await self._take():
+                if self._loop.time() >= deadline:
+                    raise OperationTimeout(
+                        what=f"finding the process that holds {self._path}", timeout=self._timeout
+                    )
+                await asyncio.sleep(POLL_SECONDS)
+
+    async def _take(self) -> bool:
+        """Try to become the holder. Returns whether this process is."""
+        async with self._taking:
+            if self._holder is None and self._loop.time() >= self._abstains_until:
+                try:
+                    self._path.mkdir(parents=True, exist_ok=True)
+                    with suppress(DirectoryInUse):
+                        self._holder = await _Holder.opened(self._path, self._hand_over)
+                except OSError as error:
+                    raise StorageFailed(path=str(self._path), reason=str(error)) from error
+            return self._holder is not None
+
+    async def _ask(self, name: str, given: tuple[Any, ...]) -> Any:
+        """Pass a call on to the holder."""
+        seconds = max(self._timeout, HAND_OVER_SECONDS) + (given[-1] if name == "wait" else 0)
+        try:
+            async with (
+                asyncio.timeout(seconds),
+                self._connected(takes_turn=name != "wait") as (reader, writer),
+            ):
+                writer.write(msgpack.encode((name, given)))
+                writer.write_eof()
+                answer = b""
+                with suppress(OSError):
+                    answer = await reader.read()
+        except TimeoutError:
+            raise OperationTimeout(
+                what=f"a call to the process that holds {self._path}", timeout=seconds
+            ) from None
+        try:
+            code, value = msgpack.decode(answer, type=tuple[str, Raw])
+        except ValueError:
+            if name != "append":  # the others can be repeated
+                raise _NoHolder from None
+            what, reason = "enqueueing", f"the process that held {self._path} has ended"
+            raise OperationTimeout(what=what, timeout=seconds, reason=reason) from None
+        if code:
+            raise _error_of(ErrorCode(code), msgpack.decode(value))
+        return None if name == _HAND_OVER else msgpack.decode(value, type=_types_of(name)[1])
+
+    @asynccontextmanager
+    async def _connected(
+        self, *, takes_turn: bool
+    ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+        async with self._turns if takes_turn else nullcontext():
+            with ExitStack() as stack:
+                try:
+                    reader, writer = await _system.connect_locally(
+                        (self._path / ADDRESS).read_text(encoding="utf-8")
+                    )
+                    stack.callback(writer.transport.abort)
+                    await reader.readexactly(len(_GREETING))
+                except (OSError, EOFError):
+                    raise _NoHolder from None
+                yield reader, writer
+
+    # --- workers ----------------------------------------------------------------------------------------
+
+    async def begin_work(self) -> None:
+        deadline = self._loop.time() + HAND_OVER_SECONDS
+        self._abstains_until = 0.0
+        while not await self._take():
+            if self._loop.time() >= deadline:
+                raise DirectoryInUse(path=str(self._path), holder="another process")
+            with suppress(_NoHolder):
+                await self._ask(_HAND_OVER, ())
+            await asyncio.sleep(POLL_SECONDS)
+        self._workers += 1
+
+    def end_work(self) -> None:
+        self._workers -= 1
+
+    def taker(self, lane: str, concurrency: int, rate: float | None) -> AbstractAsyncContextManager[Taker]:
+        assert self._holder is not None, "a process with a worker keeps the directory"
+        return self._holder.port.taker(lane, concurrency, rate)
+
+    async def _hand_over(self) -> None:
+        if self._workers:
+            raise DirectoryInUse(path=str(self._path), holder=f"the worker in process {os.getpid()}")
+        await self.close()
+        self._abstains_until = self._loop.time() + ABSTAIN_SECONDS
+
+    async def close(self) -> None:
+        holder, self._holder = self._holder, None
+        async with self._taking:
+            if holder is not None:
+                await holder.close()
+
+
+class _Holder:
+    """The open directory, and the socket on which it answers other processes."""
+
+    def __init__(self, path: Path, hand_over: Callable[[], Awaitable[None]]) -> None:
+        self.port = DirectoryPort(path)
+        self._hand_over = hand_over
+        self._stack = ExitStack()
+        self._is_closed = False
+        self._waits = Tasks("app")
+        self._busy: set[tuple[object, object]] = set()
+        """The tasks whose calls have to end before the directory is closed."""
+        self._changed = asyncio.Event()
+
+    @staticmethod
+    async def opened(path: Path, hand_over: Callable[[], Awaitable[None]]) -> _Holder:
+        holder = _Holder(path, hand_over)
+        try:
+            await holder._listen(path)
+        except BaseException:  # the directory must not stay locked
+            await holder.close()
+            raise
+        return holder
+
+    async def _listen(self, path: Path) -> None:
+        address = path / "socket"
+        if len(bytes(address)) > SOCKET_PATH_BYTES_MAX:
+            address = Path(tempfile.mkdtemp(prefix="millpond-")) / "socket"
+            self._stack.callback(shutil.rmtree, address.parent, ignore_errors=True)
+        address.unlink(missing_ok=True)
+        self._stack.callback(address.unlink, missing_ok=True)
+        self._stack.callback((await _system.listen_locally(self._answer, str(address))).close)
+        (path / ADDRESS).write_text(str(address), encoding="utf-8")
+
+    @contextmanager
+    def _calling(self) -> Iterator[None]:
+        if self._is_closed:
+            raise _NoHolder
+        self._busy.add(call := (asyncio.current_task(), object()))
+        try:
+            yield
+        finally:
+            self._busy.discard(call)
+            self._changed.set()
+
+    async def call(self, name: str, given: Sequence[Any]) -> Any:
+        with self._calling():
+            return await self._run(name, given)
+
+    async def _run(self, name: str, given: Sequence[Any]) -> Any:
+        if name != "wait":
+            return await getattr(self.port, name)(*given)
+        if self._is_closed:
+            raise _NoHolder
+        waiting = self._waits.start(self.port.wait(*given), "wait")  # closing does not wait for these
+        try:
+            await asyncio.wait([waiting])
+        finally:
+            is_cancelled = waiting.cancel() or waiting.cancelled()
+        if is_cancelled:
+            raise _NoHolder
+        return waiting.result()
+
+    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(_NoHolder, OSError, ValueError), closing(writer), self._calling():
+            async with asyncio.timeout(HAND_OVER_SECONDS):
+                writer.write(_GREETING)
+                name, raw = msgpack.decode(await reader.read(), type=tuple[str, Raw])
+            answer: tuple[str, object]
+            try:
+                if name == _HAND_OVER:
+                    await self._hand_over()
+                    answer = "", None
+                elif name in _CALLS:
+                    answer = "", await self._run(name, msgpack.decode(raw, type=_types_of(name)[0]))
+                else:
+                    raise UnsupportedFormat(what=f"the process that holds the directory has no call {name!r}")
+            except MillpondError as error:
+                answer = error.code, error.facts()
+            async with asyncio.timeout(HAND_OVER_SECONDS):
+                writer.transport.set_write_buffer_limits(0)
+                writer.write(msgpack.encode(answer, enc_hook=str))
+                await writer.drain()
+
+    async def close(self) -> None:
+        self._is_closed = True
+        self._stack.close()
+        await self._waits.stop()
+        while any(task is not asyncio.current_task() for task, _ in self._busy):
+            self._changed.clear()
+            await self._changed.wait()
+        await self.port.close()
+
+
+@cache
+def _types_of(name: str) -> tuple[Any, Any]:
+    """Return the types of a call's arguments, as one tuple, and of its result."""
+    hints = get_type_hints(getattr(Port, name))
+    result = hints.pop("return")
+    return GenericAlias(tuple, tuple(hints.values())), result
+
+
+def _error_of(code: ErrorCode, facts: dict[str, Any]) -> MillpondError:
+    outcome = facts.pop("outcome", None)
+    error = ERRORS[code](**facts)
+    error.outcome = error.outcome if outcome is None else Outcome(outcome)
+    return error

@@ -1,0 +1,178 @@
+"""The session of an app with a cluster or a directory, which lives in the thread of the synchronous clients.
+
+One connection serves all threads and event loops of a process, and its worker. gRPC does not survive a fork
+while it is in use, so an idle session closes before each fork, and both processes connect again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from millpond._core.tasks.jobs import Jobs
+from millpond._system import at_fork
+from millpond._transport import at_exit  # noqa: F401 - its exit handler has to run after the one below
+from millpond._transport.loop_thread import LoopThread
+from millpond._transport.tasks import Tasks
+from millpond.tasks.backends.base import Backend
+from millpond.tasks.session import Session, Work
+from millpond.wire.errors import ClientClosed, MillpondError, Outcome
+
+if TYPE_CHECKING:
+    from millpond.tasks.app import App
+
+T = TypeVar("T")
+
+_open: Final[dict[ThreadSession, None]] = {}
+_forking = threading.RLock()
+"""Held from before a fork until after it, and while a call begins."""
+
+
+class _Interrupted(Exception):
+    """The connection of a call that can be repeated was closed."""
+
+
+class _Connection:
+    """One opening of the backend, and the calls that use it. Its coroutines run in `thread`."""
+
+    def __init__(self, app: App) -> None:
+        self.thread = LoopThread.acquire()
+        self.users = 0
+        """The calls that have begun and cannot be repeated."""
+        self.is_idle = threading.Condition()
+        self._app = app
+        self._tasks = Tasks("app")
+        self._opening: asyncio.Task[Jobs | Exception] | None = None
+        self._jobs: Jobs | None = None
+        self._backend: Backend | None = None
+        self._running: set[asyncio.Task[Any]] = set()
+        self.is_closed = False
+
+    async def run(self, work: Work[T]) -> T:
+        task = asyncio.current_task()
+        assert task is not None, "the thread runs it as one"
+        self._running.add(task)
+        try:
+            if self.is_closed:
+                raise _Interrupted
+            return await work(self._jobs or await self._opened())
+        except asyncio.CancelledError:
+            if self.is_closed:
+                raise _Interrupted from None
+            raise
+        finally:
+            self._running.discard(task)
+
+    async def _opened(self) -> Jobs:
+        """Open the backend. Callers that come meanwhile share the attempt, and so its timeout."""
+        if self._opening is None or self._opening.done():
+            self._opening = self._tasks.start(self._open(), "connect")
+        if isinstance(opened := await asyncio.shield(self._opening), Exception):
+            raise opened
+        return opened
+
+    async def _open(self) -> Jobs | Exception:
+        app = self._app
+        try:
+            if app.directory is not None:
+                from millpond.tasks.backends.sharing import SharedDirectory  # noqa: PLC0415 - loads the server
+
+                self._backend = SharedDirectory(app.directory, app.timeout)
+            else:
+                from millpond.client import connect  # noqa: PLC0415 - loads gRPC
+                from millpond.tasks.backends.cluster import ClusterPort  # noqa: PLC0415 - as above
+
+                options: dict[str, Any] = {"client_id": f"tasks-{app.name}", "timeout": app.timeout}
+                client = await connect(**options | app.connect_options)
+                self._backend = ClusterPort(client, app.name, app.timeout)
+        except Exception as error:  # raised by each caller
+            return error
+        self._jobs = Jobs(self._backend)
+        return self._jobs
+
+    async def close(self) -> None:
+        self.is_closed = True
+        if running := list(self._running):
+            for task in running:
+                task.cancel()
+            await asyncio.wait(running)
+        await self._tasks.stop()
+        if self._backend is not None:
+            with suppress(MillpondError):  # each send was awaited, so its caller has its error
+                await self._backend.close()
+
+
+class ThreadSession(Session):
+    """Opens the backend at the first call."""
+
+    def __init__(self, app: App) -> None:
+        self._app = app
+        self._connection: _Connection | None = None
+        self.workers = 0
+        """How many workers use the session, which then stays open at a fork."""
+
+    @contextmanager
+    def _used(self, *, repeats: bool) -> Iterator[_Connection]:
+        with _forking:
+            if self._connection is None:
+                self._connection = _Connection(self._app)
+                _open[self] = None
+            connection = self._connection
+            with connection.is_idle:
+                connection.users += not repeats
+        try:
+            yield connection
+        except (_Interrupted, MillpondError) as error:
+            if not (repeats and connection.is_closed):
+                if isinstance(error, _Interrupted):
+                    raise ClientClosed(what="app", outcome=Outcome.UNKNOWN) from None
+                raise
+        finally:
+            with connection.is_idle:
+                connection.users -= not repeats
+                connection.is_idle.notify_all()
+
+    def call(self, work: Work[T], *, repeats: bool = False) -> T:
+        while True:
+            with self._used(repeats=repeats) as connection:
+                return connection.thread.run(lambda: connection.run(work))
+
+    async def acall(self, work: Work[T], *, repeats: bool = False) -> T:
+        while True:
+            with self._used(repeats=repeats) as connection:
+                return await connection.thread.run_async(lambda: connection.run(work))
+
+    def close(self) -> None:
+        with _forking:
+            connection, self._connection = self._connection, None
+            _open.pop(self, None)
+            if connection is not None:
+                with connection.is_idle:
+                    connection.is_idle.wait_for(lambda: not connection.users, self._app.timeout)
+                connection.thread.finish(connection.close)
+                connection.thread.release()
+
+
+def _close_all() -> None:
+    for session in list(_open):
+        session.close()
+
+
+def _before_fork() -> None:
+    _forking.acquire()
+    if not any(session.workers for session in _open):
+        _close_all()
+
+
+def _after_fork_in_child() -> None:
+    global _forking  # noqa: PLW0603 - one per process
+    _forking = threading.RLock()
+    _open.clear()
+
+
+atexit.register(_close_all)
+at_fork(before=_before_fork, after_in_parent=lambda: _forking.release(), after_in_child=_after_fork_in_child)  # noqa: PLW0108 - a child has another lock

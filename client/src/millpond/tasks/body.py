@@ -1,0 +1,178 @@
+"""Runs one attempt: its arguments, hooks, function and result. Whatever is raised becomes an `Ending`."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import sys
+import traceback
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from msgspec import Raw
+
+from millpond._core.tasks.attempts import Ending
+from millpond._core.tasks.call import VALUE_BYTES_MAX, decode_call
+from millpond._core.worker.messages import reason_of, safe_text
+from millpond._transport import process
+from millpond._transport.runner.job import (
+    call_with_hooks,
+    end_forked_child,
+    finished,
+    is_from_signal,
+    needs_awaiting,
+    surrounded,
+)
+from millpond.tasks.app import App, apps
+from millpond.tasks.context import Current, Fail, Snooze, running
+from millpond.tasks.hooks import LoopUser, enter_lifespans, manager_of
+from millpond.tasks.task import Task
+from millpond.wire.errors import InvalidArguments, InvalidConfig, InvalidRecord, RecordTooLarge
+
+MESSAGE_CHARACTERS_MAX: Final = 2000
+TRACEBACK_CHARACTERS_MAX: Final = 10_000
+
+_CANCELLED: Final = Ending("cancelled")
+
+_pool: tuple[App, LoopUser] | None = None
+"""In a process of the pool: the app, and the loop of its coroutines and hooks."""
+
+
+def run_plain(task: Task[Any, Any], job: Current, arguments: Raw, loop: LoopUser) -> Ending:
+    """Run an attempt in this thread, in a context of its own. Asynchronous hooks run on `loop`."""
+    job.is_running, started_ms, forks = True, None, process.forks  # before `cancelled` is read
+    try:
+        if job.cancelled:
+            return _CANCELLED
+        running.set(job)
+        args, kwargs = task.signature.decode(arguments)
+
+        def call(_job: object) -> Any:
+            result = task.function(*args, **kwargs)
+            return loop.run(finished(result)) if result is not None and needs_awaiting(result) else result
+
+        started_ms = task.app.session.now_ms()
+        if not task.app.arounds:
+            ending = _done(task, call(job))
+        else:
+            hooks = [partial(_synchronous_hook, loop, hook) for hook in task.app.arounds]
+            ending = _done(task, call_with_hooks(call, hooks, job))  # type: ignore[arg-type] # only passed on
+    except BaseException as error:  # the job's failure
+        if process.forks != forks:
+            end_forked_child(error)
+        ending = _failed(task, error, has_begun=started_ms is not None)
+    finally:
+        job.is_running = False
+    if process.forks != forks:
+        end_forked_child(None)
+    return ending._replace(started_ms=started_ms, progress=job.last_progress)
+
+
+def _synchronous_hook(loop: LoopUser, hook: Callable[..., Any], job: object) -> Any:
+    return loop.synchronous(manager_of(hook, job))
+
+
+async def run_async(task: Task[Any, Any], job: Current, arguments: Raw) -> Ending:
+    """Run an attempt of an `async` task, in an asyncio task of its own."""
+    job.is_running, started_ms, forks = True, None, process.forks  # before `cancelled` is read
+    try:
+        if job.cancelled:
+            return _CANCELLED
+        running.set(job)
+        args, kwargs = task.signature.decode(arguments)
+        started_ms = task.app.session.now_ms()
+        hooks = [partial(manager_of, hook) for hook in task.app.arounds]
+        call: Any = lambda _job: task.function(*args, **kwargs)  # noqa: E731 - one expression
+        call = surrounded(call, hooks) if hooks else call
+        ending = _done(task, await call(job))
+    except GeneratorExit:
+        raise
+    except BaseException as error:  # the job's failure; whoever has cancelled it no longer waits
+        if process.forks != forks:
+            end_forked_child(error)
+        ending = _failed(task, error, has_begun=started_ms is not None)
+    finally:
+        job.is_running = False
+    if process.forks != forks:
+        end_forked_child(None)
+    return ending._replace(started_ms=started_ms, progress=job.last_progress)
+
+
+def _done(task: Task[Any, Any], result: object) -> Ending:
+    """A result that cannot be stored fails the job at once: another attempt would repeat its effects."""
+    try:
+        data = task.signature.result.encode(result)
+    except InvalidRecord as error:
+        return ending_of("fail", InvalidRecord(reason=f"the result cannot be encoded: {error}"))
+    if len(data) > VALUE_BYTES_MAX:
+        reason = (
+            f"the result is too large: {RecordTooLarge(size_bytes=len(data), limit_bytes=VALUE_BYTES_MAX)}"
+        )
+        return Ending("fail", error=(RecordTooLarge.__name__, reason, ""))
+    return Ending("done", data)
+
+
+def _failed(task: Task[Any, Any], error: BaseException, *, has_begun: bool) -> Ending:
+    if is_from_signal(error):
+        raise error
+    if isinstance(error, InvalidArguments) and not has_begun:
+        return ending_of("unfit", error)
+    if isinstance(error, Snooze):
+        return Ending("snooze", seconds=error.seconds)
+    return ending_of("fail" if isinstance(error, (Fail, *task.settings.fail_on)) else "error", error)
+
+
+def ending_of(kind: Any, error: BaseException) -> Ending:
+    """Describe an exception within the limits of a status."""
+    name = type(error).__name__
+    message = reason_of(error).removeprefix(f"{name}: ")[:MESSAGE_CHARACTERS_MAX]
+    try:
+        trace = safe_text("".join(traceback.format_exception(error))).rstrip()
+    except BaseException:  # formatting runs the program's code
+        trace = name
+    if len(trace) > TRACEBACK_CHARACTERS_MAX:
+        half = TRACEBACK_CHARACTERS_MAX // 2
+        trace = f"{trace[:half]}\n…\n{trace[-half:]}"
+    return Ending(kind, error=(name, message, trace), module=type(error).__module__)
+
+
+def time_limit_ending(seconds: float | None) -> Ending:
+    """The ending of an attempt that took too long."""
+    return ending_of("error", TimeoutError(f"the job took longer than its time limit of {seconds:g} s"))
+
+
+# --- in the processes of the pool -------------------------------------------------------------------------
+
+
+def importable(task: Task[Any, Any]) -> object:
+    """Return what makes another process import a task's module when it is unpickled. Raises InvalidConfig."""
+    found: Any = sys.modules.get(task.function.__module__)
+    for name in task.function.__qualname__.split("."):
+        found = getattr(found, name, None)
+    if found is not task and found is not task.function:
+        raise InvalidConfig(key="run_in", reason=f"{task.name} is not a function at the top of a module")
+    return found
+
+
+def start_process(app_name: str, task_name: str, _imported: object) -> None:
+    """Find the app, whose modules have been imported with the arguments, and begin its lifespans."""
+    global _pool  # noqa: PLW0603 - one per process
+    app = next(each for each in apps if each.name == app_name and task_name in each.tasks)
+    _pool = app, LoopUser(asyncio.new_event_loop())
+    atexit.register(_pool[1].loop.close)
+    atexit.register(enter_lifespans(*_pool).close)
+
+
+def run_in_process(given: tuple[bytes, int, bool]) -> Ending:
+    """Run an attempt, given its message, its number and whether it is the last."""
+    from millpond.runner import Runner  # noqa: PLC0415 - tests in memory do not need it
+
+    assert _pool is not None, "the process has started"
+    (app, loop), call = _pool, decode_call(given[0])
+    task = app.find_task(call.task)
+    assert task is not None, "its module was imported at the start"
+    job = Current(app, call, *given[1:], lease=None, report=lambda _job, progress: Runner.note(progress))
+    if task.is_async:
+        return loop.run(run_async(task, job, call.arguments))
+    return run_plain(task, job, call.arguments, loop)

@@ -1,0 +1,265 @@
+"""The handler of a worker: runs each body where its task wants it, and stores endings in batches.
+
+A handler returns as soon as its body has, and its message is settled when its status is stored. So a slot
+never waits for a write, and the results of many jobs share one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+from collections import deque
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from millpond._core.tasks.attempts import Attempts, Ended, Ending
+from millpond._core.tasks.call import Call, decode_call, encode
+from millpond._core.tasks.jobs import PROGRESS, Jobs
+from millpond._core.tasks.port import Put
+from millpond._core.tasks.status import Progress
+from millpond._core.worker.messages import Message
+from millpond._transport.runner.failures import DescribedError, Failures
+from millpond._transport.runner.job import JOBS_LOG
+from millpond._transport.tasks import Tasks
+from millpond.runner import Runner
+from millpond.tasks import body
+from millpond.tasks.app import App
+from millpond.tasks.context import Current
+from millpond.tasks.handling import attempt
+from millpond.tasks.hooks import LoopUser
+from millpond.tasks.task import Task
+from millpond.wire.companions import DUE
+from millpond.wire.errors import MillpondError
+
+THREADS_MAX: Final = 10_000
+"""Threads start on demand, and the lanes' concurrency bounds how many are in use."""
+WRITERS: Final = 4
+"""How many batches of statuses are written at once."""
+BATCH_MAX: Final = 1000
+UNSTORED_MAX: Final = 4000
+"""With this many endings that are not stored yet, no further job begins."""
+UNSTORED_BYTES_MAX: Final = 32 << 20
+STORE_SECONDS: Final = 10.0
+"""How long a worker that stops tries to store the last endings. Otherwise their jobs run again."""
+AGAIN_SECONDS: Final = 1.0
+"""The pause after an error of the backend."""
+STUBBORN_SECONDS: Final = 5.0
+"""How long a cancelled coroutine may take to end."""
+PROGRESS_SECONDS: Final = 0.1
+"""The least time between two writes of progress."""
+PROGRESS_MS: Final = 86_400_000
+
+_log: Final = logging.getLogger("millpond")
+
+
+class PoolOptions(NamedTuple):
+    """The size of the pool, and when one of its processes is replaced."""
+
+    processes: int
+    max_jobs: int | None
+    max_memory: int | None
+
+
+class Dispatch:
+    """Handles the messages of all lanes of one worker, in the session's thread."""
+
+    def __init__(self, app: App, jobs: Jobs, loop: asyncio.AbstractEventLoop, *, logs_jobs: bool) -> None:
+        """`loop`: the program's event loop."""
+        self._app = app
+        self._port = jobs.port
+        self._attempts = Attempts(jobs, f"{socket.gethostname()}-{os.getpid()}")
+        self._user = LoopUser(loop)
+        self._loop = asyncio.get_running_loop()
+        self._logs_jobs = logs_jobs
+        self._failures = Failures()
+        self._threads: Runner[Any, Ending]
+        self._pool: Runner[Any, Ending] | None = None
+        self._ended: deque[Ended] = deque()
+        self._unstored = self._unstored_bytes = 0
+        self._has_ended, self._has_stored = asyncio.Event(), asyncio.Event()
+        self._progress: dict[str, Progress] = {}
+        self._has_progress = asyncio.Event()
+        self._trouble = ""
+
+    @asynccontextmanager
+    async def running(self, pool: PoolOptions) -> AsyncIterator[None]:
+        """Run threads, processes and writers. Leaving the block stores the last endings."""
+        writers = Tasks("worker")
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(writers.stop)
+            stack.push_async_callback(self._store_the_rest)
+            for _ in range(WRITERS):
+                writers.start(self._write_endings(), "statuses")
+            writers.start(self._write_progress(), "progress")
+            threads = Runner(self._run_in_thread, concurrency=THREADS_MAX, run_in="thread")
+            self._threads = await stack.enter_async_context(threads)
+            in_process = [task for task in self._app.tasks.values() if task.settings.is_in_process]
+            if imported := [body.importable(task) for task in in_process]:
+                processes = Runner(
+                    body.run_in_process,
+                    concurrency=pool.processes,
+                    run_in="process",
+                    on_start=partial(body.start_process, self._app.name, in_process[0].name, imported),
+                    max_jobs=pool.max_jobs,
+                    max_memory=pool.max_memory,
+                )
+                self._pool = await stack.enter_async_context(processes)
+            yield
+
+    def troubles(self) -> list[str]:
+        return [f"the statuses of jobs cannot be stored: {self._trouble}"] if self._trouble else []
+
+    # --- messages ---------------------------------------------------------------------------------------
+
+    async def handle(self, message: Message[Any, Any]) -> None:
+        try:
+            call = decode_call(message.value or b"")
+        except ValueError as error:
+            message.reject(f"the message is not a job: {error}")
+            return
+        try:
+            if call.kind != "job":
+                await self._attempts.handle_other(call, message, int(message.headers.get(DUE) or 0))
+                return
+            ended = await attempt(
+                self._app,
+                self._attempts,
+                call,
+                message,
+                run=self._run,
+                report=self._report,
+                now_ms=self._port.now_ms,
+            )
+        except MillpondError as error:  # of the backend and before the body, so no attempt is counted
+            self._note_trouble(error)
+            message.release(AGAIN_SECONDS)
+            return
+        if ended is None:
+            return
+        if self._logs_jobs or ended.ending.error[0]:
+            self._log_ending(ended)
+        if message.is_cancelled:  # `cancel` waits for this handler, and then reads the status
+            with suppress(MillpondError):  # in which case it writes the status itself
+                await self._attempts.finish([ended])
+            return
+        message.defer()
+        self._ended.append(ended)
+        self._unstored += 1
+        self._unstored_bytes += _size_of(ended)
+        self._has_ended.set()
+        while self._unstored >= UNSTORED_MAX or self._unstored_bytes >= UNSTORED_BYTES_MAX:
+            self._has_stored.clear()
+            await self._has_stored.wait()
+
+    def _log_ending(self, ended: Ended) -> None:
+        call, lease, _, ending, _, now_ms = ended
+        if self._logs_jobs:
+            seconds = (now_ms - (ending.started_ms or now_ms)) / 1000
+            what = "job %s of %s: %s after %.3f s, at attempt %d"
+            JOBS_LOG.info(what, call.id, call.task, ending.kind, seconds, lease.attempt)
+        kind, message, trace = ending.error
+        if kind and ending.kind != "cancelled":
+            error = DescribedError((kind, call.task, 0), trace or f"{kind}: {message}")
+            self._failures.log_remote_failure(f"{call.id} of {call.task}", lease.attempt, error)
+
+    # --- bodies -----------------------------------------------------------------------------------------
+
+    async def _run(self, task: Task[Any, Any], job: Current, call: Call) -> Ending:
+        limit_s, started_ms = task.settings.time_limit, self._port.now_ms()
+        try:
+            if task.settings.is_in_process and self._pool is not None:
+                given = encode(call), job.attempt, job.is_last_attempt
+                return await self._pool.call(given, time_limit=limit_s, on_note=partial(self._note, job))
+            if not task.is_async:
+                return await self._threads.call((task, job, call), time_limit=limit_s)
+            async with asyncio.timeout(limit_s):
+                running = body.run_async(task, job, call.arguments)
+                return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(running, self._user.loop))
+        except TimeoutError:
+            job.is_stopped = True
+            ending, patience_s = body.time_limit_ending(limit_s), STUBBORN_SECONDS if task.is_async else 0.0
+        except ChildProcessError as error:
+            ending, patience_s = body.ending_of("error", error), 0.0
+        except asyncio.CancelledError:
+            is_cancelled, job.is_stopped = job.cancelled, True
+            if not is_cancelled:  # the worker stops, and gives the job back
+                raise
+            ending, patience_s = Ending("cancelled"), STUBBORN_SECONDS if task.is_async else limit_s or 1e9
+        until = self._loop.time() + patience_s
+        while job.is_running and self._loop.time() < until:  # noqa: ASYNC110 - it keeps its slot and its key
+            await asyncio.sleep(0.01)
+        return ending._replace(started_ms=started_ms, progress=job.last_progress)
+
+    def _run_in_thread(self, given: tuple[Task[Any, Any], Current, Call]) -> Ending:
+        task, job, call = given
+        return body.run_plain(task, job, call.arguments, self._user)
+
+    # --- statuses ---------------------------------------------------------------------------------------
+
+    async def _write_endings(self) -> None:
+        while True:
+            while not self._ended:
+                self._has_ended.clear()
+                await self._has_ended.wait()
+            batch = [self._ended.popleft() for _ in range(min(len(self._ended), BATCH_MAX))]
+            left = batch
+            while left:
+                try:
+                    await self._attempts.finish(left)
+                except Exception as error:  # the results exist only here, so no error may drop them
+                    self._note_trouble(error)
+                    await asyncio.sleep(AGAIN_SECONDS)
+                    left = [each for each in left if each.lease.outcome is None]
+                else:
+                    left, self._trouble = [], ""
+            self._unstored -= len(batch)
+            self._unstored_bytes -= sum(map(_size_of, batch))
+            self._has_stored.set()
+
+    async def _store_the_rest(self) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(STORE_SECONDS):
+                while self._unstored:
+                    self._has_stored.clear()
+                    await self._has_stored.wait()
+
+    def _note_trouble(self, error: Exception) -> None:
+        if not self._trouble:
+            trace = None if isinstance(error, MillpondError) else error
+            what = "app %s cannot reach the statuses of its jobs; trying again: %s"
+            _log.warning(what, self._app.name, error, exc_info=trace)
+        self._trouble = str(error)
+
+    # --- progress ---------------------------------------------------------------------------------------
+
+    def _note(self, job: Current, progress: Progress) -> None:
+        job.last_progress = progress
+        self._report(job, progress)
+
+    def _report(self, job: Current, progress: Progress) -> None:
+        """Note a job's progress, in any thread."""
+        is_first = job.id not in self._progress
+        self._progress[job.id] = progress
+        if is_first:
+            with suppress(RuntimeError):  # a thread has outlived its worker
+                self._loop.call_soon_threadsafe(self._has_progress.set)
+
+    async def _write_progress(self) -> None:
+        while True:
+            if not self._progress:
+                await self._has_progress.wait()
+            self._has_progress.clear()
+            latest = {job: self._progress.pop(job) for job in list(self._progress)}
+            with suppress(MillpondError):  # the next report replaces it, and the status has the last one
+                await self._port.put(
+                    [Put(PROGRESS + job, encode(it), None, PROGRESS_MS) for job, it in latest.items()]
+                )
+            await asyncio.sleep(PROGRESS_SECONDS)
+
+
+def _size_of(ended: Ended) -> int:
+    return len(ended.call.arguments) + len(ended.ending.result)

@@ -1,0 +1,58 @@
+"""What becomes of one message, in a worker or a test: the steps of `_core.tasks.attempts` around a body."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from millpond._core.tasks.attempts import Attempts, Ended, Ending, lost_ending, needs_status, wait_after
+from millpond._core.tasks.call import Call
+from millpond._core.tasks.jobs import UNKNOWN
+from millpond._core.tasks.port import Lease
+from millpond._core.tasks.status import Progress
+from millpond.tasks.app import App
+from millpond.tasks.body import ending_of
+from millpond.tasks.context import Current
+from millpond.tasks.task import Task
+from millpond.wire.errors import InvalidArguments, UnknownTask
+
+RunBody = Callable[[Task[Any, Any], Current, Call], Awaitable[Ending]]
+
+
+async def attempt(
+    app: App,
+    attempts: Attempts,
+    call: Call,
+    lease: Lease,
+    *,
+    run: RunBody,
+    report: Callable[[Current, Progress], None],
+    now_ms: Callable[[], int],
+) -> Ended | None:
+    """Run a job if it is to run. Returns what is to be stored, or None if its message is settled."""
+    task, slot, ending = app.find_task(call.task), None, None
+    try:
+        if task is None:
+            raise UnknownTask(task=call.task)
+        slot = task.slot_of(call)
+    except (UnknownTask, InvalidArguments) as error:
+        ending = ending_of("unfit", error)
+    if slot is not None and not lease.take_slot(*slot):
+        return None
+    known = await attempts.admit(call, lease) if needs_status(call, lease) else UNKNOWN
+    if known is None:
+        return None
+    wait_s = None
+    if task is not None and ending is None:
+        waits = task.settings.waits
+        wait_s = wait_after(waits, lease.attempt)
+        number = lease.attempt + (0 if known.status is None else known.status.earlier_attempts)
+        job = Current(app, call, number, wait_s is None, lease=lease, report=report)
+        ending = lost_ending(waits, lease.attempt) or await run(task, job, call)
+    assert ending is not None, "the job has run, or could not"
+    if lease.is_cancelled:
+        ending = ending._replace(kind="cancelled")
+    elif ending.kind == "snooze":
+        lease.release(ending.seconds)
+        return None
+    return Ended(call, lease, known, ending, wait_s, now_ms())

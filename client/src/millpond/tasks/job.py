@@ -1,0 +1,155 @@
+"""The handles of a job and of a batch. They hold ids, and ask the backend at each call."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from msgspec import json
+
+from millpond._core.durations import Duration
+from millpond._core.tasks.status import JobInfo, State, Status, View, failure_of
+from millpond.tasks.session import Work
+from millpond.wire.errors import OperationTimeout
+
+if TYPE_CHECKING:
+    from millpond.tasks.app import App
+
+R = TypeVar("R")
+
+
+class Job(Generic[R]):
+    """One call of a task. Its methods raise UnknownJob if there is none, and each has a twin for coroutines
+    whose name begins with `a`.
+    """
+
+    __slots__ = ("_app", "_lane", "id", "is_new")
+
+    def __init__(self, app: App, job: str, lane: str | None = None, *, is_new: bool = False) -> None:
+        self._app = app
+        self._lane = lane
+        """Where the job's message is, if this process has sent it."""
+        self.id = job
+        """The id, with which `app.job` finds the job in any process."""
+        self.is_new = is_new
+        """Whether `enqueue` has made this job, and has not found it by `id=`, `unique=` or `debounce=`."""
+
+    def __repr__(self) -> str:
+        return f"<Job {self.id} of {self._app.name}>"
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Job) and (self._app, self.id) == (other._app, other.id)
+
+    def __hash__(self) -> int:
+        return hash(self.id)
+
+    def result(self, timeout: Duration | None = None) -> R:
+        """Wait until the job has ended, and return its result.
+
+        Raises JobFailed if it has failed, was cancelled or has expired, and OperationTimeout, which is a
+        TimeoutError, after `timeout`.
+        """
+        return self._result_of(self._app.session.call(self._waiting(timeout), repeats=True), timeout)
+
+    async def aresult(self, timeout: Duration | None = None) -> R:
+        return self._result_of(await self._app.session.acall(self._waiting(timeout), repeats=True), timeout)
+
+    def _waiting(self, timeout: Duration | None) -> Work[View]:
+        until_ms = self._app.session.until_ms(timeout)
+        return lambda jobs: jobs.wait(self.id, self._lane, until_ms)
+
+    def _result_of(self, view: View, timeout: Duration | None) -> R:
+        result: R = result_of(self._app, view.status, timeout)
+        return result
+
+    def info(self) -> JobInfo:
+        """Return the job's state, attempts, errors, progress and times."""
+        return self._app.session.call(lambda jobs: jobs.info(self.id, self._lane), repeats=True)
+
+    async def ainfo(self) -> JobInfo:
+        return await self._app.session.acall(lambda jobs: jobs.info(self.id, self._lane), repeats=True)
+
+    def cancel(self) -> State:
+        """Cancel the job, and return the state that resulted.
+
+        That is `cancelled`, or the final state that the job already had. It is `running` if the body has not
+        stopped within two seconds; the job is then cancelled when it does.
+        """
+        return self._app.session.call(lambda jobs: jobs.cancel(self.id, self._lane)).state
+
+    async def acancel(self) -> State:
+        return (await self._app.session.acall(lambda jobs: jobs.cancel(self.id, self._lane))).state
+
+    def retry(self) -> State:
+        """Run a failed, cancelled or expired job again, with its id and all its retries. Returns its state.
+
+        An unfinished job is left alone. Raises InvalidRequest if the job is done, or if another unfinished
+        job has its unique key.
+        """
+        return self._app.session.call(lambda jobs: jobs.retry(self.id, self._lane)).state
+
+    async def aretry(self) -> State:
+        return (await self._app.session.acall(lambda jobs: jobs.retry(self.id, self._lane))).state
+
+
+class Batch(Generic[R]):
+    """The jobs of one `enqueue_many`. It has a length, and iterating gives its jobs."""
+
+    def __init__(
+        self,
+        app: App,
+        jobs: Sequence[Job[R]],
+        then: Job[Any] | None,
+        *,
+        collects: bool,
+        lane: str | None = None,
+    ) -> None:
+        self._app = app
+        self._collects = collects
+        self._lane = lane
+        self.jobs = jobs
+        """The jobs, in the order of their arguments."""
+        self.then = then
+        """The job that runs when they have finished, if any. It is `scheduled` until then."""
+
+    def __len__(self) -> int:
+        return len(self.jobs)
+
+    def __iter__(self) -> Iterator[Job[R]]:
+        return iter(self.jobs)
+
+    def results(self, timeout: Duration | None = None) -> list[R]:
+        """Wait until all jobs have ended, and return their results in order.
+
+        Raises JobFailed for a job without a result; with `errors="collect"`, the list has that error in the
+        job's place. Raises OperationTimeout after `timeout`. `aresults` is the twin for coroutines.
+        """
+        return self._results_of(self._app.session.call(self._waiting(timeout), repeats=True), timeout)
+
+    async def aresults(self, timeout: Duration | None = None) -> list[R]:
+        return self._results_of(await self._app.session.acall(self._waiting(timeout), repeats=True), timeout)
+
+    def _waiting(self, timeout: Duration | None) -> Work[list[Status]]:
+        ids, until_ms = [job.id for job in self.jobs], self._app.session.until_ms(timeout)
+        return lambda jobs: jobs.wait_for_all(ids, self._lane, until_ms, collects=self._collects)
+
+    def _results_of(self, statuses: list[Status], timeout: Duration | None) -> list[Any]:
+        return [
+            failure_of(status)
+            if self._collects and status.is_final and status.phase != "done"
+            else result_of(self._app, status, timeout)
+            for status in statuses
+        ]
+
+
+def result_of(app: App, status: Status, timeout: Duration | None) -> Any:
+    """Return a job's result: of the annotated type if this program has the task, otherwise as JSON values."""
+    if not status.is_final:
+        raise OperationTimeout(what=f"job {status.call.id}", timeout=app.session.seconds_of(timeout) or 0.0)
+    if status.phase != "done":
+        error = failure_of(status)
+        if error.traceback:
+            error.add_note(error.traceback)
+        raise error
+    task = app.find_task(status.call.task)
+    return json.decode(status.result) if task is None else task.signature.result.decode(bytes(status.result))

@@ -1,0 +1,162 @@
+"""The options of `@app.task`, which are checked when the function is decorated."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+from datetime import tzinfo
+from typing import Any, Final, Literal, NamedTuple, TypedDict
+
+from millpond._core.durations import RETRIES_MAX, Duration, Retries, in_seconds, is_number, waits_of
+from millpond._core.schedule_times import when_of
+from millpond._core.tasks.call import (
+    ALL_ARGUMENTS,
+    NAME_CHARACTERS_MAX,
+    TaskInfo,
+    check_queue_name,
+    checked_ms,
+    fields_of,
+)
+from millpond.wire.companions import Priority, companion
+from millpond.wire.errors import InvalidConfig
+
+RETRIES: Final = 16
+"""With the default waits, as many retries as a worker makes by default: half a day in all."""
+KEEP_SECONDS: Final = 86_400.0
+TIME_LIMIT_SECONDS: Final = 3600.0
+
+
+class TaskOptions(TypedDict, total=False):
+    """The options of `@app.task`; `App.task` describes them."""
+
+    name: str
+    aliases: Sequence[str]
+    queue: str
+    priority: Priority
+    run_in: Literal["process"] | None
+    time_limit: Duration | None
+    retries: Retries
+    fail_on: type[BaseException] | tuple[type[BaseException], ...]
+    keep: Duration
+    unique: str | bool
+    limit: int | tuple[int, str]
+    rate: float
+    cron: str
+    every: Duration
+    timezone: str | tzinfo
+    overlap: Literal["allow", "skip"]
+
+
+class Settings(NamedTuple):
+    """The checked options of a task. `info` has those that callers need, and lacks the parameters."""
+
+    info: TaskInfo
+    is_in_process: bool
+    time_limit: float | None
+    waits: tuple[float, ...]
+    fail_on: tuple[type[BaseException], ...]
+    limit: tuple[int, str] | None
+
+
+def settings_of(function: Callable[..., Any], default_name: str, options: TaskOptions) -> Settings:
+    """Check the options of a task. Raises InvalidConfig, TypeError and ValueError."""
+    for name in options.keys() - TaskOptions.__annotations__.keys():
+        raise TypeError(f"a task has no option {name!r}")
+    signature = inspect.signature(function)
+    run_in, time_limit = options.get("run_in"), options.get("time_limit", TIME_LIMIT_SECONDS)
+    if run_in not in (None, "process"):
+        raise InvalidConfig(key="run_in", reason=f"{run_in!r} is not 'process' or None")
+    waits = waits_of(options.get("retries", RETRIES)) or ()
+    if len(waits) > RETRIES_MAX or not all(map(is_number, waits)):
+        raise InvalidConfig(key="retries", reason=f"must be up to {RETRIES_MAX} finite waits")
+    fail_on = options.get("fail_on", ())
+    kinds = tuple(fail_on) if isinstance(fail_on, tuple | list) else (fail_on,)
+    if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
+        raise InvalidConfig(key="fail_on", reason=f"must be classes of exceptions, not {fail_on!r}")
+    return Settings(
+        _info_of(signature, options.get("name", default_name), options),
+        run_in == "process",
+        None if time_limit is None else checked_ms(time_limit, "time_limit") / 1000,
+        waits,
+        kinds,
+        _limit_of(signature, options.get("limit")),
+    )
+
+
+def _info_of(signature: inspect.Signature, name: str, options: TaskOptions) -> TaskInfo:
+    aliases, unique, rate = options.get("aliases", ()), options.get("unique"), options.get("rate")
+    aliases = (aliases,) if isinstance(aliases, str) else tuple(aliases)
+    for each in (name, *aliases):
+        if not (isinstance(each, str) and 0 < len(each) <= NAME_CHARACTERS_MAX and each.isprintable()):
+            raise InvalidConfig(key="name", reason=f"{each!r} is not 1 to {NAME_CHARACTERS_MAX} characters")
+    check_queue_name(queue := options.get("queue", "default"))
+    companion("", priority := options.get("priority", "normal"))
+    if rate is not None and not (is_number(rate) and rate > 0):
+        raise InvalidConfig(key="rate", reason=f"must be a number of jobs a second above 0, not {rate!r}")
+    if unique not in (None, True, False):
+        _check_template("unique", signature, unique)
+    cron, every, timezone = _schedule_of(signature, options)
+    return TaskInfo(
+        name=name,
+        aliases=aliases,
+        queue=queue,
+        priority=priority,
+        keep=checked_ms(options.get("keep", KEEP_SECONDS), "keep") / 1000,
+        unique=ALL_ARGUMENTS if unique is True else unique or None,
+        rate=rate,
+        cron=cron,
+        every=every,
+        timezone=timezone,
+        overlap=options.get("overlap", "allow"),
+    )
+
+
+def _schedule_of(signature: inspect.Signature, options: TaskOptions) -> tuple[str | None, float | None, str]:
+    cron, every = options.get("cron"), options.get("every")
+    if cron is None and every is None:
+        for name in options.keys() & {"timezone", "overlap"}:
+            raise InvalidConfig(key=name, reason="needs cron= or every=")
+        return None, None, "UTC"
+    if cron is not None and every is not None:
+        raise InvalidConfig(key="every", reason="cannot be combined with cron=")
+    if (overlap := options.get("overlap", "allow")) not in ("allow", "skip"):
+        raise InvalidConfig(key="overlap", reason=f"{overlap!r} is not 'allow' or 'skip'")
+    try:
+        signature.bind()
+    except TypeError as error:
+        reason = f"a periodic task is called without arguments: {error}"
+        raise InvalidConfig(key="every" if cron is None else "cron", reason=reason) from None
+    when = when_of(
+        delay=None, at=None, cron=cron, every=every, timezone=options.get("timezone", "UTC"), ttl=None
+    )
+    if cron is not None and len(when.cron.split()) != 5:
+        raise InvalidConfig(key="cron", reason=f"{cron!r} does not have five fields")
+    return None if cron is None else when.cron, in_seconds(every), when.timezone
+
+
+def _limit_of(signature: inspect.Signature, limit: object) -> tuple[int, str] | None:
+    match limit:
+        case None:
+            return None
+        case int() if not isinstance(limit, bool) and limit >= 1:
+            return limit, "all"
+        case (int() as number, str() as template) if not isinstance(number, bool) and number >= 1:
+            _check_template("limit", signature, template)
+            return number, template
+    raise InvalidConfig(
+        key="limit", reason=f'{limit!r} is not a number from 1, nor such as (2, "{{tenant}}")'
+    )
+
+
+def _check_template(option: str, signature: inspect.Signature, template: object) -> None:
+    try:
+        if not isinstance(template, str) or template in ("", ALL_ARGUMENTS):
+            raise ValueError('it is not a template such as "{user}"')
+        paths = fields_of(template)
+        if not paths and template in signature.parameters:
+            raise ValueError(f'write "{{{template}}}" for the argument')
+        for name, *_ in paths:
+            if name not in signature.parameters:
+                raise ValueError(f"the task has no parameter {name!r}")
+    except ValueError as error:
+        raise InvalidConfig(key=option, reason=f"{template!r}: {error}") from None

@@ -1,0 +1,64 @@
+"""The way from a caller, in any thread or event loop, to the backend of its app."""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+
+from millpond._core.durations import Duration
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.timestamps import seconds
+
+if TYPE_CHECKING:
+    from millpond.tasks.app import App
+
+T = TypeVar("T")
+
+Work: TypeAlias = Callable[[Jobs], Coroutine[Any, Any, T]]
+
+in_tests: Callable[[App], Session] | None = None
+"""While the fixture `millpond_tasks` is in use: gives each app its session in memory."""
+
+
+def now_ms() -> int:
+    """The time in ms since 1970."""
+    return time.time_ns() // 1_000_000
+
+
+def new_id() -> str:
+    """Return 32 hexadecimal digits: the time, so that ids sort by it, and 64 random bits."""
+    return f"{time.time_ns():016x}{os.urandom(8).hex()}"
+
+
+class Session:
+    """Runs the rules of tasks against one backend."""
+
+    def call(self, work: Work[T], *, repeats: bool = False) -> T:
+        """Run `work`, and block until it has ended. `repeats`: it may be interrupted and begun again."""
+        raise NotImplementedError
+
+    async def acall(self, work: Work[T], *, repeats: bool = False) -> T:
+        """The same as `call`, in a coroutine."""
+        raise NotImplementedError
+
+    def close(self) -> None:
+        """Release what is open. The next call opens it again."""
+
+    def now_ms(self) -> int:
+        return now_ms()
+
+    def seconds_of(self, timeout: Duration | None) -> float | None:
+        """Convert the timeout of a wait; None if it has no end. Raises TypeError and ValueError."""
+        if timeout is None or (found := seconds(timeout, "timeout")) == math.inf:
+            return None
+        if not found >= 0:
+            raise ValueError(f"timeout must be at least 0, not {timeout}")
+        return found
+
+    def until_ms(self, timeout: Duration | None) -> int | None:
+        """Return when a wait that begins now ends."""
+        found = self.seconds_of(timeout)
+        return None if found is None else self.now_ms() + math.ceil(found * 1000)

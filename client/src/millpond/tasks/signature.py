@@ -1,0 +1,137 @@
+"""Converts the arguments and the result of a task to JSON and back, as its annotations say."""
+
+from __future__ import annotations
+
+import inspect
+import math
+import typing
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from msgspec import Raw, json
+
+from millpond._core.tasks.call import Parameter, encode
+from millpond._core.typed_json import Json
+from millpond.wire.errors import InvalidArguments, InvalidRecord
+
+_BINARY: Final = (bytes, bytearray, memoryview)
+_decode_object: Final = json.Decoder(dict[str, Raw]).decode
+
+
+class Signature:
+    """The parameters and the result of a function. Raises TypeError if one of them cannot be JSON."""
+
+    def __init__(self, task: str, function: Callable[..., Any]) -> None:
+        self._task = task
+        self._signature = inspect.signature(function)
+        try:
+            hints = typing.get_type_hints(function, include_extras=True)
+        except NameError as error:
+            reason = f"{error}; define or import it at the top of the module, and not only for type checkers"
+            raise TypeError(f"an annotation of task {task} cannot be resolved: {reason}") from None
+        self._hints: dict[str, Any] = {}
+        for name, each in self._signature.parameters.items():
+            hint = hints.get(name, Any)
+            if each.kind is each.VAR_POSITIONAL:
+                hint = list[hint]  # type: ignore[valid-type] # made at run time
+            elif each.kind is each.VAR_KEYWORD:
+                hint = dict[str, hint]  # type: ignore[valid-type] # as above
+            self._hints[name] = hint
+        self._untyped = {name for name in self._hints if hints.get(name, Any) in (Any, object)}
+        self._converters = {
+            name: self._converter(f"parameter {name!r}", it) for name, it in self._hints.items()
+        }
+        returned = hints.get("return", Any)
+        self.result = self._converter(
+            "the result", None if returned in (typing.NoReturn, typing.Never) else returned
+        )
+        self.parameters = tuple(self._described(each) for each in self._signature.parameters.values())
+        self._required = frozenset(each.name for each in self.parameters if each.is_required)
+        kinds = {each.kind for each in self._signature.parameters.values()}
+        named = {inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY}
+        self._takes_names = kinds <= named and not hasattr(function, "__wrapped__")
+        """Whether all arguments can be passed by name. A decorator may expect them by position."""
+
+    def _converter(self, what: str, annotation: Any) -> Json[Any]:
+        try:
+            return Json(annotation)
+        except TypeError as error:
+            raise TypeError(f"{what} of task {self._task}: {error}") from None
+
+    def _described(self, parameter: inspect.Parameter) -> Parameter:
+        name, default = parameter.name, None
+        if parameter.default is not parameter.empty:
+            with suppress(InvalidArguments):
+                default = json.decode(self._encode_one(name, parameter.default))
+        is_many = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        is_required = parameter.default is parameter.empty and not is_many
+        return Parameter(name, inspect.formatannotation(self._hints[name]), is_required, default)
+
+    def bound(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
+        """Assign arguments to parameters. Raises InvalidArguments."""
+        try:
+            return self._signature.bind(*args, **kwargs)
+        except TypeError as error:
+            raise InvalidArguments(task=self._task, reason=str(error)) from None
+
+    def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+        """Return a JSON object with the given arguments, by name. Raises InvalidArguments."""
+        given = self.bound(args, kwargs).arguments
+        return encode({name: Raw(self._encode_one(name, value)) for name, value in given.items()})
+
+    def _encode_one(self, name: str, value: Any) -> bytes:
+        converter = self._converters[name]
+        try:
+            if name in self._untyped:
+                _check_plain(value)
+            data = converter.encode(value)
+            # Bytes are a string in JSON, so the converter takes either for the other.
+            is_doubtful = isinstance(value, _BINARY) or (
+                isinstance(value, str) and self._hints[name] in _BINARY
+            )
+            if is_doubtful and not (
+                isinstance(value, _BINARY) and isinstance(converter.decode(data), _BINARY)
+            ):
+                raise TypeError(
+                    f"{type(value).__name__} is not {inspect.formatannotation(self._hints[name])}"
+                )
+        except (InvalidRecord, TypeError, RecursionError) as error:
+            raise InvalidArguments(task=self._task, argument=name, reason=str(error)) from None
+        if isinstance(value, set | frozenset):  # a unique key must not depend on the order of hashes
+            return encode(sorted(json.decode(data), key=encode))
+        return data
+
+    def decode(self, arguments: bytes | Raw) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return the positional and the keyword arguments of a call. Raises InvalidArguments."""
+        values: dict[str, Any] = {}
+        name = ""
+        try:
+            for name, raw in _decode_object(arguments).items():
+                if name not in self._converters:
+                    raise ValueError("there is no such parameter")
+                values[name] = self._converters[name].decode(bytes(raw))
+        except Exception as error:  # the validators of the program's models may raise anything
+            raise InvalidArguments(task=self._task, argument=name, reason=str(error)) from None
+        for name in self._required.difference(values):
+            raise InvalidArguments(task=self._task, argument=name, reason="it is missing")
+        if self._takes_names:
+            return (), values
+        bound = inspect.BoundArguments(self._signature, values)
+        bound.apply_defaults()
+        return bound.args, bound.kwargs
+
+
+def _check_plain(value: Any) -> None:
+    """Raise TypeError for a value that would come back from JSON as something else."""
+    if isinstance(value, dict) and all(type(key) is str for key in value):
+        value = list(value.values())
+    if isinstance(value, list | tuple):
+        for each in value:
+            _check_plain(each)
+    elif not (
+        value is None or type(value) in (str, int, bool) or (type(value) is float and math.isfinite(value))
+    ):
+        raise TypeError(
+            f"this {type(value).__name__} is not plain JSON; annotate the parameter with its type"
+        )

@@ -1,0 +1,262 @@
+"""A task: a function with its options, and the ways to enqueue it."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from datetime import datetime
+from functools import cached_property, update_wrapper
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, ParamSpec, TypeVar
+
+from msgspec import Struct, json, structs
+
+from millpond._core.durations import Duration
+from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, encode, key_of
+from millpond._core.tasks.jobs import Enqueued, Jobs
+from millpond.tasks.job import Batch, Job
+from millpond.tasks.options import TaskOptions, settings_of
+from millpond.tasks.session import Work, new_id
+from millpond.tasks.signature import Signature
+from millpond.wire.companions import Priority
+from millpond.wire.errors import InvalidArguments, InvalidConfig, MillpondError
+
+if TYPE_CHECKING:
+    from millpond.tasks.app import App
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+Arguments = Sequence[Any] | Mapping[str, Any]
+Errors = Literal["wait", "collect"]
+
+_PLAIN: Final = Options()
+
+
+class Prepared(Struct, frozen=True):
+    """A job that has its id and its checked arguments, and is not sent yet. `app.send` sends it, and
+    `bytes(prepared)` can be stored until then.
+    """
+
+    app_name: str
+    call: Call
+
+    @property
+    def id(self) -> str:
+        """The id that the job will have."""
+        return self.call.id
+
+    def __bytes__(self) -> bytes:
+        return encode(self)
+
+    @staticmethod
+    def from_bytes(data: bytes) -> Prepared:
+        """Read what `bytes(prepared)` has made. Raises ValueError."""
+        return json.decode(bytes(data), type=Prepared)
+
+
+class Bound(Generic[P, R]):
+    """A task with the options of `using`."""
+
+    def __init__(self, task: Task[P, R], options: Options) -> None:
+        self._task = task
+        self._options = options
+
+    def using(
+        self,
+        *,
+        delay: Duration | None = None,
+        at: int | datetime | None = None,
+        ttl: Duration | None = None,
+        priority: Priority | None = None,
+        queue: str | None = None,
+        id: str | None = None,  # noqa: A002 - the id that the job gets
+        debounce: Duration | None = None,
+    ) -> Bound[P, R]:
+        """Return this task with options for enqueueing it.
+
+        delay, at: when the job is due: after this time, or at an aware datetime.
+        ttl: how long after that the job expires, unless it is running or has ended.
+        priority, queue: in place of the task's.
+        id: the job's id. While a job with this id is known, `enqueue` returns that one.
+        debounce: a delay that begins anew with each call. A call replaces the waiting job that has the same
+            `id`, or else the same unique key, or else the same arguments.
+        """
+        given = {"delay": delay, "at": at, "ttl": ttl, "priority": priority, "queue": queue, "id": id}
+        changes: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
+        changes |= {} if debounce is None else {"debounce": debounce}
+        return Bound(self._task, replace(self._options, **changes))
+
+    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
+        """Make a job, which is on disk when this returns. `aenqueue` is the twin for coroutines.
+
+        Raises InvalidArguments, and the errors of a send, such as ClusterUnavailable.
+        """
+        call = self._call(args, kwargs)
+        return self._job(call, self._task.app.session.call(self._submit(call)))
+
+    async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
+        call = self._call(args, kwargs)
+        return self._job(call, await self._task.app.session.acall(self._submit(call)))
+
+    def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Prepared:
+        """Check the arguments and choose the id, without sending anything. A delay counts from now."""
+        return Prepared(self._task.app.name, self._call(args, kwargs))
+
+    def later(self, /, *args: P.args, **kwargs: P.kwargs) -> Prepared:
+        """Return the call to give as `then=` to `enqueue_many`. A delay counts from the end of the batch."""
+        if (
+            self._task.info.unique
+            or (self._options.id, self._options.debounce, self._options.at) != (None,) * 3
+        ):
+            reason = "it runs once for each batch, so it cannot be unique or have id=, at= or debounce="
+            raise InvalidConfig(key="then", reason=reason)
+        return self.prepare(*args, **kwargs)
+
+    def enqueue_many(
+        self, calls: Iterable[Arguments], *, then: Prepared | None = None, errors: Errors = "wait"
+    ) -> Batch[R]:
+        """Make a job for each tuple of arguments, or each dict of them. All are checked before one is sent.
+
+        then: what `other.later(…)` has returned. It runs once, when all jobs are done.
+        errors: with "wait", a job that ends without a result holds up `then` until a retry is done. With
+            "collect", it counts as finished.
+
+        If this raises an error of the cluster, some of the jobs may run, and `then` does not. `aenqueue_many`
+        is the twin for coroutines.
+        """
+        return self._task.app.session.call(self._submit_many(calls, then, errors))
+
+    async def aenqueue_many(
+        self, calls: Iterable[Arguments], *, then: Prepared | None = None, errors: Errors = "wait"
+    ) -> Batch[R]:
+        return await self._task.app.session.acall(self._submit_many(calls, then, errors))
+
+    def _call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
+        task = self._task
+        arguments = task.signature.encode(args, kwargs)
+        call = call_of(task.info, arguments, self._options, new_id(), task.app.session.now_ms())
+        task.slot_of(call)  # a template that does not fit is refused here, and not by the worker
+        return call
+
+    def _submit(self, call: Call) -> Work[Enqueued]:
+        return lambda jobs: jobs.enqueue(call, is_named=self._options.id is not None)
+
+    def _job(self, call: Call, job: Enqueued) -> Job[R]:
+        return Job(self._task.app, job.id, call.lane, is_new=job.is_new)
+
+    def _submit_many(
+        self, given: Iterable[Arguments], then: Prepared | None, errors: Errors
+    ) -> Work[Batch[R]]:
+        app, collects = self._task.app, errors == "collect"
+        if errors not in ("wait", "collect"):
+            raise InvalidConfig(key="errors", reason=f"{errors!r} is not 'wait' or 'collect'")
+        if self._options.id is not None or self._options.debounce is not None:
+            raise InvalidConfig(key="using", reason="id= and debounce= are for single jobs")
+        if then is not None and not (
+            isinstance(then, Prepared) and then.app_name == app.name and not then.call.key
+        ):
+            raise InvalidConfig(key="then", reason=f"must be `task.later(…)` of a task of app {app.name}")
+        calls = [self._call(*self._split(each, index)) for index, each in enumerate(given)]
+        lane = calls[0].lane if calls else None
+
+        async def submit(jobs: Jobs) -> Batch[R]:
+            if then is None:
+                found, last = await jobs.enqueue_many(calls, is_named=False), None
+            else:
+                held = structs.replace(then.call, id=new_id())  # the same `then` may be given again
+                last = Job[Any](app, held.id, held.lane, is_new=True)
+                found = await _cancelling_at_error(
+                    jobs, held, jobs.enqueue_batch(calls, held, collects=collects)
+                )
+            members = [Job[R](app, each.id, lane, is_new=each.is_new) for each in found]
+            return Batch(app, members, last, collects=collects, lane=lane)
+
+        return submit
+
+    def _split(self, given: Arguments, index: int) -> tuple[Sequence[Any], Mapping[str, Any]]:
+        if isinstance(given, Mapping):
+            return (), given
+        if not isinstance(given, tuple | list):
+            reason = f"item {index} is {type(given).__name__}, not a tuple such as (value,) or a dict"
+            raise InvalidArguments(task=self._task.name, reason=reason)
+        return given, {}
+
+
+async def _cancelling_at_error(
+    jobs: Jobs, held: Call, sending: Coroutine[Any, Any, list[Enqueued]]
+) -> list[Enqueued]:
+    """Cancel the continuation of a batch that the backend has refused in part, such as for a full queue."""
+    try:
+        return await sending
+    except MillpondError as error:
+        if not isinstance(error, TimeoutError):  # a cluster that is away must not delay the error
+            with suppress(MillpondError):
+                await jobs.cancel(held.id, held.lane)
+        raise
+
+
+class Task(Bound[P, R]):
+    """A function that workers run, as `@app.task` returns it. Calling it runs the plain function."""
+
+    def __init__(self, app: App, function: Callable[P, Any], options: TaskOptions) -> None:
+        super().__init__(self, _PLAIN)
+        if not (inspect.isfunction(function) or inspect.ismethod(function)):
+            raise TypeError(f"a task must be a function, not {type(function).__name__}")
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError(f"{function.__qualname__} is a generator, so calling it runs nothing")
+        update_wrapper(self, function, updated=())
+        self.app = app
+        self.function: Callable[P, Any] = function
+        self.settings = settings_of(function, _default_name(function), options)
+        self.name = self.settings.info.name
+        """The name by which workers know the task."""
+        self.is_async = inspect.iscoroutinefunction(
+            inspect.unwrap(function, stop=inspect.iscoroutinefunction)
+        )
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        result: R = self.function(*args, **kwargs)
+        return result
+
+    def __repr__(self) -> str:
+        return f"<Task {self.name} of {self.app.name}>"
+
+    def __reduce__(self) -> str:
+        return self.function.__qualname__  # by reference, as a function is
+
+    @cached_property
+    def signature(self) -> Signature:
+        """Made at first use, when the classes that the annotations name exist."""
+        return Signature(self.name, self.function)
+
+    @cached_property
+    def info(self) -> TaskInfo:
+        return structs.replace(self.settings.info, parameters=self.signature.parameters)
+
+    def slot_of(self, call: Call) -> tuple[int, str] | None:
+        """Return the limit of a job, and its key for that. Raises InvalidArguments."""
+        if (limit := self.settings.limit) is None:
+            return None
+        return limit[0], key_of(self.info, limit[1], bytes(call.arguments))
+
+
+class AsyncTask(Task[P, R]):
+    """For type checkers: a task that is an `async def`, so that calling it gives a coroutine."""
+
+    if TYPE_CHECKING:
+
+        def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]: ...  # type: ignore[override] # that is its purpose
+
+
+def _default_name(function: Callable[..., Any]) -> str:
+    """Return `module.function`. A script has the name under which a worker imports it."""
+    module = function.__module__
+    if module in ("__main__", "__mp_main__"):
+        main = sys.modules.get(module)
+        spec, path = getattr(main, "__spec__", None), function.__globals__.get("__file__")
+        module = spec.name if spec is not None else Path(path).stem if path else "main"
+    return f"{module}.{function.__name__ if '<locals>' in function.__qualname__ else function.__qualname__}"

@@ -1,0 +1,279 @@
+"""The worker of an app: the SDK's worker for each lane, with one handler for all tasks.
+
+Leases and statuses are handled in the session's thread. Lifespans, services and coroutines run on the
+program's event loop, so a coroutine that blocks costs no lease.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import os
+import sys
+from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import Future, InvalidStateError
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Final, Self
+
+from millpond._core.durations import Duration
+from millpond._core.tasks.call import check_queue_name, encode, lane_of, queue_of
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.releases import BEAT_MS, declare
+from millpond._core.timestamps import seconds
+from millpond._transport.runner import running as runner
+from millpond._transport.runner.termination import on_sigterm
+from millpond._transport.tasks import Tasks, end
+from millpond.tasks.app import App
+from millpond.tasks.backends.base import Backend, Taker
+from millpond.tasks.backends.thread import ThreadSession
+from millpond.tasks.dispatch import Dispatch, PoolOptions
+from millpond.tasks.hooks import manager_of
+from millpond.wire.errors import InvalidConfig, MillpondError
+
+CONCURRENCY: Final = 16
+CONCURRENCY_MAX: Final = 1000
+SERVICE_SECONDS: Final = 5.0
+"""The pause before a service that has failed is started again."""
+BURST_SECONDS: Final = 0.2
+"""How often a worker with `burst` looks whether its queues are empty."""
+
+_log: Final = logging.getLogger("millpond")
+
+
+class Worker:
+    """Runs the jobs of an app during its `async with` block. Made by `app.running(…)`."""
+
+    def __init__(
+        self,
+        app: App,
+        *,
+        queues: Sequence[str] | None = None,
+        concurrency: int = CONCURRENCY,
+        processes: int | None = None,
+        max_jobs: int | None = None,
+        max_memory: int | None = None,
+        grace: Duration = 25.0,
+        burst: bool = False,
+        log_jobs: bool = False,
+    ) -> None:
+        if runner.is_importing_main:
+            reason = (
+                "each process imports the main module: start the worker under `if __name__ == '__main__':`"
+            )
+            raise InvalidConfig(key="run_in", reason=reason)
+        numbers = {"processes": processes, "max_jobs": max_jobs, "max_memory": max_memory}
+        for name, number in (numbers | {"concurrency": concurrency}).items():
+            if number is not None and (type(number) is not int or number < 1):
+                raise InvalidConfig(key=name, reason=f"must be a whole number of at least 1, not {number!r}")
+        if max(concurrency, processes or 0) > CONCURRENCY_MAX:
+            raise InvalidConfig(key="concurrency", reason=f"must be at most {CONCURRENCY_MAX}")
+        self._queues = None if queues is None else [queues] if isinstance(queues, str) else list(queues)
+        if self._queues == []:
+            raise InvalidConfig(key="queues", reason="must not be empty")
+        for queue in self._queues or ():
+            check_queue_name(queue)
+        self._app = app
+        self._concurrency = concurrency
+        self._pool = PoolOptions(processes or os.cpu_count() or 1, max_jobs, max_memory)
+        self._grace = seconds(grace, "grace")
+        self._is_burst, self._logs_jobs = burst, log_jobs
+        self._started: Future[None] = Future()
+        self._stopping: Future[None] = Future()
+        self._takers: dict[str, Taker] = {}
+        self._dispatch: Dispatch | None = None
+
+    # --- on the program's event loop --------------------------------------------------------------------
+
+    def run(self) -> None:
+        """Run jobs on an event loop of its own, until SIGTERM or Ctrl-C."""
+
+        async def run() -> None:
+            async with self:
+                await self.wait()
+
+        with suppress(KeyboardInterrupt):
+            asyncio.run(run())
+
+    async def __aenter__(self) -> Self:
+        app, session, loop = self._app, self._app.session, asyncio.get_running_loop()
+        self._infos = [task.info for task in app.tasks.values()]  # a wrong annotation raises here
+        async with AsyncExitStack() as stack:
+            if isinstance(session, ThreadSession):  # in tests, `drain` and `result` run the jobs
+                session.workers += 1
+                stack.callback(lambda: setattr(session, "workers", session.workers - 1))
+                for hook in app.lifespans:
+                    await _enter_lifespan(stack, hook, app)
+                stack.enter_context(on_sigterm(self.stop, loop))
+            tasks = Tasks("worker")
+            stack.push_async_callback(tasks.stop)
+            self._serving = tasks.start(self._serve_or_fail(loop), "tasks")
+            stack.push_async_callback(self._end)
+            await _reached(self._started)
+            if self._serving.done() and (failure := self._serving.result()) is not None:
+                raise failure
+            services = Tasks("worker")
+            stack.push_async_callback(services.stop)
+            for service in app.services if isinstance(session, ThreadSession) else ():
+                services.start(_keep_running(service), "service")
+            self._stack = stack.pop_all()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self._stack.aclose()
+        if kind is None:
+            await self.wait()
+
+    async def _serve_or_fail(self, loop: asyncio.AbstractEventLoop) -> Exception | None:
+        try:
+            if isinstance(session := self._app.session, ThreadSession):
+                await session.acall(lambda jobs: self._serve(jobs, loop))
+            else:
+                _reach(self._started)
+                await _reached(self._stopping)
+        except Exception as error:  # `wait` raises it
+            if self._started.done():
+                _log.error("the worker of app %s has stopped: %s", self._app.name, error)
+            return error
+        finally:
+            loop.call_soon(_reach, self._started)  # when this task is done
+        return None
+
+    async def _end(self) -> None:
+        self.stop()
+        await asyncio.wait([self._serving])
+
+    def stop(self) -> None:
+        """Begin no more jobs, and end when the running ones have. It can be called in any thread."""
+        _reach(self._stopping)
+
+    async def wait(self) -> None:
+        """Wait until the worker has stopped. Raises the error that has stopped it, if any."""
+        if (failure := await asyncio.shield(self._serving)) is not None:
+            raise failure
+
+    def troubles(self) -> list[str]:
+        """Return what blocks the worker, for health checks. It can be called in any thread."""
+        found = [trouble for taker in list(self._takers.values()) for trouble in taker.troubles()]
+        return [*dict.fromkeys(found), *([] if self._dispatch is None else self._dispatch.troubles())]
+
+    # --- in the session's thread ------------------------------------------------------------------------
+
+    async def _serve(self, jobs: Jobs, loop: asyncio.AbstractEventLoop) -> None:
+        backend: Backend = jobs.port  # type: ignore[assignment] # that of a ThreadSession is one
+        dispatch = self._dispatch = Dispatch(self._app, jobs, loop, logs_jobs=self._logs_jobs)
+        await backend.begin_work()
+        async with AsyncExitStack() as stack:  # it ends in reverse order: lanes, bodies, statuses, leases
+            stack.callback(backend.end_work)
+            leases = await stack.enter_async_context(AsyncExitStack())
+            await stack.enter_async_context(dispatch.running(self._pool))
+            lanes = Tasks("worker")
+            stack.push_async_callback(lanes.stop)
+            failures: list[Exception] = []
+
+            async def take(taker: Taker) -> None:
+                try:
+                    await taker.run(dispatch.handle, self._grace)
+                except Exception as error:  # raised when all lanes have ended
+                    failures.append(error)
+                self.stop()
+
+            async def open_new_lanes() -> None:
+                for lane in await self._lanes(backend):
+                    if lane not in self._takers:
+                        self._takers[lane] = await leases.enter_async_context(self._taker(backend, lane))
+                        lanes.start(take(self._takers[lane]), "lane")
+
+            release = _release_of(self._app, encode(self._infos))
+            await declare(backend, release, self._infos, is_start=True)
+            await open_new_lanes()
+            _reach(self._started)
+            upkeep = [lanes.start(self._beat(backend, release, open_new_lanes), "release")]
+            upkeep += [lanes.start(self._stop_when_empty(backend), "burst")] if self._is_burst else []
+            await _reached(self._stopping)
+            await end(*upkeep)
+        if failures:
+            raise failures[0]
+
+    def _takes(self, queue: str) -> bool:
+        return self._queues is None or queue in self._queues
+
+    async def _lanes(self, backend: Backend) -> list[str]:
+        """The lanes of the tasks, and all that exist, since jobs may wait where a task used to be."""
+        known = [lane for info in self._infos for lane in (info.queue, lane_of(info))]
+        lanes = dict.fromkeys([*(self._queues or ()), *known, *await backend.lanes()] or ["default"])
+        return [lane for lane in lanes if self._takes(queue_of(lane))]
+
+    def _taker(self, backend: Backend, lane: str) -> AbstractAsyncContextManager[Taker]:
+        tasks = [task for task in self._app.tasks.values() if lane_of(task.info, queue_of(lane)) == lane]
+        rate = min((task.info.rate for task in tasks if task.info.rate is not None), default=None)
+        own = [task.settings.is_in_process for task in tasks if task.info.queue == queue_of(lane)]
+        # A job that waits here for a process could run in another worker.
+        concurrency = self._pool.processes if own and all(own) else self._concurrency
+        return backend.taker(lane, concurrency, rate)
+
+    async def _beat(self, backend: Backend, release: str, open_lanes: Callable[[], Awaitable[None]]) -> None:
+        has_failed = False
+        while True:
+            await asyncio.sleep(BEAT_MS / 4000)
+            try:
+                await declare(backend, release, self._infos, is_start=has_failed)
+                await open_lanes()
+            except MillpondError as error:
+                if not has_failed:
+                    _log.warning("app %s cannot declare its tasks; trying again: %s", self._app.name, error)
+                has_failed = True
+            else:
+                has_failed = False
+
+    async def _stop_when_empty(self, backend: Backend) -> None:
+        empty_rounds = 0
+        while empty_rounds < 2:  # a job may enqueue another in a lane that was just counted
+            await asyncio.sleep(BURST_SECONDS)
+            with suppress(MillpondError):
+                counts = [await backend.count(lane) for lane in list(self._takers)]
+                empty_rounds = 0 if any(it["ready"] or it["leased"] for it in counts) else empty_rounds + 1
+        self.stop()
+
+
+def _reach(moment: Future[None]) -> None:
+    with suppress(InvalidStateError):
+        moment.set_result(None)
+
+
+async def _reached(moment: Future[None]) -> None:
+    await asyncio.shield(asyncio.wrap_future(moment))
+
+
+async def _enter_lifespan(stack: AsyncExitStack, hook: Callable[..., Any], app: App) -> None:
+    """Begin a lifespan. A synchronous one runs in a thread, where it may block or use Django's ORM."""
+    manager = await asyncio.to_thread(manager_of, hook, app)
+    if isinstance(manager, AbstractAsyncContextManager):
+        await stack.enter_async_context(manager)
+    else:
+        await asyncio.to_thread(manager.__enter__)
+        stack.push_async_callback(asyncio.to_thread, manager.__exit__, None, None, None)
+
+
+async def _keep_running(service: Callable[[], Awaitable[object]]) -> None:
+    while True:
+        try:
+            await service()
+        except Exception:  # the program's own, which must not end the worker
+            _log.exception("a service has failed, and starts again in %g s", SERVICE_SECONDS)
+            await asyncio.sleep(SERVICE_SECONDS)
+        else:
+            return
+
+
+def _release_of(app: App, declared: bytes) -> str:
+    """Return a digest of what the program declares, and of the files that define its tasks."""
+    digest = hashlib.blake2b(declared, digest_size=8)
+    for module in sorted({task.function.__module__ for task in app.tasks.values()}):
+        with suppress(OSError):
+            digest.update(Path(getattr(sys.modules.get(module), "__file__", None) or "").read_bytes())
+    return digest.hexdigest()

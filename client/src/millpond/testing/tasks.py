@@ -1,0 +1,292 @@
+"""Tasks in memory: what the fixture `millpond_tasks` gives a test."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, closing
+from contextvars import ContextVar, copy_context
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from types import TracebackType
+from typing import Any, Final, Self, TypeVar
+from weakref import WeakSet
+
+from millpond._core.durations import Duration, delay_ms, in_seconds
+from millpond._core.tasks.attempts import Attempts, Ending
+from millpond._core.tasks.call import Call, decode_call, encode
+from millpond._core.tasks.jobs import PROGRESS, Jobs, call_in, known_of
+from millpond._core.tasks.port import Put
+from millpond._core.tasks.releases import declare
+from millpond._core.tasks.status import JOB, JobInfo, Progress, Status, time_of
+from millpond.tasks import body, session
+from millpond.tasks.app import App, apps
+from millpond.tasks.backends.memory import Clock, MemoryMessage, MemoryPort
+from millpond.tasks.context import Current
+from millpond.tasks.handling import attempt
+from millpond.tasks.hooks import LoopUser, enter_lifespans, manager_of
+from millpond.tasks.session import Session, Work
+from millpond.tasks.task import Task
+from millpond.wire.errors import InvalidRequest
+
+T = TypeVar("T")
+
+WAIT_SECONDS: Final = 3600.0
+"""How far `result()` without a timeout moves the clock before it raises."""
+ATTEMPTS_MAX: Final = 1_000_000
+"""A drain ends with an error after this many attempts, since jobs then seem to make jobs for ever."""
+
+_is_awaited: Final = ContextVar("millpond_is_awaited", default=False)
+"""Whether the rules run in a coroutine of the test, whose event loop then runs `async` tasks."""
+_spent: Final[WeakSet[App]] = WeakSet()
+"""The apps that earlier tests have defined. They may not have been collected yet."""
+
+
+@dataclass
+class Drained:
+    """The jobs that a drain has run, by their state after it."""
+
+    done: list[JobInfo] = field(default_factory=list)
+    failed: list[JobInfo] = field(default_factory=list)
+    """The jobs whose last attempt has failed, whether they are `failed` or `retrying`."""
+
+
+class EnqueuedCall:
+    """The arguments of a job, as its task will get them. It equals the `unittest.mock.call` that would make
+    the same job, whether arguments are given by position or by name.
+    """
+
+    __hash__ = None  # type: ignore[assignment] # as for any class that compares by value
+
+    def __init__(self, task: Task[Any, Any], call: Call) -> None:
+        self._task = task
+        bound = task.signature.bound(*task.signature.decode(call.arguments))
+        self.id, self.args, self.kwargs = call.id, bound.args, bound.kwargs
+
+    def __eq__(self, other: object) -> bool:
+        try:
+            pairs = [(each.args, each.kwargs) for each in (self, other)]  # type: ignore[attr-defined] # caught
+            mine, theirs = (self._task.signature.bound(*pair) for pair in pairs)
+        except (AttributeError, TypeError):
+            return False
+        mine.apply_defaults()
+        theirs.apply_defaults()
+        return mine.arguments == theirs.arguments
+
+    def __repr__(self) -> str:
+        return f"call({', '.join([*map(repr, self.args), *(f'{k}={v!r}' for k, v in self.kwargs.items())])})"
+
+
+class TasksInMemory:
+    """Within its `with` block, all apps keep their jobs in memory, and no worker runs them.
+
+    `job.result()` runs jobs and moves the clock as far as it has to. `run_in`, `rate` and the time limit of a
+    plain function have no effect.
+    """
+
+    def __init__(self) -> None:
+        self._clock = Clock(session.now_ms())
+        self._sessions: dict[App, _MemorySession] = {}
+        self._stack = ExitStack()
+        self._user: LoopUser | None = None
+
+    def __enter__(self) -> Self:
+        self._stack.callback(setattr, session, "in_tests", session.in_tests)
+        session.in_tests = self._session_of
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        _spent.update(
+            app for app in apps if any("<locals>" in it.function.__qualname__ for it in app.tasks.values())
+        )
+        self._stack.close()
+
+    @property
+    def now(self) -> datetime:
+        """The time that delays, retries and schedules follow. It begins as the real time, and stands still."""
+        return time_of(self._clock.now_ms)
+
+    def enqueued(self, task: Task[Any, Any]) -> list[EnqueuedCall]:
+        """Return the calls of a task's unfinished jobs, oldest first, to compare with `mock.call(…)`."""
+        return [EnqueuedCall(task, call) for call in _driven(self._session_of(task.app).unfinished(task))]
+
+    def advance(self, by: Duration = 0.0, **parts: float) -> None:
+        """Move the clock by seconds, a timedelta, or its parts such as `hours=1`. Jobs become due, and
+        periodic tasks are enqueued; `drain` runs them.
+        """
+        step_ms = delay_ms(in_seconds(by) + timedelta(**parts).total_seconds())
+        for app in apps:
+            if app not in _spent and any(
+                it.settings.info.cron or it.settings.info.every for it in app.tasks.values()
+            ):
+                self._session_of(app)
+        for each in list(self._sessions.values()):
+            _driven(each.declare())
+        self._clock.now_ms += step_ms
+        for each in list(self._sessions.values()):
+            _driven(each.tick())
+
+    def drain(self) -> Drained:
+        """Run all jobs that are due, and those that they enqueue, one after another in this thread.
+
+        In a coroutine, `await adrain()` runs `async` tasks on the test's event loop.
+        """
+        return _driven(self._drain())
+
+    async def adrain(self) -> Drained:
+        return await _awaited(self._drain())
+
+    async def _drain(self) -> Drained:
+        drained = Drained()
+        for each, job in await self._work(lambda: False):
+            info = await each.jobs.info(job)
+            if info.state == "done":
+                drained.done.append(info)
+            elif info.state in ("failed", "retrying"):
+                drained.failed.append(info)
+        return drained
+
+    async def _work(self, is_enough: Callable[[], bool]) -> list[tuple[_MemorySession, str]]:
+        ran: dict[tuple[_MemorySession, str], None] = {}
+        async with AsyncExitStack() as lifespans:
+            for _ in range(ATTEMPTS_MAX):
+                if is_enough() or (taken := await self._take()) is None:
+                    return list(ran)
+                each, message = taken
+                await self._begin_lifespans(each, lifespans)
+                if (job := await each.handle(message)) is not None:
+                    ran[each, job] = None
+        raise InvalidRequest(reason=f"jobs were still due after {ATTEMPTS_MAX} attempts")
+
+    async def _take(self) -> tuple[_MemorySession, MemoryMessage] | None:
+        for each in list(self._sessions.values()):
+            await each.tick()
+            if (message := each.port.take()) is not None:
+                return each, message
+        return None
+
+    async def _begin_lifespans(self, of: _MemorySession, of_this_call: AsyncExitStack) -> None:
+        """Lifespans last until the end of the test. On the test's event loop, they last for one call."""
+        if of.is_alive:
+            return
+        of.is_alive = True
+        if not _is_awaited.get():
+            self._stack.enter_context(enter_lifespans(of.app, self.loop()))
+            return
+        of_this_call.callback(setattr, of, "is_alive", False)
+        for hook in of.app.lifespans:
+            if isinstance(manager := manager_of(hook, of.app), AbstractAsyncContextManager):
+                await of_this_call.enter_async_context(manager)
+            else:
+                of_this_call.enter_context(manager)
+
+    def loop(self) -> LoopUser:
+        """Return an event loop that is not running. A job that waits for another needs a second one."""
+        if self._user is not None and not self._user.loop.is_running():
+            return self._user
+        user = LoopUser(self._stack.enter_context(closing(asyncio.new_event_loop())))
+        self._user = self._user or user
+        return user
+
+    def _session_of(self, app: App) -> _MemorySession:
+        if app not in self._sessions:
+            self._sessions[app] = _MemorySession(app, MemoryPort(self._clock, self._work), self.loop)
+        return self._sessions[app]
+
+
+class _MemorySession(Session):
+    """The session of one app, and its worker."""
+
+    def __init__(self, app: App, port: MemoryPort, loop: Callable[[], LoopUser]) -> None:
+        self.app = app
+        self.port = port
+        self.jobs = Jobs(port)
+        self.is_alive = False
+        """Whether its lifespans have begun."""
+        self._attempts = Attempts(self.jobs, "test")
+        self._loop = loop
+
+    def call(self, work: Work[T], *, repeats: bool = False) -> T:
+        return _driven(work(self.jobs))
+
+    async def acall(self, work: Work[T], *, repeats: bool = False) -> T:
+        await self.declare()  # for the calls of `TaskAdmin`
+        return await _awaited(work(self.jobs))
+
+    def now_ms(self) -> int:
+        return self.port.now_ms()
+
+    def seconds_of(self, timeout: Duration | None) -> float:
+        seconds = super().seconds_of(timeout)
+        return WAIT_SECONDS if seconds is None else seconds
+
+    async def declare(self) -> None:
+        await declare(self.port, "test", [task.info for task in self.app.tasks.values()], is_start=True)
+
+    async def tick(self) -> None:
+        for message, due_ms in self.port.ticks():
+            await self._attempts.handle_other(decode_call(message.sent.value), message, due_ms)
+
+    async def unfinished(self, task: Task[Any, Any]) -> list[Call]:
+        calls = []
+        for message in self.port.messages.values():
+            call = None if message.place in ("dead", "settled") else call_in(message.found)
+            if call is not None and self.app.find_task(call.task) is task:
+                status = known_of((await self.port.get([JOB + call.id]))[0]).status or Status(call)
+                calls += [call] if status.call.token == call.token and not status.is_final else []
+        return calls
+
+    async def handle(self, message: MemoryMessage) -> str | None:
+        """Handle a message as a worker does. Returns the job's id if an attempt has ended."""
+        call = decode_call(message.sent.value)
+        if call.kind != "job":
+            await self._attempts.handle_other(call, message, 0)
+            return None
+        ended = await attempt(
+            self.app, self._attempts, call, message, run=self._run, report=self._report, now_ms=self.now_ms
+        )
+        if ended is None:
+            return None
+        await self._attempts.finish([ended])
+        return call.id
+
+    async def _run(self, task: Task[Any, Any], job: Current, call: Call) -> Ending:
+        if not task.is_async:
+            return copy_context().run(body.run_plain, task, job, call.arguments, self._loop())
+
+        async def run() -> Ending:
+            running = asyncio.Task(body.run_async(task, job, call.arguments))
+            if (await asyncio.wait([running], timeout=task.settings.time_limit))[0]:
+                return running.result()
+            running.cancel()
+            return body.time_limit_ending(task.settings.time_limit)._replace(
+                started_ms=(await running).started_ms
+            )
+
+        return await run() if _is_awaited.get() else self._loop().run(run())
+
+    def _report(self, job: Current, progress: Progress) -> None:
+        _driven(self.port.put([Put(PROGRESS + job.id, encode(progress), None)]))
+
+
+def _driven(work: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine that never waits."""
+    token = _is_awaited.set(False)
+    try:
+        work.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    finally:
+        _is_awaited.reset(token)
+    raise AssertionError("nothing in memory waits")
+
+
+async def _awaited(work: Coroutine[Any, Any, T]) -> T:
+    token = _is_awaited.set(True)
+    try:
+        return await work
+    finally:
+        _is_awaited.reset(token)
