@@ -105,7 +105,7 @@ class TasksInMemory:
 
     @property
     def now(self) -> datetime:
-        """The time that delays, retries and schedules follow. It begins as the real time, and stands still."""
+        """The time that delays, retries and schedules follow. Only the test moves it."""
         return time_of(self._clock.now_ms)
 
     def enqueued(self, task: Task[Any, Any]) -> list[EnqueuedCall]:

@@ -1,0 +1,102 @@
+"""Workers, pools and callers in processes of their own."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from millpond.errors import ClusterUnavailable, DirectoryInUse
+from millpond.tasks import App, JobFailed
+from tests.support.waiting import WAIT_SECONDS as WAIT
+from tests.support.waiting import block_until
+
+pytestmark = pytest.mark.interpreter
+
+PROGRAM = Path(__file__).with_name("program.py")
+
+
+@contextmanager
+def program(app, cwd, *arguments):
+    where = {"APP_DIRECTORY": str(app.directory)} if app.directory else {}
+    where |= {"APP": app.name, "MILLPOND_BOOTSTRAP": app.connect_options.get("bootstrap", "127.0.0.1:1")}
+    command = [sys.executable, str(PROGRAM), *arguments]
+    with subprocess.Popen(
+        command, env=os.environ | where, cwd=cwd, stdout=subprocess.PIPE, text=True
+    ) as child:
+        try:
+            yield child
+        finally:
+            child.kill()
+
+
+def enqueue(app, task, **arguments):
+    block_until(lambda: asyncio.run(app.call_admin(lambda tasks: tasks.tasks())))
+    return app.job(asyncio.run(app.call_admin(lambda tasks: tasks.enqueue(task, arguments))).id)
+
+
+def test_a_pool_runs_cancels_and_survives_jobs(real, tmp_path):
+    app = real.app
+    assert app.jobs() == []  # this process holds a directory, and has to hand it over
+    with program(app, tmp_path) as worker:
+        hanging = enqueue(app, "in_pool", how="hang")
+        child = int(block_until(lambda: hanging.info().progress).done)
+        assert (hanging.info().state, hanging.info().task) == ("running", "program.in_pool")
+        hanging.cancel()
+        assert real.until_state(hanging, "cancelled").attempts == 1
+        with pytest.raises(ProcessLookupError):
+            os.kill(child, 0)
+        for job, kind in (
+            (enqueue(app, "in_pool", how="crash"), "ChildProcessError"),
+            (enqueue(app, "too_slow"), "TimeoutError"),
+        ):
+            with pytest.raises(JobFailed, match=kind):
+                job.result(WAIT)
+        last = enqueue(app, "in_pool", how="well")
+        child, parent = last.result(WAIT)
+        assert child != parent == worker.pid
+        if app.directory:
+            with pytest.raises(DirectoryInUse, match=str(worker.pid)):
+                real.start()
+        worker.send_signal(signal.SIGTERM)
+        assert worker.wait(WAIT) == 0
+    assert {each.name for each in tmp_path.glob("ended-*")} == {f"ended-{child}", f"ended-{parent}"}
+    assert last.info().state == "done"
+
+
+def test_a_job_outlives_its_worker_and_callers_may_fork(real, tmp_path):
+    with program(real.app, tmp_path) as worker:
+        job = enqueue(real.app, "kill_worker_once")
+        assert worker.wait(WAIT) == 9
+    with program(real.app, tmp_path, "fork") as caller:
+        ids = caller.communicate(timeout=WAIT)[0].split()
+        assert (caller.returncode, len(set(ids))) == (0, 3)
+    real.until(lambda: job.info().state != "running")
+    with program(real.app, tmp_path) as worker:
+        assert job.result(WAIT) == 2
+        assert {real.app.job(each).result(WAIT) for each in ids} == {worker.pid}
+
+
+def test_importing_and_declaring_load_neither_grpc_nor_asyncio():
+    code = (
+        "import sys; from millpond.tasks import App; App('a').task(lambda: 1);"
+        "assert not {'grpc', 'asyncio'} & set(sys.modules)"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=WAIT)
+
+
+def test_a_cluster_that_is_away_raises():
+    app = App("shop", bootstrap="127.0.0.1:1", timeout=0.1)
+    task = app.task(name="nothing")(lambda: None)
+    try:
+        for call in (task.enqueue, app.job("a").result, app.run):
+            with pytest.raises(ClusterUnavailable):
+                call()
+    finally:
+        app.close()

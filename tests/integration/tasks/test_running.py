@@ -1,0 +1,120 @@
+"""What needs jobs that run beside the test: cancelling them, limits, and the queue's own tools."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from millpond.tasks import App, JobFailed, Progress, TaskAdmin, current, list_apps
+from tests.integration.tasks.conftest import working
+from tests.support.waiting import WAIT_SECONDS as WAIT
+from tests.support.waiting import block_until, until
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_running_job_is_told_that_it_is_cancelled(real, is_async):
+    stopped = threading.Event()
+
+    def plain() -> None:
+        current().progress(1, of=3)
+        block_until(lambda: current().cancelled)
+        stopped.set()
+
+    async def coroutine() -> None:
+        current().progress(1, of=3)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            stopped.set()
+
+    job = real.app.task(coroutine if is_async else plain).enqueue()
+    real.start()
+    assert block_until(lambda: job.info().progress) == Progress(1, 3)
+    assert (job.info().state, job.info().attempts) == ("running", 1)
+    assert job.cancel() in ("cancelled", "running")  # the latter on a machine that stalls for seconds
+    assert real.until_state(job, "cancelled").attempts == 1
+    assert stopped.is_set()
+
+
+def test_a_key_at_its_limit_holds_up_no_other(real):
+    running, most, go = Counter(), Counter(), threading.Event()
+    counting = threading.Lock()
+
+    @real.app.task(limit=(2, "{tenant}"), rate=1000)
+    def work(tenant: str, number: int) -> None:
+        with counting:
+            running[tenant] += 1
+            most[tenant] = max(most[tenant], running[tenant])
+        assert tenant == "small" or go.wait(WAIT)
+        with counting:
+            running[tenant] -= 1
+
+    real.start(concurrency=4)
+    big = work.enqueue_many([("big", number) for number in range(10)])
+    work.enqueue("small", 0).result(WAIT)
+    block_until(lambda: running["big"] == 2)
+    go.set()
+    big.results(WAIT)
+    assert most["big"] == 2
+
+
+def test_of_many_callers_one_makes_the_unique_job(real):
+    ran = []
+
+    @real.app.task(unique=True)
+    def once(number: int = 1) -> None:
+        ran.append(number)
+
+    with ThreadPoolExecutor(8) as threads:
+        jobs = list(threads.map(lambda given: once.enqueue(*given), [(), (1,)] * 8))
+    assert (len(set(jobs)), sum(job.is_new for job in jobs)) == (1, 1)
+    with working(real.app, burst=True):
+        jobs[0].result(WAIT)
+        block_until(lambda: not asyncio.run(real.app.call_admin(lambda tasks: tasks.counts()))["queued"])
+    assert ran == [1]
+
+
+def test_a_worker_that_stops_gives_its_jobs_back(real):
+    attempts = []
+
+    @real.app.task(retries=0)
+    async def wait_once() -> None:
+        attempts.append(current().attempt)
+        if len(attempts) == 1:
+            await asyncio.Event().wait()
+
+    job = wait_once.enqueue()
+    with working(real.app, grace=0):
+        block_until(lambda: attempts)
+    real.start()
+    job.result(WAIT)
+    assert attempts == [1, 1]
+
+
+async def test_the_tools_of_queues_work_on_jobs(millpond_cluster, client, name):
+    app, topic = App(name, bootstrap=millpond_cluster.bootstrap, timeout=WAIT), f"tasks.{name}.queue-default"
+    broken = [True]
+
+    @app.task(retries=0)
+    def mend() -> str:
+        assert not broken, "it is broken"
+        return "mended"
+
+    try:
+        purged = await mend.aenqueue()
+        await client.admin.purge(topic, topic)
+        with pytest.raises(JobFailed, match="expired"):
+            await purged.aresult(WAIT)
+        async with app.running(), TaskAdmin(client, name) as tasks:
+            job = app.job((await tasks.enqueue("mend", {})).id)
+            assert (await tasks.wait(job.id, WAIT)).state == "failed"
+            assert name in await list_apps(client)
+            broken.clear()
+            await until(lambda: client.admin.redrive(topic, topic, reason="AssertionError: it is broken"))
+            assert await job.aresult(WAIT) == "mended"
+    finally:
+        app.close()
