@@ -32,13 +32,12 @@ from millpond.embedded.columns import BATCH_BYTES_MAX
 from millpond.embedded.commits import Commits
 from millpond.embedded.lanes import TOPIC, Lanes, place_of
 from millpond.embedded.partition import Partition, PendingAppend, RawRecord
-from millpond.embedded.sending import CRON, DUE, GIVEN, ID
+from millpond.embedded.sending import CRON, DUE, GIVEN, ID, next_run
 from millpond.wire import companions
 from millpond.wire.batch import Batch, Producer, encode_batch
 from millpond.wire.errors import MillpondError
 from millpond.wire.partitioner import partition_for
 from millpond.wire.record import Headers
-from millpond_broker.core.schedules.cron import next_run
 
 MESSAGES_MAX: Final = 1_000
 """The most messages that are posted, or moved, in one step. The rest follow at the next `Intake.look`."""

@@ -12,9 +12,7 @@ from millpond._core.schedule_times import When
 from millpond.embedded.lanes import SCHEDULED, place_of
 from millpond.wire.companions import EXPIRES, companion
 from millpond.wire.record import Headers
-from millpond.wire.schedules import AHEAD_MS_MAX
-from millpond_broker.core.schedules.cron import next_run
-from millpond_broker.core.schedules.requests import ID_BYTES_MAX
+from millpond.wire.schedules import AHEAD_MS_MAX, ID_BYTES_MAX
 
 DUE: Final = "due"
 """The header of a scheduled message: its due time in ms since 1970, a space, and its priority."""
@@ -72,6 +70,13 @@ def later(when: When, name: str | None, priority: str | None, headers: HeadersLi
     if name is not None:
         items.append((ID, name.encode()))
     return SendOptions(SCHEDULED, Headers([(DUE, f"{due_ms} {priority}".encode()), *items]), priority)
+
+
+def next_run(cron: str, timezone: str, after_ms: int) -> int:
+    """Return the time of a schedule's first run after `after_ms`. Raises InvalidRequest."""
+    from millpond_broker.core.schedules import cron as times  # noqa: PLC0415 - only cron schedules need its library
+
+    return times.next_run(cron, timezone, after_ms)
 
 
 def has_expired(headers: Headers) -> bool:

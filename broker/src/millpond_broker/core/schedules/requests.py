@@ -6,7 +6,14 @@ from typing import Final, NamedTuple
 
 from millpond.wire.companions import PRIORITIES
 from millpond.wire.errors import InvalidRequest, RecordTooLarge
-from millpond.wire.schedules import AHEAD_MS_MAX, YEAR_MS, confuses_older_brokers, interval_ms_of, made_id
+from millpond.wire.schedules import (
+    AHEAD_MS_MAX,
+    ID_BYTES_MAX,
+    YEAR_MS,
+    confuses_older_brokers,
+    interval_ms_of,
+    made_id,
+)
 from millpond_broker.core.access.changes import SUBJECT_CHARACTERS_MAX
 from millpond_broker.core.metadata.commands import INTERVALS_LEVEL
 from millpond_broker.core.metadata.image import TopicImage
@@ -17,7 +24,6 @@ from millpond_broker.core.storage.batch_changes import BatchSettings, lacks_key
 MILLISECONDS_FROM: Final = 10**11
 """The lowest plausible time in ms, in 1973. A smaller one was probably given in seconds by mistake."""
 TTL_MS_MAX: Final = 100 * YEAR_MS
-ID_BYTES_MAX: Final = 200
 BESIDE_MESSAGE_BYTES: Final = 4096
 """Bytes of a batch reserved for all but a message's key, value and headers, even after a rewrite."""
 
