@@ -19,6 +19,7 @@ from random import Random
 from typing import Final, NamedTuple
 
 from tests.sim.mixed import keepers
+from tests.sim.mixed.jobs import Canceller, LimitedHand, Starts
 from tests.sim.mixed.model import Model, Team
 from tests.sim.mixed.readers import Hand, Member, Reporter, Tabler
 from tests.sim.mixed.registers import Keyholder
@@ -89,6 +90,12 @@ def _queues(stage: Stage) -> None:
         _cast(stage, "hand", partial(Hand, team=stage.team("work", is_queue=True, is_transactional=False)), 1)
 
 
+def _slots(stage: Stage) -> None:
+    shared = {"team": stage.team("limited", is_queue=True, is_transactional=False), "starts": Starts(stage)}
+    _cast(stage, "limiter", partial(LimitedHand, **shared), 2)
+    _cast(stage, "canceller", partial(Canceller, **shared), 1)
+
+
 def _compacted(stage: Stage) -> None:
     kept_ms = stage.habit(stage.random, "keeps deletions", 0, 86_400_000)
     config = stage.topics[TOPICS[-1]]["config"]
@@ -133,6 +140,7 @@ FEATURES: Final = (
     Feature("backup", keepers.Archivist),
     Feature("restore", needs=("backup",)),
     Feature("keys", lambda stage: _cast(stage, "keyholder", Keyholder, 2, 3), _indexed, ("compaction",)),
+    Feature("slots", _slots),
 )
 NAMES: Final = tuple(feature.name for feature in FEATURES)
 

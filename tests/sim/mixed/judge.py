@@ -35,7 +35,7 @@ Readers, tables, backups and replicas:
                         each replica has the latest value of each key, and none of a deleted one
     not-erased          and no other, after `topic compact` or `compaction_lag_ms_max`
 
-Single keys are linearizable registers: see `registers`.
+Single keys are linearizable registers: see `registers`. Slots and cancellations are judged in `jobs`.
 
 Programs name what they see themselves: see `transactors`, `readers` and `inspection`.
 """

@@ -5,6 +5,7 @@ Each comes with a story that makes it likely to show. That story is clean withou
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -33,6 +34,9 @@ from millpond_broker.core.groups import rebalance
 from millpond_broker.core.keys import index
 from millpond_broker.core.keys.writes import Round
 from millpond_broker.core.metadata import topics
+from millpond_broker.core.queues import cancelling
+from millpond_broker.core.queues.lease_table import LeaseTable
+from millpond_broker.core.queues.slots import Line
 from millpond_broker.core.storage.compaction import Compaction
 from millpond_broker.core.transactions import machine, state
 from millpond_broker.core.transactions.log import LogTransactions
@@ -607,4 +611,43 @@ KEYS: Final = (
     ),
 )
 
-MUTANTS: Final = (*TRANSACTIONS, *GROUPS, *ENDS, *COMPACTION, *PROGRAMS, *KEYS)
+_BUSY_SLOTS: Final = story(
+    "slots", seconds=2, writer_rests=0.1, works_for=0.1, canceller_rests=0.05, gives_back=0.4
+)
+
+SLOTS: Final = (
+    Mutant(
+        "the coordinator counts only the slots of the partition that asks (rule Q16)",
+        ("over-limit",),
+        (
+            around(
+                Line,
+                "grant",
+                lambda sound, self, at, claims, _taken, **more: sound(self, at, claims, Counter(), **more),
+            ),
+        ),
+        _BUSY_SLOTS,
+    ),
+    Mutant(
+        "a message stays fresh whoever gives it back (rule Q15)",
+        ("fresh-again", "cancelled-ran"),
+        (
+            around(
+                LeaseTable,
+                "settle",
+                lambda sound, self, who, what, now_ms: sound(
+                    self, who, what._replace(is_unstarted=True), now_ms
+                ),
+            ),
+        ),
+        _BUSY_SLOTS,
+    ),
+    Mutant(
+        "a leased message is cancelled without its holder's word (rule Q15)",
+        ("cancelled-ran",),
+        ((cancelling, "is_held", lambda *_: False),),
+        _BUSY_SLOTS,
+    ),
+)
+
+MUTANTS: Final = (*TRANSACTIONS, *GROUPS, *ENDS, *COMPACTION, *PROGRAMS, *KEYS, *SLOTS)
