@@ -52,6 +52,7 @@ COMMANDS: Final[Mapping[str, Command]] = MappingProxyType(
         "topic": Command("create, list, describe, alter, trim and delete topics"),
         "produce": Command("send records from standard input or a file"),
         "consume": Command("print the records of a topic"),
+        "tasks": Command("run an app's tasks; list, show, cancel and retry its jobs"),
         "work": Command("call a Python function with each message of a topic"),
         "gateway": Command("let programs use a cluster over HTTP, MQTT and Kafka", "http"),
         "group": Command("list, describe, reset and delete consumer groups"),

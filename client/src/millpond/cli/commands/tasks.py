@@ -1,0 +1,314 @@
+"""`millpond tasks`: run an app's worker, and list, show, cancel and retry its jobs."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import sys
+from collections.abc import Callable, Coroutine
+from contextlib import closing, nullcontext
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import click
+
+from millpond.cli import reloading
+from millpond.cli.app import CommandGroup
+from millpond.cli.hints import is_default_cluster
+from millpond.cli.importing import import_named
+from millpond.cli.liveness import answering
+from millpond.cli.output import print_table, printable, say
+from millpond.cli.session import CommonOptions, common, log_beside_program, with_client
+from millpond.cli.values import LEVELS, address_of, seconds_of
+
+if TYPE_CHECKING:
+    from millpond.client import Client
+    from millpond.tasks import App, JobInfo, Progress, State
+    from millpond.tasks.admin import JobCalls
+
+T = TypeVar("T")
+
+STATES: Final = ("scheduled", "queued", "running", "retrying", "done", "failed", "cancelled", "expired")
+ERROR_CHARACTERS_MAX: Final = 60
+"""How much of the last error a table shows."""
+
+
+class TasksGroup(CommandGroup):
+    """Accepts `ls` for `list`."""
+
+    aliases = {"ls": "list"}  # noqa: RUF012 - as the base class declares it
+
+
+@click.group("tasks", cls=TasksGroup)
+def command() -> None:
+    """Run the tasks of an app, and look at its jobs.
+
+    Only `run` needs the app's code. The others take its name as APP, which may be left out if the cluster has
+    one app. For an app with a directory, they take MODULE:APP too.
+
+    Examples:
+      millpond tasks run shop:app
+      millpond tasks list shop --state failed
+    """
+
+
+@command.command("run")
+@click.argument("app", metavar="MODULE:APP")
+@click.option(
+    "--queues",
+    callback=lambda _context, _parameter, text: None if text is None else text.split(","),
+    metavar="QUEUE,…",
+    help="Work only on these queues.  [default: all]",
+)
+@click.option(
+    "--concurrency",
+    type=click.IntRange(min=1),
+    help="How many jobs of each queue run at once.  [default: 16]",
+)
+@click.option(
+    "--processes",
+    type=click.IntRange(min=1),
+    help='The size of the pool for tasks with run_in="process".  [default: the number of cores]',
+)
+@click.option(
+    "--max-jobs", type=click.IntRange(min=1), metavar="N", help="Replace a process after so many jobs."
+)
+@click.option(
+    "--max-memory",
+    type=click.IntRange(min=1),
+    callback=lambda _context, _parameter, mib: mib and mib << 20,
+    metavar="MIB",
+    help="Replace a process after a job with which it has grown beyond this.",
+)
+@click.option(
+    "--grace",
+    default="25",
+    show_default=True,
+    callback=lambda _context, _parameter, text: seconds_of(text, "time"),
+    metavar="SECONDS",
+    help="How long running jobs may take to finish after Ctrl-C, SIGTERM or a change.",
+)
+@click.option("--burst", is_flag=True, help="End when no job is ready or running.")
+@click.option("--reload", is_flag=True, help="Start again when a Python file below this directory changes.")
+@click.option(
+    "--log-level",
+    type=click.Choice(LEVELS, case_sensitive=False),
+    help="For millpond's own lines, and those of a program that does not set up logging.  [default: warning]",
+)
+@click.option("--log-jobs", is_flag=True, help="Log a line for each attempt.")
+@click.option(
+    "--http",
+    metavar="[HOST:]PORT",
+    callback=address_of,
+    help="Serve the worker's health there: 200, or 503 with the reason.  [default host: 127.0.0.1]",
+)
+@common
+def run(
+    common: CommonOptions,
+    app: str,
+    *,
+    reload: bool,
+    log_level: str | None,
+    http: tuple[str, int] | None,
+    **options: Any,
+) -> None:
+    """Run the jobs of an app, and declare its periodic tasks.
+
+    The module is also looked for in the current directory. Ctrl-C and SIGTERM begin no more jobs, and let the
+    running ones finish.
+
+    Examples:
+      millpond tasks run shop:app --reload
+      millpond tasks run shop:app --queues images --processes 4
+    """
+    if reload and not reloading.is_child():
+        reloading.supervise(sys.argv[1:], options["grace"])
+    found = _imported(common, app if ":" in app else f"{app}:app")
+    log_beside_program(log_level, logs_jobs=options["log_jobs"])
+    with closing(found):
+        worker = found.running(**{name: value for name, value in options.items() if value is not None})
+        say(f"running the tasks of {found.name}; Ctrl-C ends it")
+        with answering(*http, worker.troubles) if http else nullcontext():
+            worker.run()
+
+
+def _imported(common: CommonOptions, text: str) -> App:
+    """Import an app. The command's `-b` and `--timeout` replace the app's own."""
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # our errors contain the same in one line
+    source = click.get_current_context().get_parameter_source("bootstrap")
+    if not is_default_cluster():  # also for the processes of a pool, whose jobs may enqueue others
+        os.environ["MILLPOND_BOOTSTRAP"] = common.bootstrap
+    module, _, name = text.partition(":")
+    if not (module and name):
+        raise click.UsageError(f"{text!r} is not of the form MODULE:APP")
+    found = import_named(module, name)
+    from millpond.tasks import App  # noqa: PLC0415 - --help does not need it
+
+    if not isinstance(found, App):
+        raise click.UsageError(f"{text} is a {type(found).__name__}, not a millpond.tasks.App")
+    if source is click.core.ParameterSource.COMMANDLINE:
+        found.configure(bootstrap=common.bootstrap)
+    if common.timeout is not None:
+        found.timeout = common.timeout
+    return found
+
+
+def _with_jobs(
+    common: CommonOptions, app: str | None, work: Callable[[JobCalls], Coroutine[Any, Any, T]]
+) -> T:
+    """Do the work on the app with this name, on the one that MODULE:APP names, or on the only one."""
+    if app is not None and ":" in app:
+        with closing(_imported(common, app)) as found:
+            return asyncio.run(found.call_admin(work))
+
+    async def by_name(client: Client) -> T:
+        from millpond.tasks import TaskAdmin, list_apps  # noqa: PLC0415 - --help does not need it
+
+        apps = await list_apps(client)
+        known = f"the cluster has {', '.join(apps) or 'no apps'}"
+        if app is None and len(apps) != 1:
+            raise click.ClickException(f"{known}; name the app")
+        if app is not None and app not in apps:
+            raise click.ClickException(f"there is no app {app!r}; {known}")
+        async with TaskAdmin(client, app or apps[0]) as tasks:
+            return await work(tasks)
+
+    return with_client(common, by_name)
+
+
+def _app_and_id(
+    _context: click.Context, _parameter: click.Parameter, words: tuple[str, ...]
+) -> tuple[str | None, str]:
+    if len(words) > 2:
+        raise click.BadParameter("takes an app and the id of one job")
+    return (None if len(words) == 1 else words[0]), words[-1]
+
+
+_job: Final = click.argument("job", nargs=-1, required=True, metavar="[APP] ID", callback=_app_and_id)
+
+
+@command.command("list")
+@click.argument("app", required=False)
+@click.option("--state", type=click.Choice(STATES), help="Only jobs in this state.")
+@click.option("--task", metavar="NAME", help="Only jobs of this task: its full name, or the last part.")
+@click.option("--queue", metavar="QUEUE", help="Only jobs of this queue.")
+@click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="How many.")
+@click.option("--before", metavar="ID", help="Only jobs that are older than this one: the next page.")
+@common
+def list_jobs(common: CommonOptions, app: str | None, **wanted: Any) -> None:
+    """List the jobs of APP, the newest first. `ls` is short for it.
+
+    Examples:
+      millpond tasks list shop --state failed --task thumbnail
+      millpond tasks ls -o json | jq -r .id
+    """
+    jobs = _with_jobs(common, app, lambda tasks: tasks.jobs(**wanted))
+    if common.as_objects:
+        for job in jobs:
+            common.print_object(job.as_dict())
+        return
+    rows = [
+        (job.id, job.task, job.queue, job.state, job.attempts, _time_text(job.enqueued_at), _last_error(job))
+        for job in jobs
+    ]
+    print_table("ID TASK QUEUE STATE ATTEMPTS ENQUEUED ERROR".split(), rows)
+
+
+def _time_text(at: datetime | None) -> str | None:
+    return None if at is None else at.isoformat(timespec="seconds")
+
+
+def _last_error(job: JobInfo) -> str:
+    if not job.errors or job.state == "done":
+        return ""
+    return f"{job.errors[-1].type}: {job.errors[-1].message}"[:ERROR_CHARACTERS_MAX]
+
+
+@command.command("show")
+@_job
+@click.option(
+    "--wait",
+    callback=lambda _context, _parameter, text: None if text is None else seconds_of(text, "time"),
+    metavar="SECONDS",
+    help="First wait up to this long for the job to end.",
+)
+@common
+def show(common: CommonOptions, job: tuple[str | None, str], *, wait: float | None) -> None:
+    """Show a job: its state, arguments, result, and the errors of its attempts.
+
+    Examples:
+      millpond tasks show shop 18c5e0a3f2b7d4109a4c1e7f03b2d865
+      millpond tasks show order-17 --wait 30 -o json | jq .result
+    """
+    app, name = job
+    info = _with_jobs(common, app, lambda tasks: tasks.info(name) if wait is None else tasks.wait(name, wait))
+    if common.as_objects:
+        common.print_object(info.as_dict())
+        return
+    facts = {
+        "id": info.id,
+        "task": info.task,
+        "queue": f"{info.queue}, priority {info.priority}",
+        "state": info.state,
+        "arguments": json.dumps(info.arguments, ensure_ascii=False),
+        "result": json.dumps(info.result, ensure_ascii=False) if info.state == "done" else None,
+        "progress": info.progress and _progress_text(info.progress),
+        "attempts": str(info.attempts),
+        "worker": info.worker,
+        "enqueued": _time_text(info.enqueued_at),
+        "due": _time_text(info.due_at),
+        "started": _time_text(info.started_at),
+        "finished": _time_text(info.finished_at),
+        "batch": info.batch,
+    }
+    for label, text in facts.items():
+        if text:
+            print(f"{label:10} {printable(text).rstrip()}")
+    for error in info.errors:
+        print(f"\nattempt {error.attempt} failed at {_time_text(error.at)}:")
+        for line in (error.traceback or f"{error.type}: {error.message}").splitlines():
+            print(f"  {printable(line)}")
+
+
+def _progress_text(progress: Progress) -> str:
+    whole = "" if progress.of is None else f" of {progress.of:g}"
+    return f"{progress.done:g}{whole} {progress.note}"
+
+
+@command.command("cancel")
+@_job
+@common
+def cancel(common: CommonOptions, job: tuple[str | None, str]) -> None:
+    """Cancel a job. The status is 1 if it had ended in another way.
+
+    A job that has not begun never does. A running one is told to stop, and a thread may take a while.
+
+    Examples:
+      millpond tasks cancel shop order-17
+    """
+    app, name = job
+    state = _with_jobs(common, app, lambda tasks: tasks.cancel(name))
+    _print_state(common, name, state)
+    if state in ("done", "failed", "expired"):
+        raise click.ClickException(f"it is too late to cancel job {name!r}")
+
+
+@command.command("retry")
+@_job
+@common
+def retry(common: CommonOptions, job: tuple[str | None, str]) -> None:
+    """Run a job again that has failed, was cancelled or has expired. It keeps its id.
+
+    Examples:
+      millpond tasks retry shop order-17
+    """
+    app, name = job
+    _print_state(common, name, _with_jobs(common, app, lambda tasks: tasks.retry(name)))
+
+
+def _print_state(common: CommonOptions, name: str, state: State) -> None:
+    if common.as_objects:
+        common.print_object({"id": name, "state": state})
+    else:
+        print(f"{printable(name)} is {state}")

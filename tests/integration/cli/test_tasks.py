@@ -1,0 +1,113 @@
+"""`millpond tasks` runs an app, and acts on its jobs without its code."""
+
+from __future__ import annotations
+
+import signal
+from contextlib import closing
+
+import pytest
+
+from millpond.cli.commands import tasks as command
+from millpond.tasks import STATES, App
+from tests.support.cli import Cli
+
+SHOP = """
+from pathlib import Path
+from millpond.tasks import App
+
+app = App({name!r}{options}, timeout=60)
+
+@app.task(name="shop.add", retries=0)
+def add(a: int, b: int) -> int:
+    if Path("broken").exists():
+        raise ValueError("out of \\x1b[31m order")
+    return a + b + {extra}
+
+@app.task(name="shop.paint", queue="images")
+def paint() -> None: ...
+"""
+
+
+def write_shop(directory, name, *, extra=0, options=""):
+    (directory / "shop.py").write_text(SHOP.format(name=name, extra=extra, options=options))
+
+
+@pytest.fixture
+def shop(cli: Cli, name, tmp_path):
+    """The tasks of an app whose worker's module is in `tmp_path`."""
+    write_shop(tmp_path, name)
+    with closing(App(name, bootstrap=cli.bootstrap, timeout=60)) as app:
+
+        @app.task(name="shop.add")
+        def add(a: int, b: int) -> int: ...
+
+        @app.task(name="shop.paint", queue="images")
+        def paint() -> None: ...
+
+        yield add, paint
+
+
+def finish(cli, directory, *words):
+    with cli.start("tasks", *words, directory=directory) as process:
+        out, error = process.communicate(timeout=90)
+    assert process.returncode == 0, error
+    return out.decode()
+
+
+def test_jobs_are_run_listed_shown_retried_and_cancelled(cli: Cli, shop, name, tmp_path):
+    add, paint = shop
+    (tmp_path / "broken").touch()
+    failing, waiting = add.enqueue(1, 2), paint.enqueue()
+    finish(cli, tmp_path, "run", "shop:app", "--queues", "default", "--burst")
+    listed = cli.json("tasks", "list", name)
+    assert [(job["id"], job["state"]) for job in listed] == [(waiting.id, "queued"), (failing.id, "failed")]
+    assert cli.json("tasks", "list", name, "--before", waiting.id) == listed[1:]
+    table = cli.text("tasks", "ls", name, "--state", "failed", "--task", "add")
+    assert (failing.id in table, waiting.id in table, "ValueError: out of" in table) == (True, False, True)
+    shown = cli.text("tasks", "show", name, failing.id)
+    assert 'arguments  {"a": 1, "b": 2}' in shown
+    assert "ValueError: out of \\x1b[31m order" in shown
+    assert 'shop.py", line' in shown
+
+    assert cli.text("tasks", "cancel", name, waiting.id) == f"{waiting.id} is cancelled\n"
+    assert cli.json("tasks", "retry", name, failing.id) == [{"id": failing.id, "state": "queued"}]
+    (tmp_path / "broken").unlink()
+    with cli.start("tasks", "run", "shop:app", directory=tmp_path) as worker:
+        try:
+            (done,) = cli.json("tasks", "show", name, failing.id, "--wait", "50")
+        finally:
+            worker.send_signal(signal.SIGTERM)
+            worker.communicate(timeout=90)
+    assert (done["state"], done["result"], worker.returncode) == ("done", 3, 0)
+    assert b"too late" in cli.run("tasks", "cancel", name, failing.id, status=1).stderr
+    assert "there is no job 'other'" in cli.refusal("tasks", "show", name, "other")
+
+
+def test_reload_runs_the_changed_code_and_outlasts_a_syntax_error(cli: Cli, shop, name, tmp_path):
+    add, _ = shop
+    with cli.start("tasks", "run", "shop:app", "--reload", directory=tmp_path) as worker:
+        try:
+            assert add.enqueue(1, 2).result(timeout=90) == 3
+            (tmp_path / "shop.py").write_text("def")
+            assert any(b"waiting for a file to change" in line for line in worker.stderr)
+            write_shop(tmp_path, name, extra=100)
+            assert add.enqueue(1, 2).result(timeout=90) == 103
+        finally:
+            worker.send_signal(signal.SIGTERM)
+            worker.communicate(timeout=90)  # the pipes end only when the child has ended too
+    assert worker.returncode == 143
+
+
+def test_an_app_with_a_directory_is_named_by_its_module(cli: Cli, name, tmp_path):
+    write_shop(tmp_path, name, options=", directory='jobs'")
+    with (tmp_path / "shop.py").open("a") as file:
+        file.write("add.using(id='first').enqueue(1, 2)\n")
+    finish(cli, tmp_path, "run", "shop:app", "--burst")
+    assert "result     3" in finish(cli, tmp_path, "show", "shop:app", "first")
+
+
+def test_wrong_names_are_refused(cli: Cli):
+    assert command.STATES == STATES
+    assert "there is no app 'nothing'" in cli.refusal("tasks", "list", "nothing")
+    assert "not a millpond.tasks.App" in cli.refusal("tasks", "run", "json:loads", status=2)
+    assert "no_such_module:app cannot be imported" in cli.refusal("tasks", "run", "no_such_module", status=2)
