@@ -37,6 +37,7 @@ from millpond_gateway.http.routes import (
     queues,
     scheduled,
     streaming,
+    tasks,
     topics,
     tracing,
     work,
@@ -51,6 +52,7 @@ OPERATIONS: Final = (
     *work.OPERATIONS,  # before the queues, one of which may be called `settle`
     *queues.OPERATIONS,
     *scheduled.OPERATIONS,
+    *tasks.OPERATIONS,
     *topics.OPERATIONS,
     *tracing.OPERATIONS,
 )
@@ -87,8 +89,8 @@ class _SegmentConvertor(_AnyTextConvertor):
 
 register_url_convertor("text", _AnyTextConvertor())
 register_url_convertor("segment", _SegmentConvertor())
-GROUPS: Final = "/v1/groups/"
-"""Paths below this are routed before they are decoded, since a group's name may have slashes."""
+UNDECODED: Final = ("/v1/groups/", "/v1/apps/")
+"""Paths below these are routed before they are decoded: a group's name and a job's id may have slashes."""
 
 
 class _DirectDispatch:
@@ -104,7 +106,7 @@ class _DirectDispatch:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         endpoint = self._endpoints.get((scope.get("method", ""), scope.get("path", "")))
         if endpoint is None:
-            if scope.get("path", "").startswith(GROUPS):
+            if scope.get("path", "").startswith(UNDECODED):
                 scope["path"] = scope["raw_path"].partition(b"?")[0].decode(errors="replace")
             await self._app(scope, receive, send)
             return
@@ -164,7 +166,9 @@ def make_app(gateways: Gateways, callers: Callers, bodies: BodyBudget) -> ASGIAp
 
 def _with_convertors(path: str) -> str:
     """Return an operation's path as a route. Ids and names of groups may have slashes, and even lines."""
-    return path.replace("}", ":segment}") if path.startswith(GROUPS) else path.replace("/{id}", "/{id:text}")
+    return (
+        path.replace("}", ":segment}") if path.startswith(UNDECODED) else path.replace("/{id}", "/{id:text}")
+    )
 
 
 def _make_endpoint(

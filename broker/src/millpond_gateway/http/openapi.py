@@ -77,7 +77,7 @@ def _add_formats_and_types(value: Any) -> None:
         for each in value:
             _add_formats_and_types(each)
     elif isinstance(value, dict):
-        if value.get("type") in _FORMATS and "enum" not in value:
+        if isinstance(kind := value.get("type"), str) and kind in _FORMATS and "enum" not in value:
             value.setdefault("format", _FORMATS[value["type"]])
         elif isinstance(value.get("enum"), list) and all(isinstance(each, str) for each in value["enum"]):
             value.setdefault("type", "string")

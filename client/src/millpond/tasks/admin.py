@@ -19,6 +19,7 @@ from millpond.wire.companions import Priority
 
 if TYPE_CHECKING:
     from millpond.client import Client
+    from millpond.producer import Producer
 
 
 async def list_apps(client: Client) -> list[str]:
@@ -98,14 +99,15 @@ class JobCalls:
 class TaskAdmin(JobCalls):
     """Looks at and changes the jobs of an app, through an open client and without the app's code.
 
-    Close it after use, or use it in an `async with` block. The client stays open.
+    Close it after use, or use it in an `async with` block. The client stays open. So does a `producer`
+    of bytes that you pass; otherwise one is opened when it is needed.
     """
 
-    def __init__(self, client: Client, app: str) -> None:
+    def __init__(self, client: Client, app: str, *, producer: Producer[bytes, bytes] | None = None) -> None:
         from millpond.tasks.backends.cluster import ClusterPort  # noqa: PLC0415 - it loads gRPC
 
         check_app_name(app)
-        self._port = ClusterPort(client, app)
+        self._port = ClusterPort(client, app, producer=producer)
         super().__init__(Jobs(self._port))
 
     async def close(self) -> None:

@@ -47,13 +47,16 @@ PAGE_BYTES_MAX: Final = 4 << 20
 class ClusterPort(RealPort):
     """The port of one app on an open client. Topics are created when something is first written to them."""
 
-    def __init__(self, client: Client, app: str, timeout: float = 30.0) -> None:
+    def __init__(
+        self, client: Client, app: str, timeout: float = 30.0, producer: Producer[bytes, bytes] | None = None
+    ) -> None:
         self._client = client
         self._timeout = timeout
         self._prefix = prefix_of(app)
         self._state = self._prefix + "state"
         self._table = client.table(self._state, lazy=True)
-        self._producer: Producer[bytes, bytes] | None = None
+        self._producer = producer
+        self._owns_producer = producer is None
 
     def _topic(self, lane: str) -> str:
         return self._prefix + LANE + lane
@@ -64,7 +67,7 @@ class ClusterPort(RealPort):
         return await self._producer
 
     async def close_producer(self) -> None:
-        if self._producer is not None:
+        if self._owns_producer and self._producer is not None:
             producer, self._producer = self._producer, None
             await producer.close()
 

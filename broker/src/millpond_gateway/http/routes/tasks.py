@@ -1,0 +1,349 @@
+"""Routes for the jobs of an app of `millpond.tasks`. They need none of the app's code."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import datetime
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from millpond.errors import InvalidRequest, MillpondError
+from millpond.tasks import JobInfo, State, TaskAdmin, list_apps
+from millpond_gateway.http.errors import encode
+from millpond_gateway.http.gateway import Gateway
+from millpond_gateway.http.operations import (
+    Call,
+    Count,
+    Operation,
+    Priority,
+    Seconds,
+    Time,
+    Wait,
+    datetime_of,
+)
+from millpond_gateway.http.pages import After, Next, Page, decode_cursor, encode_opaque, page_of
+
+POLL_SECONDS: Final = 1.0
+"""How often a waiting request checks whether the gateway is stopping, or its caller has gone."""
+PAGE_BYTES_MAX: Final = 8 << 20
+"""A page ends after the job with which it exceeds this."""
+
+
+class Apps(msgspec.Struct, kw_only=True):
+    """The names of apps."""
+
+    apps: list[str]
+    next: Next = None
+
+
+class TaskParameter(msgspec.Struct, kw_only=True):
+    """A parameter of a task. `annotation` is its type as Python writes it."""
+
+    name: str
+    annotation: str
+    is_required: bool
+    default: Any
+
+
+class DeclaredTask(msgspec.Struct, kw_only=True):
+    """A task as its workers have declared it. `keep` and `every` are seconds."""
+
+    name: str
+    queue: str
+    aliases: list[str]
+    parameters: list[TaskParameter]
+    priority: Priority
+    keep: float
+    unique: str | None
+    rate: float | None
+    cron: str | None
+    every: float | None
+    timezone: str
+
+
+class Tasks(msgspec.Struct, kw_only=True):
+    """The tasks of an app's newest release."""
+
+    tasks: list[DeclaredTask]
+    next: Next = None
+
+
+class NewJob(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """A job of a task, with its arguments by name. `delay`, `ttl` and `debounce` are seconds. With the `id`
+    of a job that is still kept, no other is made.
+    """
+
+    task: str
+    arguments: dict[str, Any] = {}
+    delay: Seconds | None = None
+    at: Time | None = None
+    ttl: Seconds | None = None
+    priority: Priority | None = None
+    queue: str | None = None
+    id: str | None = None
+    debounce: Seconds | None = None
+
+
+class EnqueuedJob(msgspec.Struct, kw_only=True):
+    """`is_new` is false if there was a job with this id, or an unfinished one of a unique task."""
+
+    id: str
+    is_new: bool
+
+
+class FailedAttempt(msgspec.Struct, kw_only=True):
+    """The exception of an attempt."""
+
+    attempt: int
+    type: str
+    message: str
+    traceback: str
+    at: int | None
+    worker: str
+
+
+class JobProgress(msgspec.Struct, kw_only=True):
+    """What a job has last reported."""
+
+    done: float
+    of: float | None
+    note: str
+
+
+class Job(msgspec.Struct, kw_only=True):
+    """A job. Times are milliseconds since 1970. `result` counts only if the state is `done`."""
+
+    id: str
+    task: str
+    queue: str
+    state: State
+    priority: str
+    arguments: Any
+    result: Any
+    attempts: int
+    errors: list[FailedAttempt]
+    progress: JobProgress | None
+    enqueued_at: int | None
+    due_at: int | None
+    started_at: int | None
+    finished_at: int | None
+    worker: str
+    batch: str | None
+
+
+class ListJobs(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """Which jobs to list. `task` is a full name, or the part after its last dot."""
+
+    state: State | None = None
+    task: str | None = None
+    queue: str | None = None
+    limit: Count = 100
+    after: After = None
+
+
+class Jobs(msgspec.Struct, kw_only=True):
+    """Jobs, the newest first."""
+
+    jobs: list[Job]
+    next: Next = None
+
+
+class CountJobs(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """Which jobs to count: by default those of all queues."""
+
+    queue: str | None = None
+
+
+class JobCounts(msgspec.Struct, kw_only=True):
+    """The number of jobs in each state."""
+
+    counts: dict[str, int]
+
+
+class ShowJob(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """How long to wait for the job to end."""
+
+    wait: Wait = 0
+
+
+class JobState(msgspec.Struct, kw_only=True):
+    """The state that a job has now."""
+
+    id: str
+    state: State
+
+
+class AppPath(msgspec.Struct):
+    """The name of an app."""
+
+    app: Annotated[str, msgspec.Meta(max_length=50, examples=["shop"])]
+
+
+class JobPath(AppPath):
+    """The name of an app, and the id of a job."""
+
+    job: str
+
+
+async def _tasks_of(gateway: Gateway, call: Call) -> TaskAdmin:
+    """Return the calls for the request's app. They use the shared producer, and need no closing."""
+    cluster = gateway.cluster
+    return TaskAdmin(await cluster.client(), call.path.app, producer=await cluster.producer())
+
+
+async def apps(gateway: Gateway, call: Call) -> Apps:
+    """List the apps that have used the cluster."""
+    names, after = page_of(await list_apps(await gateway.cluster.client()), call.query, str, str)
+    return Apps(apps=names, next=after)
+
+
+async def list_tasks(gateway: Gateway, call: Call) -> Tasks:
+    """List the tasks that the workers of an app have declared."""
+    declared = await (await _tasks_of(gateway, call)).tasks()
+    page, after = page_of(declared, call.query, lambda task: task.name, str)
+    return Tasks(tasks=msgspec.convert(page, list[DeclaredTask], from_attributes=True), next=after)
+
+
+async def enqueue(gateway: Gateway, call: Call) -> EnqueuedJob:
+    """Enqueue a job. The task must have had a worker. The names of the arguments are checked here, and their
+    values by the worker. An Idempotency-Key becomes the job's id.
+    """
+    new: NewJob = call.body
+    if None not in (new.id, call.key) and new.id != call.key:
+        raise InvalidRequest(reason="id and Idempotency-Key both name the job, and must not differ")
+    tasks = await _tasks_of(gateway, call)
+    try:
+        job = await tasks.enqueue(
+            new.task,
+            new.arguments,
+            delay=new.delay,
+            at=None if new.at is None else datetime_of(new.at, "at"),
+            ttl=new.ttl,
+            priority=new.priority,
+            queue=new.queue,
+            id=call.key if new.id is None else new.id,
+            debounce=new.debounce,
+        )
+    except TypeError as error:  # options that exclude each other
+        if isinstance(error, MillpondError):
+            raise
+        raise InvalidRequest(reason=str(error)) from None
+    return EnqueuedJob(id=job.id, is_new=job.is_new)
+
+
+async def list_jobs(gateway: Gateway, call: Call) -> Jobs:
+    """List the jobs of an app, the newest first."""
+    wanted: ListJobs = call.query
+    found = await (await _tasks_of(gateway, call)).jobs(
+        task=wanted.task,
+        state=wanted.state,
+        queue=wanted.queue,
+        limit=wanted.limit,
+        before=None if wanted.after is None else decode_cursor(wanted.after, str),
+    )
+    jobs, size_bytes = list[Job](), 0
+    for info in found:
+        jobs.append(_job_of(info))
+        if (size_bytes := size_bytes + len(encode(jobs[-1]))) > PAGE_BYTES_MAX:
+            break
+    has_more = len(jobs) < len(found) or len(found) == wanted.limit
+    return Jobs(jobs=jobs, next=encode_opaque(jobs[-1].id) if has_more else None)
+
+
+async def count_jobs(gateway: Gateway, call: Call) -> JobCounts:
+    """Count the jobs of an app by state. This reads all kept results."""
+    counts = await (await _tasks_of(gateway, call)).counts(queue=call.query.queue)
+    return JobCounts(counts={str(state): count for state, count in counts.items()})
+
+
+async def show_job(gateway: Gateway, call: Call) -> Job:
+    """Show a job. With `wait`, answer when it has ended, or with its state at the end of that time."""
+    tasks, loop = await _tasks_of(gateway, call), asyncio.get_running_loop()
+    if not call.query.wait:
+        return _job_of(await tasks.info(call.path.job))
+    until = loop.time() + call.query.wait
+    while True:
+        info = await tasks.wait(call.path.job, max(0.0, min(until - loop.time(), POLL_SECONDS)))
+        is_over = info.is_final or loop.time() >= until or gateway.cluster.stopping.is_set()
+        if is_over or await call.request.is_disconnected():
+            return _job_of(info)
+
+
+async def cancel_job(gateway: Gateway, call: Call) -> JobState:
+    """Cancel a job. One that has not begun never does; a running one is told to stop."""
+    return JobState(id=call.path.job, state=await (await _tasks_of(gateway, call)).cancel(call.path.job))
+
+
+async def retry_job(gateway: Gateway, call: Call) -> JobState:
+    """Run a job again that has failed, was cancelled or has expired."""
+    return JobState(id=call.path.job, state=await (await _tasks_of(gateway, call)).retry(call.path.job))
+
+
+def _milliseconds(at: datetime | None) -> int | None:
+    return None if at is None else round(1000 * at.timestamp())
+
+
+def _job_of(info: JobInfo) -> Job:
+    errors = [
+        FailedAttempt(
+            attempt=each.attempt,
+            type=each.type,
+            message=each.message,
+            traceback=each.traceback,
+            at=_milliseconds(each.at),
+            worker=each.worker,
+        )
+        for each in info.errors
+    ]
+    return Job(
+        id=info.id,
+        task=info.task,
+        queue=info.queue,
+        state=info.state,
+        priority=info.priority,
+        arguments=info.arguments,
+        result=info.result,
+        attempts=info.attempts,
+        errors=errors,
+        progress=msgspec.convert(info.progress, JobProgress | None, from_attributes=True),
+        enqueued_at=_milliseconds(info.enqueued_at),
+        due_at=_milliseconds(info.due_at),
+        started_at=_milliseconds(info.started_at),
+        finished_at=_milliseconds(info.finished_at),
+        worker=info.worker,
+        batch=info.batch,
+    )
+
+
+_APP = "/v1/apps/{app}"
+_JOB = f"{_APP}/jobs/{{job}}"
+OPERATIONS = (
+    Operation(method="GET", path="/v1/apps", run=apps, query=Page, answer=Apps),
+    Operation(
+        method="GET", path=f"{_APP}/tasks", run=list_tasks, query=Page, answer=Tasks, path_types=AppPath
+    ),
+    Operation(
+        method="GET",
+        path=f"{_APP}/counts",
+        run=count_jobs,
+        query=CountJobs,
+        answer=JobCounts,
+        path_types=AppPath,
+    ),
+    Operation(
+        method="GET", path=f"{_APP}/jobs", run=list_jobs, query=ListJobs, answer=Jobs, path_types=AppPath
+    ),
+    Operation(
+        method="POST",
+        path=f"{_APP}/jobs",
+        run=enqueue,
+        body=NewJob,
+        answer=EnqueuedJob,
+        takes_key=True,
+        path_types=AppPath,
+    ),
+    Operation(method="GET", path=_JOB, run=show_job, query=ShowJob, answer=Job, path_types=JobPath),
+    Operation(method="POST", path=f"{_JOB}/cancel", run=cancel_job, answer=JobState, path_types=JobPath),
+    Operation(method="POST", path=f"{_JOB}/retry", run=retry_job, answer=JobState, path_types=JobPath),
+)
