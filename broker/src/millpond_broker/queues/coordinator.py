@@ -53,7 +53,7 @@ class QueueCoordinator:
         """`exists`: whether a topic with that id exists or may exist. `release`: releases the name of a group
         if no topic uses it any more.
         """
-        self._machine = QueueMachine()
+        self._machine = QueueMachine(exists)
         self.host: Final = MachineHost(
             partition, self._machine, clock=clock, has_lease=has_lease, feature_level=feature_level
         )

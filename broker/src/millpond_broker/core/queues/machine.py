@@ -95,7 +95,9 @@ class QueueMachine:
 
     codec = e.CODEC
 
-    def __init__(self) -> None:
+    def __init__(self, exists: Callable[[str], bool] = lambda _topic_id: True) -> None:
+        """`exists`: whether a topic with that id exists or may exist. A deleted one takes no slots."""
+        self._exists = exists
         self._stored: dict[Key, _StoredProgress] = {}
         self._load = 0
         self._line = Line()
@@ -156,7 +158,7 @@ class QueueMachine:
         """Grant the slots that are free in the whole group once the step's change is applied."""
         taken = progress.slots_after(request.change)
         for key, other in self._stored.items():
-            if key[0] == request.key[0] and key != request.key:
+            if key[0] == request.key[0] and key != request.key and self._exists(key[1]):
                 taken.update(other.progress.slots.values())
         claims = {at: progress.again[at] for at in request.change.claims if at in progress.again}
         granted = self._line.grant(request.key, claims, taken, weight=request.weight, now_ms=self._now_ms)

@@ -1,0 +1,133 @@
+"""Which partition of a group gets a slot (rule Q16)."""
+
+from __future__ import annotations
+
+from millpond_broker.core.coordination import load, slices
+from millpond_broker.core.queues import lease_table, messages
+from millpond_broker.core.queues.lease_table import LeaseTable
+from millpond_broker.core.queues.leases import Settlement, Verdict
+from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, StoreProgress
+from millpond_broker.core.queues.progress import Limit
+from millpond_broker.core.queues.slots import ASK_SECONDS
+
+ONE = Limit(key=7, slots=1)
+
+
+class Group:
+    """A coordinator, which gets each request twice, and whose snapshots are checked."""
+
+    def __init__(self):
+        self.now, self.deleted = 100.0, set()
+        self.machine = QueueMachine(lambda topic_id: topic_id not in self.deleted)
+
+    def ask(self, request):
+        decision = self.machine.decide(messages.decode_request(messages.encode_request(request)), self.now_ms)
+        for event in decision.events:
+            self.machine.apply(event)
+        copy = QueueMachine()
+        load(copy, [record for part in slices(self.machine) for record in part])
+        assert copy._stored == self.machine._stored
+        return messages.decode_reply(messages.encode_reply(decision.reply))
+
+    @property
+    def now_ms(self):
+        return round(1000 * self.now)
+
+    def run(self, seconds, *leaders):
+        for _ in range(round(seconds / ASK_SECONDS)):
+            self.now += ASK_SECONDS + 0.001
+            for leader in leaders:
+                leader.store()
+
+
+class Leader:
+    """A partition whose worker has parked all its messages."""
+
+    def __init__(self, group, topic, count=5, weight=15):
+        self.group, self.key, self.count, self.weight = group, ("g", topic, 0), count, weight
+        self.take_over()
+        for lease in self.take():
+            self.settle(lease, Verdict.RELEASE, is_unstarted=True, limit=ONE)
+
+    def take_over(self):
+        now, loaded = self.group.now, self.group.ask(LoadProgress(self.key, ((0, 0),), self.count))
+        self.load, self.step = loaded.load, 0
+        self.table = LeaseTable(
+            loaded.progress, load=loaded.load, epoch_start=self.count, epoch_began=now, now=now, jitter=float
+        )
+        self.table.advance(0, self.count)
+        self.table.connect("w", (), now)
+        self.store()
+
+    def store(self):
+        group, table = self.group, self.table
+        table.tick(group.now, group.now_ms)
+        while (change := table.next_change()) is not None:
+            self.step += 1
+            request = StoreProgress(self.key, self.load, self.step, change, self.weight)
+            reply = group.ask(request)
+            assert group.ask(request) == reply
+            table.stored(group.now, group.now_ms, reply.offsets if reply else ())
+            table.tick(group.now, group.now_ms)
+
+    def take(self):
+        return self.table.take("w", 100, self.group.now)
+
+    def settle(self, lease, verdict=Verdict.ACK, **facts):
+        self.table.settle(
+            "w", Settlement(None, lease.ticket, lease.records, verdict, **facts), self.group.now_ms
+        )
+        self.store()
+
+
+def test_a_slot_passes_on_in_order_and_a_message_has_none_while_it_waits_for_its_retry():
+    leader = Leader(Group(), "a")
+    (first,) = leader.take()
+    assert (first.records, first.slot, first.failures, first.is_fresh) == ((0, 1), ONE.key, 0, True)
+    leader.settle(first, Verdict.NACK)
+    assert [lease.records for lease in leader.take()] == [(1, 2)]
+
+
+def test_the_more_urgent_of_the_waiting_partitions_gets_the_next_slot():
+    group = Group()
+    holder, low, high = Leader(group, "a"), Leader(group, "b", weight=7), Leader(group, "c", weight=25)
+    group.run(2, holder, low, high)
+    holder.settle(*holder.take())
+    group.run(0.1, holder, low, high)
+    assert [len(each.take()) for each in (holder, low, high)] == [0, 0, 1]
+
+
+def test_a_slot_and_the_parked_messages_outlast_the_leader():
+    group = Group()
+    leader = Leader(group, "a")
+    (lease,) = leader.take()
+    leader.take_over()
+    leader.table.connect("w", [(lease.ticket, lease.records)], group.now)
+    group.run(11, leader)
+    assert leader.take() == []
+    leader.settle(lease)
+    assert [(each.records, each.is_fresh) for each in leader.take()] == [((1, 2), True)]
+
+
+def test_a_partition_without_workers_and_a_deleted_topic_keep_no_slot():
+    group = Group()
+    first, second, third = (Leader(group, topic) for topic in "abc")
+    first.table.leave("w", group.now_ms)
+    group.run(0.5, first, second)
+    assert len(second.take()) == 1
+    group.deleted.add("b")
+    group.run(1, first, third)
+    assert len(third.take()) == 1
+
+
+def test_parked_messages_have_a_bound(monkeypatch):
+    monkeypatch.setattr(lease_table, "PARKED_MAX", 3)
+    monkeypatch.setattr(lease_table, "OPEN_MAX", 4)
+    leader, seen = Leader(Group(), "a", count=20), []
+    while leases := leader.take():
+        for lease in leases:
+            if lease.slot is None:
+                leader.settle(lease, Verdict.RELEASE, limit=ONE)
+            else:
+                seen.append(lease)
+    assert (len(seen), leader.table.next_offset, leader.table.is_full) == (1, 7, True)
