@@ -43,7 +43,9 @@ class JobCalls:
 
     async def wait(self, id: str, timeout: Duration | None = None) -> JobInfo:  # noqa: A002 - as above
         """Describe a job when it has ended, or as it is after `timeout`. Raises UnknownJob."""
-        view = await self._jobs.wait(id, None, Session().until_ms(timeout))
+        seconds = Session().seconds_of(timeout)
+        until_ms = None if seconds is None else self._jobs.port.now_ms() + round(seconds * 1000)
+        view = await self._jobs.wait(id, None, until_ms)
         return (await self._jobs.described([view]))[0]
 
     async def jobs(

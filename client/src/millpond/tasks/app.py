@@ -21,7 +21,7 @@ from millpond.tasks.backends.names import check_app_name
 from millpond.tasks.job import Job
 from millpond.tasks.options import TaskOptions
 from millpond.tasks.session import Session, Work
-from millpond.tasks.task import AsyncTask, Prepared, Task
+from millpond.tasks.task import AsyncTask, Prepared, Task, default_name
 from millpond.wire.errors import InvalidConfig
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ class WorkerOptions(TypedDict, total=False):
     """The options of `app.run` and `app.running`; `App.running` describes them."""
 
     queues: Sequence[str] | None
-    concurrency: int
+    concurrency: int | None
     processes: int | None
     max_jobs: int | None
     max_memory: int | None
@@ -268,10 +268,10 @@ class App:
         self.running(**options).run()
 
 
-def _origin(task: Task[Any, Any]) -> tuple[str, str]:
+def _origin(task: Task[Any, Any]) -> object:
     """Where a task is defined. A script that is also imported defines its tasks twice."""
-    code = getattr(task.function, "__wrapped__", task.function).__code__
-    return os.path.realpath(code.co_filename), task.function.__qualname__
+    function = task.function
+    return function if function.__name__ == "<lambda>" else (default_name(function), function.__qualname__)
 
 
 def _checked_hook(hook: F) -> F:

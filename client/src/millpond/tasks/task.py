@@ -211,7 +211,7 @@ class Task(Bound[P, R]):
         update_wrapper(self, function, updated=())
         self.app = app
         self.function: Callable[P, Any] = function
-        self.settings = settings_of(function, _default_name(function), options)
+        self.settings = settings_of(function, default_name(function), options)
         self.name = self.settings.info.name
         """The name by which workers know the task."""
         self.is_async = inspect.iscoroutinefunction(
@@ -252,7 +252,7 @@ class AsyncTask(Task[P, R]):
         def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]: ...  # type: ignore[override] # that is its purpose
 
 
-def _default_name(function: Callable[..., Any]) -> str:
+def default_name(function: Callable[..., Any]) -> str:
     """Return `module.function`. A script has the name under which a worker imports it."""
     module = function.__module__
     if module in ("__main__", "__mp_main__"):

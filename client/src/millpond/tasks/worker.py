@@ -51,7 +51,7 @@ class Worker:
         app: App,
         *,
         queues: Sequence[str] | None = None,
-        concurrency: int = CONCURRENCY,
+        concurrency: int | None = None,
         processes: int | None = None,
         max_jobs: int | None = None,
         max_memory: int | None = None,
@@ -68,7 +68,7 @@ class Worker:
         for name, number in (numbers | {"concurrency": concurrency}).items():
             if number is not None and (type(number) is not int or number < 1):
                 raise InvalidConfig(key=name, reason=f"must be a whole number of at least 1, not {number!r}")
-        if max(concurrency, processes or 0) > CONCURRENCY_MAX:
+        if max(concurrency or 0, processes or 0) > CONCURRENCY_MAX:
             raise InvalidConfig(key="concurrency", reason=f"must be at most {CONCURRENCY_MAX}")
         self._queues = None if queues is None else [queues] if isinstance(queues, str) else list(queues)
         if self._queues == []:
@@ -76,8 +76,10 @@ class Worker:
         for queue in self._queues or ():
             check_queue_name(queue)
         self._app = app
-        self._concurrency = concurrency
+        self._concurrency = concurrency or CONCURRENCY
         self._pool = PoolOptions(processes or os.cpu_count() or 1, max_jobs, max_memory)
+        self._pool_concurrency = min(self._pool.processes, concurrency or CONCURRENCY_MAX)
+        """For a lane whose tasks all run in the pool: a job that waited for a process could run elsewhere."""
         self._grace = seconds(grace, "grace")
         self._is_burst, self._logs_jobs = burst, log_jobs
         self._started: Future[None] = Future()
@@ -212,8 +214,7 @@ class Worker:
         tasks = [task for task in self._app.tasks.values() if lane_of(task.info, queue_of(lane)) == lane]
         rate = min((task.info.rate for task in tasks if task.info.rate is not None), default=None)
         own = [task.settings.is_in_process for task in tasks if task.info.queue == queue_of(lane)]
-        # A job that waits here for a process could run in another worker.
-        concurrency = self._pool.processes if own and all(own) else self._concurrency
+        concurrency = self._pool_concurrency if own and all(own) else self._concurrency
         return backend.taker(lane, concurrency, rate)
 
     async def _beat(self, backend: Backend, release: str, open_lanes: Callable[[], Awaitable[None]]) -> None:
