@@ -8,7 +8,7 @@ import inspect
 import pytest
 
 import millpond
-from millpond import embedded, errors, testing
+from millpond import embedded, errors, tasks, testing
 from millpond.consumer import ConsumerOptions
 from millpond.producer import ProducerOptions
 from tests.architecture.rules import EARLIER_NAMES
@@ -139,6 +139,14 @@ def test_the_embedded_queue_exports_exactly_this() -> None:
 
 def test_the_support_for_tests_exports_exactly_this() -> None:
     assert sorted(testing.__all__) == sorted(TESTING)
+
+
+def test_tasks_export_exactly_this() -> None:
+    assert sorted(tasks.__all__) == sorted(
+        "App Backoff Batch Bound Current Enqueued Fail InvalidArguments Job JobError JobFailed JobInfo"
+        " Parameter Prepared Progress STATES Snooze State Task TaskAdmin TaskInfo UnknownJob UnknownTask"
+        " current list_apps".split()
+    )
 
 
 def test_the_errors_are_exactly_these() -> None:

@@ -106,7 +106,7 @@ def test_a_failed_job_has_its_errors_and_can_be_retried(world):
         seen.append((current().id, current().attempt, current().is_last_attempt))
         if len(seen) == 1:
             sys.exit(3)
-        return 1 // (len(seen) - 2)
+        return 1 // (len(seen) > 4)
 
     world.start()
     job = flaky.enqueue()
@@ -115,10 +115,12 @@ def test_a_failed_job_has_its_errors_and_can_be_retried(world):
     assert "by zero" in error.message
     assert "in flaky" in error.traceback
     assert [(each.attempt, each.type) for each in job.info().errors] == [(1, "SystemExit"), (2, error.type)]
-    assert job.retry() != "failed"
+    job.retry()
+    failure(job)
+    job.retry()
     assert job.result(WAIT) == 1
-    assert seen == [(job.id, 1, False), (job.id, 2, True), (job.id, 3, False)]
-    assert job.info().attempts == 3
+    assert seen == [(job.id, attempt, attempt % 2 == 0) for attempt in range(1, 6)]
+    assert job.info().attempts == 5
 
 
 def test_some_failures_end_a_job_at_once_and_a_snooze_counts_nothing(world):
