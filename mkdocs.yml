@@ -38,6 +38,7 @@ nav:
   - Use:
       - use/producing.md
       - use/consuming.md
+      - use/tasks.md
       - use/work-queues.md
       - use/scheduling.md
       - use/requests.md
