@@ -215,6 +215,17 @@ async def test_a_key_in_an_open_transaction_waits_for_its_end(served, client, na
     assert await table.get(b"replaced") == Entry(b"after", after)
 
 
+async def test_an_index_is_built_while_a_large_transaction_is_open(client, name, new_table):
+    table, keys = await new_table(1, keys_max=2000), [b"%d" % number for number in range(1500)]
+    await table.set(b"other", b"outside")
+    async with client.producer(transactional_id=name) as producer, producer.transaction():
+        await producer.send_many(name, keys, keys=keys)
+        for setting in ("false", "true"):  # as at a change of leader
+            await client.admin.alter_topic(name, config={"key_index": setting})
+        assert (await table.get(b"other")).value == b"outside"
+    assert (await table.get(b"1")).value == b"1"
+
+
 async def test_an_existing_topic_gets_an_index_and_can_give_it_up(served, client, name):
     await client.admin.create_topic(name, partitions=1)
     keys = [b"%d" % number for number in range(5000)]

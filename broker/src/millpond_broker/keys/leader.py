@@ -111,7 +111,7 @@ class PartitionKeys:
         rules, name = self.partition.options.keys, self.partition.name
         if self.has_ended or rules is None:
             raise BrokerNotReady(reason=f"the key index of {name.topic}-{name.partition} was dropped")
-        if not is_current(self.index, log) and self.index.weight > OVERFLOW * rules.keys_max:
+        if not is_current(self.index, log) and self.index.slots.count > OVERFLOW * rules.keys_max:
             raise rules.too_many(name)
         return log, rules
 

@@ -18,7 +18,9 @@ Read = Callable[[int, int], Sequence[StoredBatch]]
 """`Log.read` up to the end of the log, with an offset and the most bytes."""
 
 OVERFLOW: Final = 2
-"""An index stops at this many times `keys_max`. Its log may have more keys than are accepted now."""
+"""An index stops at this many times `keys_max`. Its log may have more keys than are accepted now.
+Keys of open transactions do not count, since an index that has stopped would never reach their markers.
+"""
 STEP_BYTES: Final = 256 << 10
 """How much a reader of single records reads between two pauses."""
 _FEED_BYTES: Final = 16 << 10

@@ -62,7 +62,7 @@ class Keys:
             index = KeyIndex(log.log_start)
             self._indexes[partition] = log.generation, index
         if not is_current(index, log):
-            if index.weight > OVERFLOW * self._keys_max:
+            if index.slots.count > OVERFLOW * self._keys_max:
                 raise self._too_many(partition)
             catch_up(index, log, partial(_read, partition))
         return index if is_current(index, log) else None
