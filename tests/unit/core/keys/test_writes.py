@@ -45,3 +45,18 @@ def test_the_headers_of_a_log_tell_which_writes_of_the_last_round_it_has(seed):
             for step in range(each.more + 1)
         ]
         assert told == [written.get(at) for at in range(len(keys))]
+
+
+def decided(log, writes, keys_max=99, **limits):
+    """Return the outcome of each write of a round."""
+    index = log.apply_to(KeyIndex(0))
+    _, others = decide(writes, index, first_id=0, keys_max=keys_max, too_many=FULL, **limits)
+    outcomes = {each.id: each.outcome.name for each in others}
+    return [outcomes.get(at, "WRITTEN") for at in range(len(writes))]
+
+
+def test_a_deletion_in_a_round_makes_room_only_if_its_key_exists():
+    log, new = Log(), KeyWrite(b"new", b"v", None, 0)
+    log.append(batch_of([KeyWrite(b"old", b"v", None, 0)], 0))
+    assert decided(log, [new._replace(value=None), new], keys_max=1) == ["WRITTEN", "FAILED"]
+    assert decided(log, [KeyWrite(b"old", None, None, 0), new], keys_max=1) == ["WRITTEN", "WRITTEN"]

@@ -56,12 +56,13 @@ def decide(
     """
     runs: list[range] = []
     others: list[KeyResult] = []
-    accepted: set[bytes] = set()
+    # Whether each key that an accepted write names exists afterwards.
+    accepted: dict[bytes, bool] = {}
     room = keys_max - index.weight
     for position, (key, value, if_version, _) in enumerate(writes):
         digest, result_id = digest_of(key), first_id + position
         slot, is_repeated = index.slots.get(digest), digest in accepted
-        is_new = value is not None and not slot[0] and not is_repeated
+        added = (value is not None) - accepted.get(digest, slot[0] > 0)
         continues = bool(runs) and runs[-1].stop == position
         if if_version is not None and is_repeated:
             others.append(KeyResult(result_id, KeyOutcome.AGAIN))  # its key's version is not known yet
@@ -69,14 +70,14 @@ def decide(
             others.append(KeyResult(result_id, KeyOutcome.LOCKED))
         elif if_version is not None and if_version != slot[0]:
             others.append(current(result_id, KeyOutcome.CONFLICT, slot))
-        elif is_new and room <= 0:
+        elif added > 0 >= room:
             others.append(KeyResult(result_id, KeyOutcome.FAILED, error=too_many))
         elif not continues and len(runs) == RUNS_MAX:
             others.append(KeyResult(result_id, KeyOutcome.AGAIN))
         else:
             runs.append(range(runs.pop().start if continues else position, position + 1))
-            accepted.add(digest)
-            room -= is_new
+            accepted[digest] = value is not None
+            room -= added
     return Decision(runs, others)
 
 
