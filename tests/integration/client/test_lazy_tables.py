@@ -107,6 +107,17 @@ async def test_concurrent_calls_share_batches_and_each_has_its_own_outcome(serve
         assert entry == (Entry(keys[number], outcome) if number % 7 else outcome.current)
 
 
+@pytest.mark.parametrize("conflicts", [0, 10])
+async def test_the_writes_of_one_key_are_decided_in_their_order(new_table, conflicts):
+    table = await new_table(1)
+    await table.set(b"k", b"old")
+    others = [Write(b"%d" % number, b"v", if_version=number % 2) for number in range(2 * conflicts)]
+    own = [Write(b"k", None), Write(b"k", b"first", ABSENT), Write(b"k", b"last")]
+    versions = (await table.set_many(others + own))[-3:]
+    assert [type(each) for each in versions] == [int] * 3
+    assert await table.get(b"k") == Entry(b"last", max(versions))
+
+
 async def test_no_update_of_a_counter_is_lost(client, name, new_table):
     await new_table()
     table = client.table(

@@ -58,14 +58,17 @@ def decide(
     others: list[KeyResult] = []
     # Whether each key that an accepted write names exists afterwards.
     accepted: dict[bytes, bool] = {}
+    # The keys with a write that goes into the next round. Their later writes must not pass it.
+    deferred: set[bytes] = set()
     room = keys_max - index.weight
     for position, (key, value, if_version, _) in enumerate(writes):
         digest, result_id = digest_of(key), first_id + position
         slot, is_repeated = index.slots.get(digest), digest in accepted
         added = (value is not None) - accepted.get(digest, slot[0] > 0)
         continues = bool(runs) and runs[-1].stop == position
-        if if_version is not None and is_repeated:
-            others.append(KeyResult(result_id, KeyOutcome.AGAIN))  # its key's version is not known yet
+        if digest in deferred or (if_version is not None and is_repeated):  # the version is not known yet
+            deferred.add(digest)
+            others.append(KeyResult(result_id, KeyOutcome.AGAIN))
         elif if_version is not None and index.is_locked(digest):
             others.append(KeyResult(result_id, KeyOutcome.LOCKED))
         elif if_version is not None and if_version != slot[0]:
@@ -73,6 +76,7 @@ def decide(
         elif added > 0 >= room:
             others.append(KeyResult(result_id, KeyOutcome.FAILED, error=too_many))
         elif not continues and len(runs) == RUNS_MAX:
+            deferred.add(digest)
             others.append(KeyResult(result_id, KeyOutcome.AGAIN))
         else:
             runs.append(range(runs.pop().start if continues else position, position + 1))
