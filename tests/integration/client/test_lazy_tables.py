@@ -6,6 +6,7 @@ import asyncio
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 import pytest
 
@@ -339,6 +340,21 @@ async def test_large_values_are_written_and_read_in_several_messages(new_table):
     values = {b"%d" % number: bytes([number]) * 1_000_000 for number in range(40)}
     await table.set_many(Write(*pair) for pair in values.items())
     assert [entry.value for entry in await table.get_many(values)] == list(values.values())
+
+
+async def test_writes_are_not_refused_for_the_size_of_their_neighbours(served, client, name, new_table):
+    table, keys = await new_table(1), [b"%050d" % number for number in range(100)]
+    await table.get(b"k")
+    topic_id = client.connection.view.topics[name].topic_id
+    partition = served.broker._features.keys.find(topic_id, 0).partition
+    limits = replace(partition.options.limits, batch_bytes_max=2048)
+    partition.options = replace(partition.options, limits=limits)
+    with pytest.raises(PartialDelivery) as partial:
+        await table.set_many([Write(b"large", bytes(3000)), *(Write(key, key, ttl=0.05) for key in keys)])
+    assert {at: type(error) for at, error in partial.value.failed.items()} == {0: RecordTooLarge}
+    await until(lambda: not partition.keys.slots.count)
+    batches = partition.read(0, 1 << 20, partition.log.log_end)
+    assert max(each.batch.header.size_bytes for each in batches) <= limits.batch_bytes_max
 
 
 async def test_a_write_is_not_answered_behind_all_values_of_a_long_read(new_table, monkeypatch):

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
 from typing import Final, Protocol
 
-from millpond.wire.errors import BrokerNotReady, MillpondError, Outcome, ProducerFenced, RecordTooLarge
+from millpond.wire.errors import BrokerNotReady, MillpondError, Outcome, ProducerFenced
 from millpond.wire.keys import KeyOutcome, KeyResult, KeyWrite
 from millpond_broker.core.keys.admission import KeyRules
 from millpond_broker.core.keys.index import KeyIndex, digest_of
@@ -148,7 +148,8 @@ class PartitionKeys:
         return max(result.version or self.index.deleted_end for result in results)
 
     def _delete_expired(self, keys: Iterable[bytes], now_ms: int) -> None:
-        for batch in tombstones(self.index.expired_among(keys, now_ms), now_ms):
+        bytes_max = self.partition.options.limits.record_bytes_max
+        for batch in tombstones(self.index.expired_among(keys, now_ms), now_ms, bytes_max):
             self.partition.append_keys(batch)
 
     # --- reading ----------------------------------------------------------------------------------------
@@ -226,14 +227,19 @@ class PartitionKeys:
         """Decide a round of writes. Raises for all of them, with an unknown outcome if some were appended."""
         log, rules = self._ready()
         partition, now_ms, arrived_at = self.partition, self._clock.now_ms(), log.log_end
-        self._check_sizes(writes)
         rules.check_placed([write.key for write in writes], partition.name)
         if its.has_begun(log.producers):
             raise ProducerFenced(producer_id=its.writer_id, epoch=0)
         self._delete_expired((write.key for write in writes if write.if_version is not None), now_ms)
-        too_many = rules.too_many(partition.name)
+        bytes_max = partition.options.limits.record_bytes_max
         runs, results = decide(
-            writes, self.index, first_id=first_id, keys_max=rules.keys_max, too_many=too_many
+            writes,
+            self.index,
+            first_id=first_id,
+            keys_max=rules.keys_max,
+            too_many=rules.too_many(partition.name),
+            record_bytes_max=min(partition.options.record_bytes_max, bytes_max),
+            bytes_max=bytes_max,
         )
         for run in runs:
             try:
@@ -250,16 +256,6 @@ class PartitionKeys:
         self._hold(client, results, log.log_end if runs else self._end_of(results), arrived_at)
         if self.index.changed:
             self._look_at_changes()  # now, so that the commit answers the waiting readers too
-
-    def _check_sizes(self, writes: Sequence[KeyWrite]) -> None:
-        options = self.partition.options
-        sizes = [len(write.key) + len(write.value or b"") for write in writes]
-        for size_bytes, limit in (
-            (max(sizes), options.record_bytes_max),
-            (sum(sizes), options.limits.record_bytes_max),
-        ):
-            if size_bytes > limit:
-                raise RecordTooLarge(size_bytes=size_bytes, limit_bytes=limit)
 
     def resolve(self, client: Client, first_id: int, its: Round, count: int) -> None:
         """End a round whose results were lost, and report them (rule K4). This needs no index."""

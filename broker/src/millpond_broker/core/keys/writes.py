@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from millpond.wire.batch import ANONYMOUS, Batch, DecodedBatch, Producer, encode_batch
+from millpond.wire.batch import ANONYMOUS, BODY_BYTES_MAX, Batch, DecodedBatch, Producer, encode_batch
 from millpond.wire.compacted import rewritten
 from millpond.wire.companions import EXPIRES
 from millpond.wire.compression import Codec
-from millpond.wire.errors import MillpondError
+from millpond.wire.errors import MillpondError, RecordTooLarge
 from millpond.wire.header import BatchHeader
 from millpond.wire.keys import ROUND_WRITES_MAX, KeyOutcome, KeyResult, KeyWrite
 from millpond.wire.record import NO_HEADERS, Headers
@@ -27,6 +27,8 @@ RUNS_MAX: Final = BATCHES_REMEMBERED - 1
 _ROUND_SEQUENCES: Final = 1024
 _FENCE: Final = _ROUND_SEQUENCES - 1
 """The position of the empty batch that ends a round whose results were lost."""
+_ROW_BYTES: Final = 64
+"""The most that a write takes in a batch besides its key and value: lengths, and the header of its expiry."""
 _TOMBSTONES_BYTES_MAX: Final = 256 << 10
 _TOMBSTONES_MAX: Final = 1000
 
@@ -49,10 +51,18 @@ def current(result_id: int, outcome: KeyOutcome, slot: tuple[int, int]) -> KeyRe
 
 
 def decide(
-    writes: Sequence[KeyWrite], index: KeyIndex, *, first_id: int, keys_max: int, too_many: MillpondError
+    writes: Sequence[KeyWrite],
+    index: KeyIndex,
+    *,
+    first_id: int,
+    keys_max: int,
+    too_many: MillpondError,
+    record_bytes_max: int = BODY_BYTES_MAX,
+    bytes_max: int = BODY_BYTES_MAX,
 ) -> Decision:
     """Decide writes in order, as if each accepted one were appended at once. Expired keys among them must
-    have their tombstones already. At least the first write is decided.
+    have their tombstones already. At least the first write is decided. The accepted ones take up to
+    `bytes_max` together, unless there is only one.
     """
     runs: list[range] = []
     others: list[KeyResult] = []
@@ -66,7 +76,11 @@ def decide(
         slot, is_repeated = index.slots.get(digest), digest in accepted
         added = (value is not None) - accepted.get(digest, slot[0] > 0)
         continues = bool(runs) and runs[-1].stop == position
-        if digest in deferred or (if_version is not None and is_repeated):  # the version is not known yet
+        size_bytes = len(key) + len(value or b"")
+        if size_bytes > record_bytes_max:
+            too_large = RecordTooLarge(size_bytes=size_bytes, limit_bytes=record_bytes_max)
+            others.append(KeyResult(result_id, KeyOutcome.FAILED, error=too_large))
+        elif digest in deferred or (if_version is not None and is_repeated):  # the version is not known yet
             deferred.add(digest)
             others.append(KeyResult(result_id, KeyOutcome.AGAIN))
         elif if_version is not None and index.is_locked(digest):
@@ -75,13 +89,14 @@ def decide(
             others.append(current(result_id, KeyOutcome.CONFLICT, slot))
         elif added > 0 >= room:
             others.append(KeyResult(result_id, KeyOutcome.FAILED, error=too_many))
-        elif not continues and len(runs) == RUNS_MAX:
+        elif (not continues and len(runs) == RUNS_MAX) or (runs and size_bytes + _ROW_BYTES > bytes_max):
             deferred.add(digest)
             others.append(KeyResult(result_id, KeyOutcome.AGAIN))
         else:
             runs.append(range(runs.pop().start if continues else position, position + 1))
             accepted[digest] = value is not None
             room -= added
+            bytes_max -= size_bytes + _ROW_BYTES
     return Decision(runs, others)
 
 
@@ -95,14 +110,18 @@ def batch_of(writes: Sequence[KeyWrite], now_ms: int, producer: Producer = ANONY
     return encode_batch(values, now_ms, keys=keys, headers=headers, producer=producer)
 
 
-def tombstones(keys: Sequence[bytes], now_ms: int) -> Iterator[Batch]:
-    """Yield the batches that delete these keys."""
-    start = size_bytes = 0
-    for end, key in enumerate(keys, 1):
-        size_bytes += len(key)
-        if end == len(keys) or size_bytes >= _TOMBSTONES_BYTES_MAX or end - start == _TOMBSTONES_MAX:
-            yield encode_batch([None] * (end - start), now_ms, keys=keys[start:end])
-            start, size_bytes = end, 0
+def tombstones(keys: Sequence[bytes], now_ms: int, bytes_max: int = BODY_BYTES_MAX) -> Iterator[Batch]:
+    """Yield the batches that delete these keys. One with several keys takes up to `bytes_max`."""
+    taken: list[bytes] = []
+    size_bytes, bytes_max = 0, min(bytes_max, _TOMBSTONES_BYTES_MAX)
+    for key in keys:
+        if taken and (size_bytes + len(key) + _ROW_BYTES > bytes_max or len(taken) == _TOMBSTONES_MAX):
+            yield encode_batch([None] * len(taken), now_ms, keys=taken)
+            taken, size_bytes = [], 0
+        taken.append(key)
+        size_bytes += len(key) + _ROW_BYTES
+    if taken:
+        yield encode_batch([None] * len(taken), now_ms, keys=taken)
 
 
 class Round(NamedTuple):
