@@ -285,6 +285,20 @@ async def test_a_producers_record_is_found_or_refused(client, name, new_table, k
     assert (await records(client, name))[-1] == (b"k", b"w" * 1000)
 
 
+async def test_a_key_from_before_the_index_can_be_deleted_in_another_partition(client, name):
+    await client.admin.create_topic(name, partitions=2)
+    place = {"key": b"k", "partition": 1 - partition_for(b"k", 2)}
+    async with client.producer() as producer:
+        await producer.send(name, b"secret", **place)
+        await client.admin.alter_topic(name, config=INDEXED)
+        await client.table(name, lazy=True).get_many(b"%d" % number for number in range(20))  # both are built
+        await producer.send(name, None, **place)
+        with pytest.raises(InvalidRecord):
+            await producer.send(name, None, **place)
+    await client.admin.compact_topic(name)
+    assert b"secret" not in [value for _, value in await records(client, name)]
+
+
 async def test_what_would_move_or_drop_keys_is_refused(client, name, new_table):
     table, admin = await new_table(), client.admin
     await table.set(b"k", b"v")

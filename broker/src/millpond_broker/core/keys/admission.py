@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from millpond.wire.batch import Batch
@@ -32,12 +32,17 @@ class KeyRules(NamedTuple):
         has_index = config.key_index == "true" and not config.restoring
         return cls(config.key_hash, partitions, config.keys_max) if has_index else None
 
-    def check_placed(self, keys: Sequence[bytes], name: TopicPartition) -> None:
-        """Raise InvalidRecord if a key belongs to another partition, where readers would look for it."""
+    def check_placed(
+        self, keys: Sequence[bytes], name: TopicPartition, is_exempt: Callable[[int], bool] = lambda _: False
+    ) -> None:
+        """Raise InvalidRecord if a key belongs to another partition, where readers would look for it.
+        `is_exempt` is asked about the position of each such key.
+        """
         place, partitions = KEY_HASHES[self.key_hash], self.partitions
         if partitions == 1:
             return
-        if strays := [at for at, key in enumerate(keys) if place(key, partitions) != name.partition]:
+        strays = [at for at, key in enumerate(keys) if place(key, partitions) != name.partition]
+        if strays := [at for at in strays if not is_exempt(at)]:
             raise InvalidRecord(
                 reason=f"topic {name.topic!r} has a key index, and by its key_hash {self.key_hash} this key"
                 f" belongs to partition {place(keys[strays[0]], partitions)}, not {name.partition}",
@@ -55,7 +60,10 @@ class KeyRules(NamedTuple):
             raise InvalidRecord(reason=f"{count} records in a batch; {limit}")
         records = Slices(batch)
         keys = [key or b"" for key in records.keys()]  # noqa: SIM118 - not a dictionary
-        self.check_placed(keys, name)
+        # A key that came here before the topic had an index can still be deleted.
+        self.check_placed(
+            keys, name, lambda at: at in records.valueless and index.slots.get(digest_of(keys[at]))[0] > 0
+        )
         if (room := self.keys_max - index.weight) < count:
             digests = {digest_of(key) for at, key in enumerate(keys) if at not in records.valueless}
             if sum(not index.slots.get(digest)[0] for digest in digests) > max(0, room):
