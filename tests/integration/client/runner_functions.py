@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
+import time
 from pathlib import Path
 
 from millpond import Runner
@@ -46,3 +47,13 @@ def alone(message):
         directory = Path(message.value.decode())
         (directory / "lock").touch(exist_ok=False)
         (directory / "lock").rename(directory / f"done-{message.offset}")
+
+
+def wait_for_file(message):
+    directory, name = Path(message.value.decode()), message.key.decode()
+    with (directory / f"{name}.begun").open("a") as file:
+        file.write(f"{os.getpid()}\n")
+    while not (directory / f"{name}.go").exists():
+        if message.is_cancelled:
+            (directory / f"{name}.told").touch()
+        time.sleep(0.01)

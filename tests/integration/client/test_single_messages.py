@@ -190,6 +190,25 @@ async def test_a_process_is_killed(client, name, tmp_path):
     await running
 
 
+async def test_a_shared_process_is_killed_only_when_its_other_message_is_done(client, name, tmp_path):
+    await client.admin.create_topic(name, partitions=1)
+    async with client.producer() as producer:
+        await producer.send_many(name, [bytes(tmp_path)] * 2, keys=[b"a", b"b"])
+    async with client.worker(name, group=name, concurrency=2) as worker:
+        running = asyncio.create_task(
+            worker.run(runner_functions.wait_for_file, run_in="process", processes=1)
+        )
+        await until(lambda: len(list(tmp_path.glob("*.begun"))) == 2)
+        assert await cancel(client, name, b"a", wait=0) == ("running", True)
+        await until((tmp_path / "a.told").exists)
+        (tmp_path / "b.go").touch()
+        for key in (b"a", b"b"):
+            await until(partial(is_in_state, client, name, key, "settled"))
+        (pid,) = (tmp_path / "b.begun").read_text().split()
+        assert not is_alive(int(pid))
+    await running
+
+
 # --- scheduled messages --------------------------------------------------------------------------------
 
 

@@ -27,6 +27,11 @@ NOW = Now(0.0, 1_000_000.0)
 class Loop:
     """The running loop, as leases need it."""
 
+    now = 0.0
+
+    def time(self):
+        return self.now
+
     def new_future(self):
         return asyncio.get_running_loop().create_future()
 
@@ -52,10 +57,12 @@ class Worker:
         self.leases(ticket, [b"x"], **options)
         return self.desk.take(lambda: 0.0)
 
-    def leases(self, ticket, values, *, lane=0, start=0, wait_s=0.0, deaths=0, now=NOW, **columns):
+    def leases(
+        self, ticket, values, *, lane=0, start=0, wait_s=0.0, deaths=0, now=NOW, is_fresh=False, **columns
+    ):
         header, data = encode_batch(values, 0, **columns)
         data = header._replace(base_offset=start).pack() + bytes(data)[HEADER_BYTES:]
-        leased = Leased(1, ticket, start, start + len(values), 0, data, wait_s, deaths)
+        leased = Leased(1, ticket, start, start + len(values), 0, data, wait_s, deaths, is_fresh=is_fresh)
         self.desk.leased(self.desk.lanes[lane].streams[1], leased, now)
 
     def answer(self, *lost):
@@ -362,3 +369,27 @@ async def test_a_lease_of_offsets_without_records_does_not_hide_the_next_message
     worker.lease(ticket=1)
     worker.desk.leased(worker.stream, Leased(1, 2, 1, 5, 0, b"", 0.0, 0), NOW)
     assert worker.lease(ticket=3, start=5).offset == 5
+
+
+async def test_a_cancelled_message_is_taken_out_of_those_that_are_prefetched():
+    """Rule Q15."""
+    worker = Worker()
+    worker.leases(1, [b"a", b"b", b"c"])
+    first = worker.desk.take(lambda: 0.0)
+    for offset in (0, 1):
+        worker.desk.cancel(worker.stream, 1, 1, offset)
+    ((_, _, sent),) = worker.desk.request(worker.stream, 0.0).outcomes
+    assert (sent.start, sent.end, sent.verdict, sent.is_unstarted) == (1, 2, "release", True)
+    last = worker.desk.take(lambda: 0.0)
+    assert (first.is_cancelled, last.value, last.is_cancelled, worker.desk.working) == (True, b"c", False, 2)
+
+
+@pytest.mark.parametrize(
+    ("arrives_at", "asks_at", "may_have_run"), [(1.0, 4.9, False), (1.0, 5.0, True), (9.0, 9.0, True)]
+)
+async def test_a_message_is_fresh_only_while_its_lease_cannot_have_ended(arrives_at, asks_at, may_have_run):
+    """The last ping that the broker has answered was sent at 0."""
+    worker = Worker()
+    message = worker.lease(1, is_fresh=True, now=Now(arrives_at, 0))
+    worker.desk.inbox.loop.now = asks_at
+    assert message.may_have_run == may_have_run
