@@ -237,6 +237,7 @@ PAGES: Final = (
             Part("embedded.producing.producer", "embedded"),
             Part("embedded.producing.Producer", "producer"),
             Part("embedded.worker.Worker", "worker", shows=("run", "poll", "finished", "close")),
+            Part("embedded.single_messages.WorkCounts"),
             Part("embedded.table.Table", "table"),
         ),
         ("embedded.stats",),

@@ -55,6 +55,7 @@ EMBEDDED = [
     "Queue",
     "QueueStats",
     "Table",
+    "WorkCounts",
     "Worker",
     "open",
     "producer",

@@ -23,6 +23,7 @@ from millpond.embedded.lazy_table import LazyTable
 from millpond.embedded.opening import open  # noqa: A004 - users write embedded.open
 from millpond.embedded.producing import Producer, producer
 from millpond.embedded.queue import Queue
+from millpond.embedded.single_messages import WorkCounts
 from millpond.embedded.stats import GroupStats, PartitionStats, QueueStats
 from millpond.embedded.table import Table
 from millpond.embedded.worker import Worker
@@ -35,6 +36,7 @@ __all__ = [
     "Queue",
     "QueueStats",
     "Table",
+    "WorkCounts",
     "Worker",
     "open",
     "producer",
