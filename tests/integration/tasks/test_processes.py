@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import socket
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -24,8 +25,10 @@ PROGRAM = Path(__file__).with_name("program.py")
 
 @contextmanager
 def program(app, cwd, *arguments):
-    where = {"APP_DIRECTORY": str(app.directory)} if app.directory else {}
-    where |= {"APP": app.name, "MILLPOND_BOOTSTRAP": app.connect_options.get("bootstrap", "127.0.0.1:1")}
+    if app.directory:
+        where = {"APP": app.name, "APP_DIRECTORY": str(app.directory)}
+    else:
+        where = {"APP": app.name, "MILLPOND_BOOTSTRAP": app.connect_options["bootstrap"]}
     command = [sys.executable, str(PROGRAM), *arguments]
     with subprocess.Popen(
         command, env=os.environ | where, cwd=cwd, stdout=subprocess.PIPE, text=True
@@ -71,8 +74,8 @@ def test_a_pool_runs_cancels_and_survives_jobs(real, tmp_path):
 
 
 def test_a_job_outlives_its_worker_and_callers_may_fork(real, tmp_path):
+    job = real.app.task(name="program.kill_worker_once")(lambda: 0).enqueue()
     with program(real.app, tmp_path) as worker:
-        job = enqueue(real.app, "kill_worker_once")
         assert worker.wait(WAIT) == 9
     with program(real.app, tmp_path, "fork") as caller:
         ids = caller.communicate(timeout=WAIT)[0].split()
@@ -92,11 +95,9 @@ def test_importing_and_declaring_load_neither_grpc_nor_asyncio():
 
 
 def test_a_cluster_that_is_away_raises():
-    app = App("shop", bootstrap="127.0.0.1:1", timeout=0.1)
-    task = app.task(name="nothing")(lambda: None)
-    try:
-        for call in (task.enqueue, app.job("a").result, app.run):
-            with pytest.raises(ClusterUnavailable):
-                call()
-    finally:
-        app.close()
+    with socket.socket() as silent:
+        silent.bind(("127.0.0.1", 0))
+        with closing(App("shop", bootstrap=f"127.0.0.1:{silent.getsockname()[1]}", timeout=0.1)) as app:
+            for call in (app.task(lambda: None).enqueue, app.job("a").result, app.run):
+                with pytest.raises(ClusterUnavailable):
+                    call()
