@@ -6,9 +6,11 @@ import asyncio
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 
+from millpond.errors import QueueFull
 from millpond.tasks import App, JobFailed, Progress, TaskAdmin, current, list_apps
 from tests.integration.tasks.conftest import working
 from tests.support.waiting import WAIT_SECONDS as WAIT
@@ -118,3 +120,27 @@ async def test_the_tools_of_queues_work_on_jobs(millpond_cluster, client, name):
             assert await job.aresult(WAIT) == "mended"
     finally:
         app.close()
+
+
+async def test_a_batch_continues_in_a_queue_that_its_last_member_fills(millpond_cluster, client, name):
+    topic = f"tasks.{name}.queue-default"
+    await client.admin.create_topic(topic, partitions=1)
+    await client.admin.alter_queue(topic, topic, depth=1)
+    with closing(App(name, bootstrap=millpond_cluster.bootstrap, timeout=WAIT)) as app:
+
+        @app.task
+        async def member() -> None:
+            await until(is_full)
+
+        @app.task
+        def other() -> None: ...
+
+        async def is_full():
+            try:
+                await other.aenqueue()
+            except QueueFull:
+                return True
+
+        batch = await member.aenqueue_many([()], then=other.later())
+        async with app.running(concurrency=1):
+            await batch.then.aresult(WAIT)

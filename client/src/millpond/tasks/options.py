@@ -19,6 +19,7 @@ from millpond._core.tasks.call import (
 )
 from millpond.wire.companions import Priority, companion
 from millpond.wire.errors import InvalidConfig
+from millpond.wire.schedules import AHEAD_MS_MAX
 
 RETRIES: Final = 16
 """With the default waits, as many retries as a worker makes by default: half a day in all."""
@@ -67,8 +68,8 @@ def settings_of(function: Callable[..., Any], default_name: str, options: TaskOp
     if run_in not in (None, "process"):
         raise InvalidConfig(key="run_in", reason=f"{run_in!r} is not 'process' or None")
     waits = waits_of(options.get("retries", RETRIES)) or ()
-    if len(waits) > RETRIES_MAX or not all(map(is_number, waits)):
-        raise InvalidConfig(key="retries", reason=f"must be up to {RETRIES_MAX} finite waits")
+    if len(waits) > RETRIES_MAX or any(wait > AHEAD_MS_MAX / 1000 for wait in waits):
+        raise InvalidConfig(key="retries", reason=f"must be up to {RETRIES_MAX} waits of up to ten years")
     fail_on = options.get("fail_on", ())
     kinds = tuple(fail_on) if isinstance(fail_on, tuple | list) else (fail_on,)
     if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):

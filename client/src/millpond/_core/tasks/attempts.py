@@ -85,7 +85,7 @@ class Attempts:
     """Decides whether the messages of one worker run, and stores how they end."""
 
     def __init__(self, jobs: Jobs, worker: str) -> None:
-        self._jobs = jobs
+        self._jobs = Jobs(jobs.port, is_worker=True)
         self._port = jobs.port
         self._worker = worker
 
@@ -152,10 +152,12 @@ class Attempts:
         for index, stored in enumerate(await self._port.put(writes)):
             if stored.value != writes[index].value:
                 others[index] = known_of(stored)
-            elif statuses[index].phase == "done":
-                done.append(index)
-            else:
+            elif statuses[index].phase != "done":
                 others[index] = Known(statuses[index], stored.version)
+            elif attempts[index].call.key or attempts[index].call.member is not None:
+                done.append(index)
+            else:  # nothing follows from it, so no trouble of the others holds it up
+                attempts[index].lease.ack()
         await self._jobs.follow_up([statuses[index] for index in done])
         for index in done:
             attempts[index].lease.ack()

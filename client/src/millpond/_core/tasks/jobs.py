@@ -34,7 +34,7 @@ from millpond._core.tasks.status import (
     opened,
     put_of,
 )
-from millpond.wire.errors import Forbidden, InvalidRequest, MillpondError, UnknownJob
+from millpond.wire.errors import Forbidden, InvalidRequest, MillpondError, QueueFull, UnknownJob
 
 LOOK_SECONDS: Final = (1.0, 2.0, 4.0)
 """The times after which a waiting caller asks the queue whether it has lost the job. The last repeats."""
@@ -91,8 +91,9 @@ def known_of(stored: Stored) -> Known:
 class Jobs:
     """The jobs of one app. It has no state of its own."""
 
-    def __init__(self, port: Port) -> None:
+    def __init__(self, port: Port, *, is_worker: bool = False) -> None:
         self.port = port
+        self._is_worker = is_worker
 
     # --- statuses ---------------------------------------------------------------------------------------
 
@@ -120,12 +121,17 @@ class Jobs:
 
     async def send(self, calls: Sequence[Call]) -> None:
         now_ms = self.port.now_ms()
-        await self.port.append(
-            [
-                Outgoing(each.lane, each.message_key, encode(each), each.priority, _delay_ms(each, now_ms))
-                for each in calls
-            ]
-        )
+        messages = [
+            Outgoing(each.lane, each.message_key, encode(each), each.priority, _delay_ms(each, now_ms))
+            for each in calls
+        ]
+        try:
+            await self.port.append(messages)
+        except QueueFull:
+            if not self._is_worker:
+                raise
+            # The messages that fill the queue may be waiting for this one. A full queue takes scheduled ones.
+            await self.port.append([each._replace(delay_ms=1) for each in messages])
 
     async def enqueue(self, call: Call, *, is_named: bool, skips_overlap: bool = False) -> Enqueued:
         """Enqueue a job. `is_named`: its id may have been used before. `skips_overlap`: not if another job
