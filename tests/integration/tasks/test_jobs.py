@@ -325,6 +325,7 @@ def test_hooks_surround_the_process_and_each_attempt(world, is_async):
         yield
 
     def plain() -> str:
+        assert world.app.job(current().id).info().progress is None  # not that of the last attempt
         current().progress(1, of=2, note="half")
         return {2: tenant.get()}[current().attempt]
 

@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from millpond._core.tasks.attempts import Attempts, Ended, Ending
 from millpond._core.tasks.call import Call, decode_call, encode
-from millpond._core.tasks.jobs import PROGRESS, Jobs
+from millpond._core.tasks.jobs import Jobs, progress_key
 from millpond._core.tasks.port import Put
 from millpond._core.tasks.status import Progress
 from millpond._core.worker.messages import Message
@@ -242,8 +242,8 @@ class Dispatch:
 
     def _report(self, job: Current, progress: Progress) -> None:
         """Note a job's progress, in any thread."""
-        is_first = job.id not in self._progress
-        self._progress[job.id] = progress
+        is_first = (key := progress_key(job.id, job.attempt)) not in self._progress
+        self._progress[key] = progress
         if is_first:
             with suppress(RuntimeError):  # a thread has outlived its worker
                 self._loop.call_soon_threadsafe(self._has_progress.set)
@@ -253,11 +253,9 @@ class Dispatch:
             if not self._progress:
                 await self._has_progress.wait()
             self._has_progress.clear()
-            latest = {job: self._progress.pop(job) for job in list(self._progress)}
+            latest = {key: self._progress.pop(key) for key in list(self._progress)}
             with suppress(MillpondError):  # the next report replaces it, and the status has the last one
-                await self._port.put(
-                    [Put(PROGRESS + job, encode(it), None, PROGRESS_MS) for job, it in latest.items()]
-                )
+                await self._port.put([Put(key, encode(it), None, PROGRESS_MS) for key, it in latest.items()])
             await asyncio.sleep(PROGRESS_SECONDS)
 
 

@@ -15,7 +15,7 @@ from weakref import WeakSet
 from millpond._core.durations import Duration, delay_ms, in_seconds
 from millpond._core.tasks.attempts import Attempts, Ending
 from millpond._core.tasks.call import Call, decode_call, encode
-from millpond._core.tasks.jobs import PROGRESS, Jobs, call_in, known_of
+from millpond._core.tasks.jobs import Jobs, call_in, known_of, progress_key
 from millpond._core.tasks.port import Put
 from millpond._core.tasks.releases import declare
 from millpond._core.tasks.status import JOB, JobInfo, Progress, Status, time_of
@@ -268,7 +268,7 @@ class _MemorySession(Session):
         return await run() if _is_awaited.get() else self._loop().run(run())
 
     def _report(self, job: Current, progress: Progress) -> None:
-        _driven(self.port.put([Put(PROGRESS + job.id, encode(progress), None)]))
+        _driven(self.port.put([Put(progress_key(job.id, job.attempt), encode(progress), None)]))
 
 
 def _driven(work: Coroutine[Any, Any, T]) -> T:

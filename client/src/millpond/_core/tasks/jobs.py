@@ -10,6 +10,7 @@ Any process may die between two steps, so three rules hold throughout:
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
@@ -43,7 +44,6 @@ OUTAGE_MS: Final = 60_000
 REMINDER_MS: Final = 5000
 TOGETHER: Final = 1000
 """The most jobs in one step of a call for many."""
-PROGRESS: Final = "progress:"
 _UNIQUE: Final = "unique:"
 
 
@@ -81,6 +81,11 @@ class _Holder(NamedTuple):
 
 _decode_key: Final = json.Decoder(_Key).decode
 _decode_progress: Final = json.Decoder(Progress).decode
+
+
+def progress_key(job: str, attempt: int) -> str:
+    """Return the key of what a running attempt has reported."""
+    return f"progress:{attempt}:{job}"
 
 
 def known_of(stored: Stored) -> Known:
@@ -326,12 +331,13 @@ class Jobs:
 
     async def described(self, views: Sequence[View]) -> list[JobInfo]:
         """Describe jobs, with the progress of those that run."""
-        running = [view.status.call.id for view in views if view.state == "running"]
-        found = await self.port.get([PROGRESS + job for job in running]) if running else []
-        progress = {
-            job: _decode_progress(it.value) for job, it in zip(running, found, strict=True) if it.value
-        }
-        return [info_of(view, progress.get(view.status.call.id)) for view in views]
+        infos = [info_of(view) for view in views]
+        running = [index for index, info in enumerate(infos) if info.state == "running"]
+        keys = [progress_key(infos[index].id, infos[index].attempts) for index in running]
+        for index, stored in zip(running, await self.port.get(keys) if keys else [], strict=True):
+            progress = None if stored.value is None else _decode_progress(stored.value)
+            infos[index] = dataclasses.replace(infos[index], progress=progress)
+        return infos
 
     async def _look_in_queues(self, job: str, lane: str | None) -> View | None:
         """Look for a job without a status. None: it has one now."""

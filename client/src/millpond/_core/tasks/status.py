@@ -221,8 +221,8 @@ class JobInfo(AsDict):
         return self.state in FINAL
 
 
-def info_of(view: View, progress: Progress | None = None) -> JobInfo:
-    """Describe a job. `progress`: what its running attempt has reported."""
+def info_of(view: View) -> JobInfo:
+    """Describe a job, with the progress that its last attempt ended with."""
     (status, found), state = view, view.state
     call, attempts, worker, due_ms = status.call, status.attempts, status.worker, status.call.due_ms
     if found is not None and not status.is_final:
@@ -239,7 +239,7 @@ def info_of(view: View, progress: Progress | None = None) -> JobInfo:
         result=json.decode(status.result),
         attempts=attempts,
         errors=tuple(_error_of(each) for each in status.errors),
-        progress=progress or status.progress,
+        progress=status.progress,
         enqueued_at=time_of(call.enqueued_ms),
         due_at=None if due_ms is None else time_of(due_ms),
         started_at=None if status.started_ms is None else time_of(status.started_ms),
