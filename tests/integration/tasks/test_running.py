@@ -10,8 +10,10 @@ from contextlib import closing
 
 import pytest
 
+from millpond._transport.tracing import Surroundings
 from millpond.errors import QueueFull
 from millpond.tasks import App, JobFailed, Progress, TaskAdmin, current, list_apps
+from millpond.tracing import Tracing, continuing
 from tests.integration.tasks.conftest import working
 from tests.support.waiting import WAIT_SECONDS as WAIT
 from tests.support.waiting import block_until, until
@@ -144,3 +146,21 @@ async def test_a_batch_continues_in_a_queue_that_its_last_member_fills(millpond_
         batch = await member.aenqueue_many([()], then=other.later())
         async with app.running(concurrency=1):
             await batch.then.aresult(WAIT)
+
+
+async def test_the_rate_of_a_task_and_the_trace_of_its_caller_reach_the_worker(
+    millpond_cluster, client, name
+):
+    tracing, parent = Tracing(sample=1.0, stored=False, on_spans=list), f"00-{'a' * 32}-{'b' * 16}-01"
+    with closing(App(name, bootstrap=millpond_cluster.bootstrap, timeout=WAIT, tracing=tracing)) as app:
+
+        @app.task(name="traced", rate=50)
+        def traced() -> str:
+            return Surroundings(print).current().trace_id
+
+        with continuing(parent.encode(), None):
+            job = await traced.aenqueue()
+        async with app.running():
+            assert await job.aresult(WAIT) == "a" * 32
+            topic = f"tasks.{name}.queue-default.task-traced"
+            assert [each.rate for each in (await client.admin.describe_queue(topic, topic)).members] == [50]
