@@ -167,7 +167,7 @@ class ShowJob(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     wait: Wait = 0
 
 
-class JobState(msgspec.Struct, kw_only=True):
+class ChangedJob(msgspec.Struct, kw_only=True):
     """The state that a job has now."""
 
     id: str
@@ -270,14 +270,14 @@ async def show_job(gateway: Gateway, call: Call) -> Job:
             return _job_of(info)
 
 
-async def cancel_job(gateway: Gateway, call: Call) -> JobState:
+async def cancel_job(gateway: Gateway, call: Call) -> ChangedJob:
     """Cancel a job. One that has not begun never does; a running one is told to stop."""
-    return JobState(id=call.path.job, state=await (await _tasks_of(gateway, call)).cancel(call.path.job))
+    return ChangedJob(id=call.path.job, state=await (await _tasks_of(gateway, call)).cancel(call.path.job))
 
 
-async def retry_job(gateway: Gateway, call: Call) -> JobState:
+async def retry_job(gateway: Gateway, call: Call) -> ChangedJob:
     """Run a job again that has failed, was cancelled or has expired."""
-    return JobState(id=call.path.job, state=await (await _tasks_of(gateway, call)).retry(call.path.job))
+    return ChangedJob(id=call.path.job, state=await (await _tasks_of(gateway, call)).retry(call.path.job))
 
 
 def _milliseconds(at: datetime | None) -> int | None:
@@ -344,6 +344,6 @@ OPERATIONS = (
         path_types=AppPath,
     ),
     Operation(method="GET", path=_JOB, run=show_job, query=ShowJob, answer=Job, path_types=JobPath),
-    Operation(method="POST", path=f"{_JOB}/cancel", run=cancel_job, answer=JobState, path_types=JobPath),
-    Operation(method="POST", path=f"{_JOB}/retry", run=retry_job, answer=JobState, path_types=JobPath),
+    Operation(method="POST", path=f"{_JOB}/cancel", run=cancel_job, answer=ChangedJob, path_types=JobPath),
+    Operation(method="POST", path=f"{_JOB}/retry", run=retry_job, answer=ChangedJob, path_types=JobPath),
 )
