@@ -131,6 +131,7 @@ PAGES: Final = (
             Part("tasks.worker.Worker", "worker", title="Worker of an app"),
             Part("tasks.admin.TaskAdmin", "tasks", made="TaskAdmin"),
             Part("tasks.admin.list_apps", "millpond.tasks"),
+            Part("sqlalchemy.add_outbox", "millpond.sqlalchemy"),
             Part("_core.tasks.status.JobInfo"),
             Part("_core.tasks.status.JobError"),
             Part("_core.tasks.status.Progress"),

@@ -25,6 +25,7 @@ from millpond.tasks.task import AsyncTask, Prepared, Task, default_name
 from millpond.wire.errors import InvalidConfig
 
 if TYPE_CHECKING:
+    from millpond.tasks.outbox import Outbox
     from millpond.tasks.worker import Worker
 
 P = ParamSpec("P")
@@ -88,6 +89,11 @@ class App:
         self.lifespans: list[Callable[..., Any]] = []
         self.arounds: list[Callable[..., Any]] = []
         self.services: list[Callable[[], Awaitable[object]]] = []
+        self.outboxes: list[Outbox] = []  # each worker relays them
+        # Functions of modules, which each process of the pool calls before it imports the tasks.
+        self.initializers: list[Callable[[], object]] = []
+        # Functions that are called with the name of an unknown task, and may define it.
+        self.finders: list[Callable[[str], object]] = []
         self._by_any_name: dict[str, Task[Any, Any]] = {}
         self._session: Session | None = None
         self.configure(bootstrap=bootstrap, **options)
@@ -160,6 +166,9 @@ class App:
 
     def find_task(self, name: str) -> Task[Any, Any] | None:
         """Return the task with this name or alias, or None."""
+        if name not in self._by_any_name:
+            for find in self.finders:
+                find(name)
         return self._by_any_name.get(name)
 
     def lifespan(self, hook: F) -> F:
@@ -227,12 +236,13 @@ class App:
         return (await self.asend_many([prepared]))[0]
 
     def send_many(self, prepared: Iterable[Prepared]) -> list[Job[Any]]:
-        return self.session.call(self._sending(list(prepared)))
+        return self.session.call(self.sending(list(prepared)))
 
     async def asend_many(self, prepared: Iterable[Prepared]) -> list[Job[Any]]:
-        return await self.session.acall(self._sending(list(prepared)))
+        return await self.session.acall(self.sending(list(prepared)))
 
-    def _sending(self, prepared: list[Prepared]) -> Work[list[Job[Any]]]:
+    def sending(self, prepared: Sequence[Prepared], *, is_named: bool = True) -> Work[list[Job[Any]]]:
+        # The work of `send_many`. Without `is_named` it is faster, and removes no repeats.
         for each in prepared:
             if each.app_name != self.name:
                 raise InvalidConfig(
@@ -240,7 +250,9 @@ class App:
                 )
 
         async def send(jobs: Jobs) -> list[Job[Any]]:
-            found = await jobs.enqueue_many([each.call for each in prepared], is_named=True)
+            for then in {each.then.id: each.then for each in prepared if each.then is not None}.values():
+                await jobs.hold(then)
+            found = await jobs.enqueue_many([each.call for each in prepared], is_named=is_named)
             pairs = zip(found, prepared, strict=True)
             return [Job(self, job.id, each.call.lane, is_new=job.is_new) for job, each in pairs]
 

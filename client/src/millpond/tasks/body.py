@@ -8,6 +8,7 @@ import sys
 import traceback
 from collections.abc import Callable
 from functools import partial
+from importlib import import_module
 from typing import Any, Final
 
 from msgspec import Raw
@@ -145,11 +146,23 @@ def time_limit_ending(seconds: float | None) -> Ending:
 # --- in the processes of the pool -------------------------------------------------------------------------
 
 
+class Called:
+    """Makes the process that unpickles it call a function, before it unpickles what follows."""
+
+    def __init__(self, function: Callable[[], object]) -> None:
+        self._function = function
+
+    def __reduce__(self) -> tuple[Callable[[], object], tuple[()]]:
+        return self._function, ()
+
+
 def importable(task: Task[Any, Any]) -> object:
     """Return what makes another process import a task's module when it is unpickled. Raises InvalidConfig."""
     found: Any = sys.modules.get(task.function.__module__)
     for name in task.function.__qualname__.split("."):
         found = getattr(found, name, None)
+    if getattr(found, "func", None) is getattr(task.function, "__wrapped__", task):  # as in `django.tasks`
+        return Called(partial(import_module, task.function.__module__))
     if found is not task and found is not task.function:
         raise InvalidConfig(key="run_in", reason=f"{task.name} is not a function at the top of a module")
     return found

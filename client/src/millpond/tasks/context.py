@@ -78,6 +78,10 @@ class Current:
         return self._call.id
 
     @property
+    def call(self) -> Call:  # for adapters
+        return self._call
+
+    @property
     def task(self) -> str:
         """The name of the task."""
         return self._call.task

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
-import socket
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -31,9 +29,10 @@ from millpond.tasks.app import App
 from millpond.tasks.context import Current
 from millpond.tasks.handling import attempt
 from millpond.tasks.hooks import LoopUser
+from millpond.tasks.session import worker_name
 from millpond.tasks.task import Task
 from millpond.wire.companions import DUE
-from millpond.wire.errors import MillpondError
+from millpond.wire.errors import InvalidConfig, MillpondError
 
 THREADS_MAX: Final = 10_000
 """Threads start on demand, and the lanes' concurrency bounds how many are in use."""
@@ -71,7 +70,7 @@ class Dispatch:
         """`loop`: the program's event loop."""
         self._app = app
         self._port = jobs.port
-        self._attempts = Attempts(jobs, f"{socket.gethostname()}-{os.getpid()}")
+        self._attempts = Attempts(jobs, worker_name())
         self._user = LoopUser(loop)
         self._loop = asyncio.get_running_loop()
         self._logs_jobs = logs_jobs
@@ -98,7 +97,8 @@ class Dispatch:
             threads = Runner(self._run_in_thread, concurrency=THREADS_MAX, run_in="thread")
             self._threads = await stack.enter_async_context(threads)
             in_process = [task for task in self._app.tasks.values() if task.settings.is_in_process]
-            if imported := [body.importable(task) for task in in_process]:
+            if in_process:
+                imported = [*map(body.Called, self._app.initializers), *map(body.importable, in_process)]
                 processes = Runner(
                     body.run_in_process,
                     concurrency=pool.processes,
@@ -171,7 +171,10 @@ class Dispatch:
     async def _run(self, task: Task[Any, Any], job: Current, call: Call) -> Ending:
         limit_s, started_ms = task.settings.time_limit, self._port.now_ms()
         try:
-            if task.settings.is_in_process and self._pool is not None:
+            if task.settings.is_in_process:
+                if self._pool is None:
+                    reason = f"{task.name} was defined after the worker's start, so there is no pool for it"
+                    return body.ending_of("unfit", InvalidConfig(key="run_in", reason=reason))
                 given = encode(call), job.attempt, job.is_last_attempt
                 return await self._pool.call(given, time_limit=limit_s, on_note=partial(self._note, job))
             if not task.is_async:

@@ -23,7 +23,7 @@ class Job(Generic[R]):
     whose name begins with `a`.
     """
 
-    __slots__ = ("_app", "_lane", "id", "is_new")
+    __slots__ = ("_app", "_lane", "id", "is_coming", "is_new")
 
     def __init__(self, app: App, job: str, lane: str | None = None, *, is_new: bool = False) -> None:
         self._app = app
@@ -33,6 +33,7 @@ class Job(Generic[R]):
         """The id, with which `app.job` finds the job in any process."""
         self.is_new = is_new
         """Whether `enqueue` has made this job, and has not found it by `id=`, `unique=` or `debounce=`."""
+        self.is_coming = False  # it was put in an outbox, so `result` also waits for the relay
 
     def __repr__(self) -> str:
         return f"<Job {self.id} of {self._app.name}>"
@@ -56,7 +57,7 @@ class Job(Generic[R]):
 
     def _waiting(self, timeout: Duration | None) -> Work[View]:
         until_ms = self._app.session.until_ms(timeout)
-        return lambda jobs: jobs.wait(self.id, self._lane, until_ms)
+        return lambda jobs: jobs.wait(self.id, self._lane, until_ms, is_coming=self.is_coming)
 
     def _result_of(self, view: View, timeout: Duration | None) -> R:
         result: R = result_of(self._app, view.status, timeout)
@@ -131,7 +132,8 @@ class Batch(Generic[R]):
 
     def _waiting(self, timeout: Duration | None) -> Work[list[Status]]:
         ids, until_ms = [job.id for job in self.jobs], self._app.session.until_ms(timeout)
-        return lambda jobs: jobs.wait_for_all(ids, self._lane, until_ms, collects=self._collects)
+        options = {"collects": self._collects, "is_coming": bool(ids) and self.jobs[0].is_coming}
+        return lambda jobs: jobs.wait_for_all(ids, self._lane, until_ms, **options)
 
     def _results_of(self, statuses: list[Status], timeout: Duration | None) -> list[Any]:
         return [

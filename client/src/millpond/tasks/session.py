@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 import os
+import socket
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from millpond._core.durations import Duration
@@ -14,6 +15,7 @@ from millpond._core.timestamps import seconds
 
 if TYPE_CHECKING:
     from millpond.tasks.app import App
+    from millpond.tasks.outbox import Outbox
 
 T = TypeVar("T")
 
@@ -33,6 +35,11 @@ def new_id() -> str:
     return f"{time.time_ns():016x}{os.urandom(8).hex()}"
 
 
+def worker_name() -> str:
+    """How this process is named as the worker of a job."""
+    return f"{socket.gethostname()}-{os.getpid()}"
+
+
 class Session:
     """Runs the rules of tasks against one backend."""
 
@@ -46,6 +53,9 @@ class Session:
 
     def close(self) -> None:
         """Release what is open. The next call opens it again."""
+
+    def expect(self, outboxes: Sequence[Outbox]) -> None:
+        """Note that a job is put in one of these outboxes. In tests, no worker looks there by itself."""
 
     def now_ms(self) -> int:
         return now_ms()

@@ -16,7 +16,8 @@ from msgspec import Struct, json, structs
 
 from millpond._core.durations import Duration
 from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, encode, key_of
-from millpond._core.tasks.jobs import Enqueued, Jobs
+from millpond._core.tasks.jobs import Enqueued, Jobs, as_members
+from millpond.tasks.deferral import Deferral, Deferred, deferral_of
 from millpond.tasks.job import Batch, Job
 from millpond.tasks.options import TaskOptions, settings_of
 from millpond.tasks.session import Work, new_id
@@ -43,6 +44,8 @@ class Prepared(Struct, frozen=True):
 
     app_name: str
     call: Call
+    then: Call | None = None
+    """The continuation of the job's batch. Each member has it, since any of them may be sent first."""
 
     @property
     def id(self) -> str:
@@ -61,9 +64,10 @@ class Prepared(Struct, frozen=True):
 class Bound(Generic[P, R]):
     """A task with the options of `using`."""
 
-    def __init__(self, task: Task[P, R], options: Options) -> None:
+    def __init__(self, task: Task[P, R], options: Options, deferral: Deferral | None = None) -> None:
         self._task = task
         self._options = options
+        self._deferral = deferral
 
     def using(
         self,
@@ -75,6 +79,8 @@ class Bound(Generic[P, R]):
         queue: str | None = None,
         id: str | None = None,  # noqa: A002 - the id that the job gets
         debounce: Duration | None = None,
+        after_commit: object = None,
+        outbox: object = None,
     ) -> Bound[P, R]:
         """Return this task with options for enqueueing it.
 
@@ -84,26 +90,46 @@ class Bound(Generic[P, R]):
         id: the job's id. While a job with this id is known, `enqueue` returns that one.
         debounce: a delay that begins anew with each call. A call replaces the waiting job that has the same
             `id`, or else the same unique key, or else the same arguments.
+        after_commit: True sends the job when Django's transaction has committed. For another database than
+            the default one, pass its connection.
+        outbox: a connection of Django, or a session or connection of SQLAlchemy. The job is stored in its
+            transaction, and workers relay it.
         """
+        deferral = self._deferral
+        if after_commit is not None or outbox is not None:
+            deferral = deferral_of(self._task.app, after_commit, outbox)
         given = {"delay": delay, "at": at, "ttl": ttl, "priority": priority, "queue": queue, "id": id}
         changes: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
         changes |= {} if debounce is None else {"debounce": debounce}
-        return Bound(self._task, replace(self._options, **changes))
+        return Bound(self._task, replace(self._options, **changes), deferral)
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
         """Make a job, which is on disk when this returns. `aenqueue` is the twin for coroutines.
 
         Raises InvalidArguments, and the errors of a send, such as ClusterUnavailable.
         """
-        call = self._call(args, kwargs)
-        return self._job(call, self._task.app.session.call(self._submit(call)))
+        return self.submit(self._call(args, kwargs))
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
         call = self._call(args, kwargs)
-        return self._job(call, await self._task.app.session.acall(self._submit(call)))
+        if self._deferral is None:
+            return self._job(call, await self._task.app.session.acall(self._submit(call)))
+        await self._deferral.aadd(deferred := self._deferred([call]))
+        return deferred.jobs[0]
+
+    def submit(self, call: Call) -> Job[R]:
+        # Adapters call this with the call of a prepared job.
+        if self._deferral is None:
+            return self._job(call, self._task.app.session.call(self._submit(call)))
+        self._deferral.add(deferred := self._deferred([call]))
+        return deferred.jobs[0]
 
     def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Prepared:
         """Check the arguments and choose the id, without sending anything. A delay counts from now."""
+        if self._deferral is not None:
+            raise InvalidConfig(
+                key="using", reason="after_commit= and outbox= are for the calls that enqueue"
+            )
         return Prepared(self._task.app.name, self._call(args, kwargs))
 
     def later(self, /, *args: P.args, **kwargs: P.kwargs) -> Prepared:
@@ -128,12 +154,24 @@ class Bound(Generic[P, R]):
         If this raises an error of the cluster, some of the jobs may run, and `then` does not. `aenqueue_many`
         is the twin for coroutines.
         """
-        return self._task.app.session.call(self._submit_many(calls, then, errors))
+        checked, held = self._checked_many(calls, then, errors)
+        if self._deferral is None:
+            return self._task.app.session.call(self._submit_many(checked, held, errors))
+        deferred, batch = self._deferred_many(checked, held, errors)
+        if deferred.prepared:
+            self._deferral.add(deferred)
+        return batch
 
     async def aenqueue_many(
         self, calls: Iterable[Arguments], *, then: Prepared | None = None, errors: Errors = "wait"
     ) -> Batch[R]:
-        return await self._task.app.session.acall(self._submit_many(calls, then, errors))
+        checked, held = self._checked_many(calls, then, errors)
+        if self._deferral is None:
+            return await self._task.app.session.acall(self._submit_many(checked, held, errors))
+        deferred, batch = self._deferred_many(checked, held, errors)
+        if deferred.prepared:
+            await self._deferral.aadd(deferred)
+        return batch
 
     def _call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
         task = self._task
@@ -148,10 +186,33 @@ class Bound(Generic[P, R]):
     def _job(self, call: Call, job: Enqueued) -> Job[R]:
         return Job(self._task.app, job.id, call.lane, is_new=job.is_new)
 
-    def _submit_many(
+    def _deferred(self, calls: Sequence[Call], then: Call | None = None) -> Deferred:
+        app = self._task.app
+        prepared = [Prepared(app.name, call, then) for call in calls]
+        is_coming = self._deferral is not None and self._deferral.is_outbox
+        return Deferred(app, prepared, is_named=self._options.id is not None, is_coming=is_coming)
+
+    def _deferred_many(
+        self, calls: list[Call], held: Call | None, errors: Errors
+    ) -> tuple[Deferred, Batch[R]]:
+        collects, last = errors == "collect", None
+        if held is None:
+            deferred = self._deferred(calls)
+        else:
+            held = structs.replace(held, batch_size=len(calls))
+            alone = self._deferred([held])  # what is sent if there are no members
+            deferred = self._deferred(as_members(calls, held.id, collects=collects), held) if calls else alone
+            last = alone.jobs[0]
+        lane = calls[0].lane if calls else None
+        return deferred, Batch(
+            self._task.app, deferred.jobs[: len(calls)], last, collects=collects, lane=lane
+        )
+
+    def _checked_many(
         self, given: Iterable[Arguments], then: Prepared | None, errors: Errors
-    ) -> Work[Batch[R]]:
-        app, collects = self._task.app, errors == "collect"
+    ) -> tuple[list[Call], Call | None]:
+        """Return the calls of a batch, and that of its continuation."""
+        app = self._task.app
         if errors not in ("wait", "collect"):
             raise InvalidConfig(key="errors", reason=f"{errors!r} is not 'wait' or 'collect'")
         if self._options.id is not None or self._options.debounce is not None:
@@ -161,13 +222,16 @@ class Bound(Generic[P, R]):
         ):
             raise InvalidConfig(key="then", reason=f"must be `task.later(…)` of a task of app {app.name}")
         calls = [self._call(*self._split(each, index)) for index, each in enumerate(given)]
-        lane = calls[0].lane if calls else None
+        # The same `then` may be given again, so it gets a new id.
+        return calls, None if then is None else structs.replace(then.call, id=new_id())
+
+    def _submit_many(self, calls: list[Call], held: Call | None, errors: Errors) -> Work[Batch[R]]:
+        app, collects, lane = self._task.app, errors == "collect", calls[0].lane if calls else None
 
         async def submit(jobs: Jobs) -> Batch[R]:
-            if then is None:
+            if held is None:
                 found, last = await jobs.enqueue_many(calls, is_named=False), None
             else:
-                held = structs.replace(then.call, id=new_id())  # the same `then` may be given again
                 last = Job[Any](app, held.id, held.lane, is_new=True)
                 found = await _cancelling_at_error(
                     jobs, held, jobs.enqueue_batch(calls, held, collects=collects)

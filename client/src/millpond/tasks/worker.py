@@ -118,7 +118,8 @@ class Worker:
                 raise failure
             services = Tasks("worker")
             stack.push_async_callback(services.stop)
-            for service in app.services if isinstance(session, ThreadSession) else ():
+            relays = [outbox.relay for outbox in app.outboxes]
+            for service in (*app.services, *relays) if isinstance(session, ThreadSession) else ():
                 services.start(_keep_running(service), "service")
             self._stack = stack.pop_all()
         return self
@@ -236,8 +237,10 @@ class Worker:
         while empty_rounds < 2:  # a job may enqueue another in a lane that was just counted
             await asyncio.sleep(BURST_SECONDS)
             with suppress(MillpondError):
+                is_relaying = any(outbox.is_busy for outbox in self._app.outboxes)
                 counts = [await backend.count(lane) for lane in list(self._takers)]
-                empty_rounds = 0 if any(it["ready"] or it["leased"] for it in counts) else empty_rounds + 1
+                is_busy = is_relaying or any(it["ready"] or it["leased"] for it in counts)
+                empty_rounds = 0 if is_busy else empty_rounds + 1
         self.stop()
 
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, closing
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 from weakref import WeakSet
@@ -25,6 +26,7 @@ from millpond.tasks.backends.memory import Clock, MemoryMessage, MemoryPort
 from millpond.tasks.context import Current
 from millpond.tasks.handling import attempt
 from millpond.tasks.hooks import LoopUser, enter_lifespans, manager_of
+from millpond.tasks.outbox import ROWS_MAX, Outbox, send_rows, settle_rows
 from millpond.tasks.session import Session, Work
 from millpond.tasks.task import Task
 from millpond.wire.errors import InvalidRequest
@@ -163,6 +165,7 @@ class TasksInMemory:
     async def _take(self) -> tuple[_MemorySession, MemoryMessage] | None:
         for each in list(self._sessions.values()):
             await each.tick()
+            await each.relay()
             if (message := each.port.take()) is not None:
                 return each, message
         return None
@@ -207,6 +210,7 @@ class _MemorySession(Session):
         """Whether its lifespans have begun."""
         self._attempts = Attempts(self.jobs, "test")
         self._loop = loop
+        self._outboxes: dict[Outbox, None] = {}
 
     def call(self, work: Work[T], *, repeats: bool = False) -> T:
         return _driven(work(self.jobs))
@@ -229,7 +233,22 @@ class _MemorySession(Session):
         for message, due_ms in self.port.ticks():
             await self._attempts.handle_other(decode_call(message.sent.value), message, due_ms)
 
+    def expect(self, outboxes: Sequence[Outbox]) -> None:
+        self._outboxes |= dict.fromkeys(outboxes)
+
+    async def relay(self) -> None:
+        """Send the jobs in the outboxes that the test has used. An asynchronous one needs its event loop."""
+
+        async def called(outbox: Outbox, work: Callable[[], T]) -> T:
+            return await outbox.acall(work) if _is_awaited.get() else work()
+
+        for outbox in [each for each in self._outboxes if _is_awaited.get() or not each.is_async]:
+            while rows := await called(outbox, partial(outbox.take, 0, self.now_ms(), ROWS_MAX)):
+                failures = await send_rows(self.app, rows, self.jobs)
+                await called(outbox, partial(settle_rows, outbox, rows, failures))
+
     async def unfinished(self, task: Task[Any, Any]) -> list[Call]:
+        await self.relay()
         calls = []
         for message in self.port.messages.values():
             call = None if message.place in ("dead", "settled") else call_in(message.found)

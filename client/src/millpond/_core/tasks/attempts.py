@@ -204,7 +204,8 @@ class Attempts:
             return cancelled(status, now_ms, may_have_run=ended.lease.may_have_run)
         if kind == "unfit" and unfit_since_ms is not None:  # its error takes the place of the last try's
             status = replace(status, errors=status.errors[:-1])
-        status = status.with_error(Failure(attempts, *ending.error, now_ms, self._worker, ending.module))
+        failure = Failure(attempts, *ending.error, now_ms, self._worker, ending.module, ending.started_ms)
+        status = status.with_error(failure)
         if status.cancel_ms is not None:
             return cancelled(status, now_ms, may_have_run=has_run)
         if kind == "unfit":

@@ -84,6 +84,8 @@ class Call(Struct, frozen=True, omit_defaults=True):
     member: Member | None = None
     batch_size: int | None = None
     """For a continuation: the number of jobs that it waits for."""
+    notes: dict[str, Any] = {}
+    """What an adapter, such as the one for `django.tasks`, has to know about the call."""
 
     @property
     def message_key(self) -> str:

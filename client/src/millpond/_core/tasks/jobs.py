@@ -138,15 +138,19 @@ class Jobs:
             # The messages that fill the queue may be waiting for this one. A full queue takes scheduled ones.
             await self.port.append([each._replace(delay_ms=1) for each in messages])
 
-    async def enqueue(self, call: Call, *, is_named: bool, skips_overlap: bool = False) -> Enqueued:
-        """Enqueue a job. `is_named`: its id may have been used before. `skips_overlap`: not if another job
-        had its key when it was due.
+    async def enqueue(
+        self, call: Call, *, is_named: bool, is_stored: bool = False, skips_overlap: bool = False
+    ) -> Enqueued:
+        """Enqueue a job. `is_named`: its id may have been used before. `is_stored`: it may come twice, and
+        after later calls. `skips_overlap`: not if another job had its key when it was due.
         """
         if not (is_named or call.key):
             await self.send([call])
             return Enqueued(call.id, is_new=True)
         for _ in range(ROUNDS_MAX):
             own = await self.read(call.id) if is_named else UNKNOWN
+            if is_stored and own.status is not None and _covers(own.status.call, call):
+                return Enqueued(call.id, is_new=False)
             if own.status is not None and not own.status.is_forgotten(self.port.now_ms()):
                 other = UNKNOWN if call.is_debounced and own.status.is_final else own
             else:
@@ -159,7 +163,8 @@ class Jobs:
                     return Enqueued(call.id, is_new=False)
             status = other.status
             if status is not None and call.is_debounced and _is_replaceable(status):
-                if await self._replace(status.call, other.version, call):
+                is_outdated = is_stored and _covers(status.call, call)
+                if is_outdated or await self._replace(status.call, other.version, call):
                     return Enqueued(status.call.id, is_new=False)
             elif status is not None and (call.is_unique or status.call.id == call.id):
                 return Enqueued(status.call.id, is_new=False)
@@ -180,21 +185,21 @@ class Jobs:
         return found
 
     async def _enqueue_one(self, call: Call, is_named: bool) -> Enqueued:
-        job = await self.enqueue(call, is_named=is_named)
-        if not job.is_new and call.member is not None:  # the other job does not know this batch
+        job = await self.enqueue(call, is_named=is_named, is_stored=is_named)
+        if job.id != call.id and call.member is not None:  # the other job does not know this batch
             await self._remind(replace(call, id=job.id), 0)
         return job
 
     async def enqueue_batch(self, calls: Sequence[Call], then: Call, *, collects: bool) -> list[Enqueued]:
         """Enqueue jobs, and a continuation that is held until they have finished."""
-        await self.write(Status(replace(then, batch_size=len(calls)), "held"), 0)
+        await self.hold(replace(then, batch_size=len(calls)))
         if not calls:
             await self._continue(then.id)
-        members = [
-            replace(call, member=Member(then.id, index, len(calls), collects))
-            for index, call in enumerate(calls)
-        ]
-        return await self.enqueue_many(members, is_named=False)
+        return await self.enqueue_many(as_members(calls, then.id, collects=collects), is_named=False)
+
+    async def hold(self, then: Call) -> None:
+        """Store a continuation, unless it is known. That has to happen before any of its members is sent."""
+        await self.write(Status(then, "held"), 0)
 
     async def _start(self, call: Call, claim: Claim) -> bool:
         """Send a message that counts only if it wins its claim. Returns whether it has."""
@@ -403,8 +408,12 @@ class Jobs:
 
     # --- waiting ----------------------------------------------------------------------------------------
 
-    async def wait(self, job: str, lane: str | None, until_ms: int | None) -> View:
-        """Return a job when it has ended, or as it is at `until_ms`. With a `lane`, it is known to exist."""
+    async def wait(
+        self, job: str, lane: str | None, until_ms: int | None, *, is_coming: bool = False
+    ) -> View:
+        """Return a job when it has ended, or as it is at `until_ms`. With a `lane`, it is known to exist,
+        unless it `is_coming` from an outbox.
+        """
         view = await self.look(job) if lane is None else None
         version, turn, answered_ms = 0, 0, self.port.now_ms()
         while view is None or not view.status.is_final:
@@ -425,12 +434,19 @@ class Jobs:
                 answered_ms = self.port.now_ms()
             except MillpondError as error:  # a fail-over must not end a long wait
                 limit_ms = answered_ms + OUTAGE_MS if until_ms is None else until_ms
-                if not error.retriable or self.port.now_ms() >= limit_ms:
+                is_unsent = is_coming and view is None and not version and isinstance(error, UnknownJob)
+                if not (error.retriable or is_unsent) or self.port.now_ms() >= limit_ms:
                     raise
         return view
 
     async def wait_for_all(
-        self, jobs: Sequence[str], lane: str | None, until_ms: int | None, *, collects: bool
+        self,
+        jobs: Sequence[str],
+        lane: str | None,
+        until_ms: int | None,
+        *,
+        collects: bool,
+        is_coming: bool = False,
     ) -> list[Status]:
         """Return the statuses of jobs when all have ended. It ends early at a job that is unfinished at
         `until_ms` or, unless it `collects`, has ended without a result; the list then has only that one.
@@ -449,7 +465,8 @@ class Jobs:
                         doubtful = job
                 if left := [job for job in left if job not in ended]:
                     doubtful = left[-1] if doubtful in ended else doubtful
-                    status = ended[doubtful] = (await self.wait(doubtful, lane, until_ms)).status
+                    view = await self.wait(doubtful, lane, until_ms, is_coming=is_coming)
+                    status = ended[doubtful] = view.status
                     if status.phase != "done" and not (collects and status.is_final):
                         return [status]
                     left = [job for job in left if job != doubtful]
@@ -524,6 +541,11 @@ class Jobs:
         raise too_many_conflicts()
 
 
+def as_members(calls: Sequence[Call], batch: str, *, collects: bool) -> list[Call]:
+    """Give calls their places in a batch."""
+    return [replace(it, member=Member(batch, index, len(calls), collects)) for index, it in enumerate(calls)]
+
+
 def call_in(found: Found) -> Call | None:
     """Return the job's call in a message, or None if the message is something else."""
     try:
@@ -535,6 +557,13 @@ def call_in(found: Found) -> Call | None:
 
 def _delay_ms(call: Call, now_ms: int) -> int:
     return 0 if call.due_ms is None else max(0, call.due_ms - now_ms)
+
+
+def _covers(known: Call, call: Call) -> bool:
+    """Whether a known call is the same as this one, or a later one."""
+    if known.enqueued_ms == call.enqueued_ms:
+        return known.arguments == call.arguments
+    return known.enqueued_ms > call.enqueued_ms
 
 
 def _is_replaceable(status: Status) -> bool:

@@ -52,6 +52,7 @@ class Failure(Struct, frozen=True):
     at_ms: int
     worker: str = ""
     module: str = ""
+    started_ms: int | None = None
 
 
 @dataclass(frozen=True)

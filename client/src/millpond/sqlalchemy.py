@@ -1,0 +1,123 @@
+"""The outbox for SQLAlchemy: `using(outbox=session)` stores a job in the session's transaction."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import sqlalchemy as sa
+from sqlalchemy.util import greenlet_spawn
+
+from millpond._core.tasks.call import ID_CHARACTERS_MAX
+from millpond.tasks.outbox import TABLE, Outbox, Postponed, Row
+from millpond.wire.errors import InvalidConfig
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+    from millpond.tasks import App
+    from millpond.tasks.deferral import Deferred
+
+__all__ = ["add_outbox"]
+
+T = TypeVar("T")
+
+_JOB_BYTES_MAX: Final = 2**24 - 1
+"""MySQL chooses the type of a column by its length. Other databases take no length."""
+
+
+def add_outbox(app: App, engine: sa.Engine | AsyncEngine, metadata: sa.MetaData) -> sa.Table:
+    """Give an app an outbox in the engine's database, which its workers then relay.
+
+    It adds the table `millpond_outbox` to `metadata`, and returns it. Create it as you create your other
+    tables. Call this once for each database, in a module that both callers and workers import.
+    """
+    if not isinstance(getattr(engine, "sync_engine", engine), sa.Engine):
+        raise InvalidConfig(key="engine", reason=f"must be an Engine or an AsyncEngine, not {engine!r}")
+    table = metadata.tables.get(f"{metadata.schema}.{TABLE}" if metadata.schema else TABLE)
+    if table is None:
+        table = sa.Table(
+            TABLE,
+            metadata,
+            sa.Column("id", sa.BigInteger().with_variant(sa.Integer(), "sqlite"), primary_key=True),
+            sa.Column("app", sa.String(100), nullable=False),
+            sa.Column("job_id", sa.String(ID_CHARACTERS_MAX), nullable=False),
+            sa.Column(
+                "job",
+                sa.LargeBinary().with_variant(sa.LargeBinary(_JOB_BYTES_MAX), "mysql", "mariadb"),
+                nullable=False,
+            ),
+            sa.Column("due_ms", sa.BigInteger, nullable=False, default=0),
+            sa.Column("failures", sa.Integer, nullable=False, default=0),
+            sa.Column("error", sa.Text, nullable=False, default=""),
+            sa.Index(f"{TABLE}_due", "app", "due_ms", "id"),
+            sqlite_autoincrement=True,  # a late relay must not delete a new row that has an old id
+        )
+    app.outboxes.append(_Outbox(app, engine, table))
+    return table
+
+
+class _Outbox(Outbox):
+    def __init__(self, app: App, engine: sa.Engine | AsyncEngine, table: sa.Table) -> None:
+        super().__init__(app, repr(engine.url))  # which hides the password
+        self.is_async = not isinstance(engine, sa.Engine)
+        self.table = table
+        self._engine = engine if isinstance(engine, sa.Engine) else engine.sync_engine
+
+    def take(self, now_ms: int, until_ms: int, limit: int) -> list[Row]:
+        table, column = self.table, self.table.c
+        due = (
+            sa.select(column.id, column.job, column.failures)
+            .where(column.app == self.app.name, column.due_ms <= now_ms)
+            .order_by(column.due_ms, column.id)
+            .limit(limit)
+            .with_for_update(skip_locked=True)
+        )
+        with self._engine.begin() as connection:
+            if rows := [Row(*row) for row in connection.execute(due)]:
+                taken = table.update().where(column.id.in_([row.id for row in rows]))
+                connection.execute(taken.values(due_ms=until_ms))
+        return rows
+
+    def settle(self, sent: Sequence[int], postponed: Sequence[Postponed]) -> None:
+        table = self.table
+        with self._engine.begin() as connection:
+            connection.execute(table.delete().where(table.c.id.in_(sent)))
+            for row, due_ms, failures, error in postponed:
+                change = table.update().where(table.c.id == row)
+                connection.execute(change.values(due_ms=due_ms, failures=failures, error=error))
+
+    async def acall(self, work: Callable[[], T]) -> T:
+        return await greenlet_spawn(work) if self.is_async else work()
+
+
+class InOutbox:
+    """The `Deferral` for a session or a connection, which may be asynchronous."""
+
+    is_outbox = True
+
+    def __init__(self, app: App, session: Any) -> None:
+        if not hasattr(session, "execute"):
+            reason = f"must be a session or a connection, which has a transaction, not {session!r}"
+            raise InvalidConfig(key="outbox", reason=reason)
+        self._outboxes = [each for each in app.outboxes if isinstance(each, _Outbox)]
+        if not self._outboxes:
+            reason = f"no worker would relay it; call millpond.sqlalchemy.add_outbox for app {app.name} first"
+            raise InvalidConfig(key="outbox", reason=reason)
+        self._app = app
+        self._session = session
+
+    def add(self, jobs: Deferred) -> None:
+        if inspect.iscoroutinefunction(self._session.execute):
+            raise InvalidConfig(key="outbox", reason="an asynchronous session needs `await ….aenqueue(…)`")
+        self._insert(jobs)
+
+    async def aadd(self, jobs: Deferred) -> None:
+        if inspect.isawaitable(inserting := self._insert(jobs)):
+            await inserting
+
+    def _insert(self, jobs: Deferred) -> object:
+        self._app.session.expect(self._outboxes)
+        rows = [{"app": job.app_name, "job_id": job.id, "job": bytes(job)} for job in jobs.prepared]
+        return self._session.execute(self._outboxes[0].table.insert(), rows)

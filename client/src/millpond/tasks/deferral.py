@@ -1,0 +1,79 @@
+"""Jobs that follow a database transaction: what `using(after_commit=…)` and `using(outbox=…)` stand for.
+
+`millpond.django` and `millpond.sqlalchemy` implement them, and are imported only when they are asked for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Protocol
+
+from millpond.tasks.job import Job
+from millpond.wire.errors import InvalidConfig
+
+if TYPE_CHECKING:
+    from millpond.tasks.app import App
+    from millpond.tasks.task import Prepared
+
+_DJANGO = "millpond.django.transactions"
+
+
+class Deferred:
+    """Jobs that wait for a commit, and their handles."""
+
+    def __init__(self, app: App, prepared: Sequence[Prepared], *, is_named: bool, is_coming: bool) -> None:
+        self._app = app
+        self._is_named = is_named
+        self.prepared = prepared
+        self.jobs = [Job[Any](app, each.id, each.call.lane, is_new=True) for each in prepared]
+        for job in self.jobs:
+            job.is_coming = is_coming
+
+    def send(self) -> None:
+        """Enqueue the jobs. If `unique=` or `debounce=` finds another job, the handle stands for that."""
+        sent = self._app.session.call(self._app.sending(self.prepared, is_named=self._is_named))
+        for job, found in zip(self.jobs, sent, strict=True):
+            job.id, job.is_new = found.id, found.is_new
+
+
+class Deferral(Protocol):
+    """Holds jobs back until the caller's transaction has committed."""
+
+    is_outbox: bool
+
+    def add(self, jobs: Deferred) -> None:
+        """Store the jobs in the transaction, or send them after its commit."""
+
+    async def aadd(self, jobs: Deferred) -> None:
+        """The same as `add`, in a coroutine."""
+
+
+def deferral_of(app: App, after_commit: object, outbox: object) -> Deferral | None:
+    """Check these options of `using`. Raises InvalidConfig."""
+    found: Deferral | None = None
+    if outbox is None:
+        if after_commit is True or _is_of_django(after_commit):
+            found = import_module(_DJANGO).AfterCommit(after_commit)
+        elif after_commit is not None and after_commit is not False:
+            reason = "must be True, False or a connection of Django; with SQLAlchemy, use outbox="
+            raise InvalidConfig(key="after_commit", reason=reason)
+    elif after_commit:
+        raise InvalidConfig(key="outbox", reason="cannot be combined with after_commit=")
+    elif _is_of_django(outbox):
+        found = import_module(_DJANGO).InOutbox(app, outbox)
+    elif _is_of(outbox, "sqlalchemy"):
+        found = import_module("millpond.sqlalchemy").InOutbox(app, outbox)
+    else:
+        reason = f"must be a connection of Django, or a session or connection of SQLAlchemy, not {outbox!r}"
+        raise InvalidConfig(key="outbox", reason=reason)
+    return found
+
+
+def _is_of_django(connection: object) -> bool:
+    """A string is the alias of one of Django's databases."""
+    return isinstance(connection, str) or _is_of(connection, "django")
+
+
+def _is_of(value: object, package: str) -> bool:
+    return any(kind.__module__.partition(".")[0] == package for kind in type(value).__mro__)

@@ -1,0 +1,222 @@
+"""An outbox is a table of jobs in the program's database. Every worker relays its rows to the app's queues.
+
+A relay takes rows by moving their due time ahead, sends their jobs, and deletes them. So no transaction stays
+open during a send, and the rows of a relay that has died or hangs come due again. A row may thus be sent
+twice, and the job's id removes the repeat. A new row is due at 0, so clocks only matter after a failure.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from operator import call
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.worker.messages import reason_of
+from millpond._transport.tasks import Tasks
+from millpond.tasks.session import now_ms
+from millpond.tasks.task import Prepared
+from millpond.wire.errors import MillpondError
+
+if TYPE_CHECKING:
+    from millpond.tasks.app import App
+
+T = TypeVar("T")
+
+TABLE: Final = "millpond_outbox"
+POLL_SECONDS: Final = 0.1
+ROWS_MAX: Final = 100
+"""The most rows in one batch. A row has less than 2 MB."""
+BATCHES_MAX: Final = 4
+"""How many batches a relay sends at once, so that one that waits for a timeout does not hold up the next."""
+TAKEN_MS: Final = 10_000
+"""How long other relays leave a row to the one that has taken it."""
+AGAIN_SECONDS_MAX: Final = 4.0
+"""The longest pause after an error that may pass, such as a cluster or a database that is away."""
+REFUSED_SECONDS_MAX: Final = 300.0
+"""The longest pause for a row that cannot be read, or that the cluster refuses."""
+DATABASE_SECONDS: Final = 30.0
+"""After this time a relay gives up a call to the database, and connects again."""
+STOP_SECONDS: Final = 3.0
+"""How long a relay that stops waits for each of its last steps."""
+
+_log: Final = logging.getLogger("millpond")
+
+
+class Row(NamedTuple):
+    """A stored job, and how often it could not be sent."""
+
+    id: int
+    job: bytes
+    failures: int
+
+
+class Postponed(NamedTuple):
+    """The new values of a row that could not be sent."""
+
+    id: int
+    due_ms: int
+    failures: int
+    error: str
+
+
+class Outbox(ABC):
+    """The rows of one app in one database. Each method is a transaction of its own, and blocks."""
+
+    is_async = False
+    """Whether the methods work only through `acall`."""
+
+    def __init__(self, app: App, name: str) -> None:
+        self.app = app
+        self.name = name
+        self.is_busy = False
+        """Whether a relay has rows to send, or has not looked yet."""
+
+    @abstractmethod
+    def take(self, now_ms: int, until_ms: int, limit: int) -> list[Row]:
+        """Return rows that are due, by due time and id, and make them due at `until_ms`."""
+
+    @abstractmethod
+    def settle(self, sent: Sequence[int], postponed: Sequence[Postponed]) -> None:
+        """Delete the rows with these ids, and update the others."""
+
+    @abstractmethod
+    async def acall(self, work: Callable[[], T]) -> T:
+        """Call methods from a coroutine."""
+
+    def close(self) -> None:  # noqa: B027 - a pool of connections needs nothing
+        """Close this thread's connection."""
+
+    async def relay(self) -> None:
+        """Relay rows until this coroutine is cancelled."""
+        from millpond.runner import Runner  # noqa: PLC0415 - only workers need it
+
+        async def call_on_loop(work: Callable[[], T]) -> T:
+            async with asyncio.timeout(DATABASE_SECONDS):
+                return await self.acall(work)
+
+        self.is_busy = True
+        thread: Runner[Any, Any]
+        async with Runner(call) as thread:
+            call_in_thread: Any = partial(thread.call, time_limit=DATABASE_SECONDS)
+            await _Relay(self, call_on_loop if self.is_async else call_in_thread).run()
+
+
+class _Relay:
+    """Polls one outbox in one worker."""
+
+    def __init__(self, outbox: Outbox, call: Callable[[Callable[[], Any]], Awaitable[Any]]) -> None:
+        self._outbox = outbox
+        self._call = call
+        self._sending: set[asyncio.Task[None]] = set()
+        self._errors = 0
+        """How many calls to the database have failed since the last that has not."""
+        self._is_away = False
+
+    async def run(self) -> None:
+        tasks = Tasks("outbox")
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(self._close)
+            stack.push_async_callback(tasks.stop)
+            stack.push_async_callback(self._finish_batches)
+            while True:
+                now = now_ms()
+                rows = await self._in_database(partial(self._outbox.take, now, now + TAKEN_MS, ROWS_MAX))
+                if rows:
+                    self._sending.add(batch := tasks.start(self._send(rows), "outbox"))
+                    batch.add_done_callback(self._sending.discard)
+                self._outbox.is_busy = bool(self._sending)
+                if len(self._sending) >= BATCHES_MAX:
+                    await asyncio.wait(self._sending, return_when=asyncio.FIRST_COMPLETED)
+                elif len(rows or ()) < ROWS_MAX:
+                    await asyncio.sleep(_pause(POLL_SECONDS, self._errors, AGAIN_SECONDS_MAX))
+
+    async def _send(self, rows: list[Row]) -> None:
+        app = self._outbox.app
+        try:
+            failures = await app.session.acall(partial(send_rows, app, rows))
+        except MillpondError as error:  # it could not connect
+            failures = dict.fromkeys(rows, error)
+        passing = [error for error in failures.values() if _may_pass(error)]
+        if passing and not self._is_away:
+            _log.warning("the jobs in the outbox of app %s have to wait: %s", app.name, passing[0])
+        self._is_away = bool(passing)
+        for row, failure in failures.items():
+            if not _may_pass(failure):
+                what = "row %d of the outbox of app %s in %s cannot be sent, and stays there: %s"
+                _log.error(what, row.id, app.name, self._outbox.name, reason_of(failure))
+        await self._in_database(partial(settle_rows, self._outbox, rows, failures))
+
+    async def _in_database(self, work: Callable[[], T]) -> T | None:
+        try:
+            result: T = await self._call(work)
+        except Exception as error:  # each driver has errors of its own, and the rows are safe
+            if not self._errors:
+                what = "app %s cannot use its outbox in %s; trying again: %s"
+                _log.warning(what, self._outbox.app.name, self._outbox.name, reason_of(error))
+            self._errors += 1
+            await self._close()
+            return None
+        self._errors = 0
+        return result
+
+    async def _finish_batches(self) -> None:
+        if self._sending:
+            await asyncio.wait(self._sending, timeout=STOP_SECONDS)
+
+    async def _close(self) -> None:
+        with suppress(Exception):  # the connection may be broken
+            async with asyncio.timeout(STOP_SECONDS):
+                await self._call(self._outbox.close)
+
+
+async def send_rows(app: App, rows: Sequence[Row], jobs: Jobs) -> dict[Row, Exception]:
+    """Send the jobs of rows, and return the error of each row that has failed.
+
+    Jobs that can replace each other are sent in their order, and all others side by side.
+    """
+    failures: dict[Row, Exception] = {}
+    sequences: dict[str, list[tuple[Row, Prepared]]] = {}
+    for row in rows:
+        try:
+            job = Prepared.from_bytes(row.job)
+        except (ValueError, RecursionError) as error:
+            failures[row] = error
+        else:
+            sequences.setdefault(job.call.key or job.id, []).append((row, job))
+
+    async def send(sequence: list[tuple[Row, Prepared]]) -> None:
+        for index, (row, job) in enumerate(sequence):
+            try:
+                await app.sending([job])(jobs)
+            except Exception as error:  # no row may hold up the others, whatever it has
+                failures[row] = error
+                if _may_pass(error):
+                    failures.update((later, error) for later, _ in sequence[index:])
+                    return
+
+    await jobs.port.together([send(each) for each in sequences.values()])
+    return failures
+
+
+def settle_rows(outbox: Outbox, rows: Sequence[Row], failures: dict[Row, Exception]) -> None:
+    """Delete the rows that were sent. The others wait for longer after each failure."""
+    postponed = []
+    for row, error in failures.items():
+        seconds = _pause(1.0, row.failures, AGAIN_SECONDS_MAX if _may_pass(error) else REFUSED_SECONDS_MAX)
+        text = reason_of(error).replace("\0", " ")  # PostgreSQL refuses that character
+        postponed.append(Postponed(row.id, now_ms() + round(seconds * 1000), row.failures + 1, text))
+    outbox.settle([row.id for row in rows if row not in failures], postponed)
+
+
+def _may_pass(error: Exception) -> bool:
+    return isinstance(error, TimeoutError) or (isinstance(error, MillpondError) and error.retriable)
+
+
+def _pause(first_seconds: float, failures: int, seconds_max: float) -> float:
+    return min(first_seconds * 2.0 ** min(failures, 20), seconds_max)
