@@ -1,0 +1,32 @@
+"""Tasks in a Django project. Add "millpond.django" to INSTALLED_APPS, and run `manage.py millpond_work`.
+
+    from millpond.django import app
+
+    @app.task
+    def welcome(user_id: int) -> None: ...
+
+`app` is the project's `millpond.tasks.App`, as the setting MILLPOND describes it. `Backend` runs the tasks of
+`django.tasks` on that app.
+"""
+
+from typing import TYPE_CHECKING, Any
+
+from millpond._lazy import at_first_use
+
+if TYPE_CHECKING:
+    from millpond.django.backend import Backend
+    from millpond.django.project import app, discover
+
+__all__ = ["Backend", "app", "discover"]
+
+_AT_FIRST_USE = {
+    "Backend": "millpond.django.backend",
+    "app": "millpond.django.project",
+    "discover": "millpond.django.project",
+}
+"""Names that need the settings, and the modules they come from."""
+
+if not TYPE_CHECKING:  # or a type checker would accept every misspelt name
+
+    def __getattr__(name: str) -> Any:
+        return at_first_use(__name__, name, _AT_FIRST_USE)

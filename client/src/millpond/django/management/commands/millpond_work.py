@@ -1,0 +1,87 @@
+"""`manage.py millpond_work`: runs the jobs of the project."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from argparse import ArgumentParser
+from contextlib import AsyncExitStack, suppress
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError
+from django.db import connections
+from django.utils import autoreload
+
+from millpond._transport.runner.job import JOBS_LOG
+from millpond.django.project import discover
+from millpond.tasks import App
+from millpond.tasks.app import WorkerOptions
+from millpond.wire.errors import MillpondError
+
+
+def mebibytes(text: str) -> int:
+    """Convert an option to bytes. argparse shows this function's name in its error."""
+    return int(text) << 20
+
+
+def address(text: str) -> tuple[str, int]:
+    """Parse PORT or HOST:PORT."""
+    host, _, port = text.rpartition(":")
+    if not 0 <= int(port) < 2**16:
+        raise ValueError(port)
+    return host or "127.0.0.1", int(port)
+
+
+class Command(BaseCommand):
+    """Its options are those of `app.running`."""
+
+    help = "Run the jobs of all installed apps and relay the outbox, until SIGTERM or Ctrl-C."
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        add = parser.add_argument
+        add("--queues", type=lambda text: text.split(","), action="extend", help="as a,b (default: all)")
+        add("--concurrency", type=int, help="jobs of each queue that run at once (default: 16)")
+        add("--processes", type=int, help='the size of the pool for run_in="process" (default: the cores)')
+        add("--max-jobs", type=int, help="replace a process of the pool after this many jobs")
+        add("--max-memory", type=mebibytes, help="replace a process of the pool above this many MiB")
+        add("--grace", type=float, help="the seconds that running jobs get at the end (default: 25)")
+        add("--burst", action="store_true", help="stop when no job is ready or running")
+        add("--log-jobs", action="store_true", help="log a line for each attempt")
+        add("--http", type=address, metavar="[HOST:]PORT", help="serve the worker's health there")
+        add("--reload", action="store_true", help="start again when the code changes, for development")
+
+    def handle(self, *_args: Any, **options: Any) -> None:
+        if options["log_jobs"]:
+            JOBS_LOG.setLevel(logging.INFO)
+            if not JOBS_LOG.hasHandlers():
+                JOBS_LOG.addHandler(logging.StreamHandler())
+        if options["reload"]:
+            autoreload.run_with_reloader(self._run, options)
+        else:
+            self._run(options)
+
+    def _run(self, options: dict[str, Any]) -> None:
+        apps = discover()
+        connections.close_all()  # no job runs in this thread
+        try:
+            with suppress(KeyboardInterrupt):
+                asyncio.run(self._work(apps, options))
+        except (MillpondError, OSError, ValueError) as error:
+            raise CommandError(str(error)) from error
+
+    async def _work(self, apps: list[App], options: dict[str, Any]) -> None:
+        given = {name: options[name] for name in WorkerOptions.__annotations__ if options[name] is not None}
+        workers = [app.running(**given) for app in apps]
+        async with AsyncExitStack() as stack:
+            if options["http"]:
+                from millpond.cli.liveness import answering  # noqa: PLC0415 - only this option needs it
+
+                host, port = options["http"]
+                stack.enter_context(answering(host, port, lambda: [t for w in workers for t in w.troubles()]))
+            for worker in workers:
+                await stack.enter_async_context(worker)
+            for app, worker in zip(apps, workers, strict=True):
+                stack.callback(worker.stop)  # all stop at once, and share the time of grace
+                if options["verbosity"]:
+                    self.stderr.write(f"Working on app {app.name}: {', '.join(app.tasks) or 'no tasks'}", str)
+            await asyncio.gather(*(worker.wait() for worker in workers))

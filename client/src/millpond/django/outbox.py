@@ -1,0 +1,59 @@
+"""The outbox in one of Django's databases."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from typing import Any, TypeVar
+
+from asgiref.sync import sync_to_async
+from django.apps import apps
+from django.db import connections, transaction
+
+from millpond.tasks import App, Prepared
+from millpond.tasks.outbox import Outbox, Postponed, Row
+
+T = TypeVar("T")
+
+
+class DjangoOutbox(Outbox):
+    """It uses the calling thread's connection, and so that connection's transaction."""
+
+    def __init__(self, app: App, alias: str) -> None:
+        super().__init__(app, f"the database {alias!r}")
+        self.alias = alias
+
+    @property
+    def _rows(self) -> Any:
+        """The model is looked up late, since tasks may be defined while Django loads its apps."""
+        return apps.get_model("millpond.OutboxRow").objects.using(self.alias).filter(app=self.app.name)
+
+    def add(self, jobs: Sequence[Prepared]) -> None:
+        rows = self._rows
+        rows.bulk_create([rows.model(app=job.app_name, job_id=job.id, job=bytes(job)) for job in jobs], 500)
+
+    def find(self, job_id: str) -> Prepared | None:
+        """Return the job with this id if it is still in the outbox."""
+        found = self._rows.filter(job_id=job_id).values_list("job", flat=True).first()
+        return None if found is None else Prepared.from_bytes(found)
+
+    def take(self, now_ms: int, until_ms: int, limit: int) -> list[Row]:
+        due = self._rows.filter(due_ms__lte=now_ms).order_by("due_ms", "id")
+        # SQLite has no locks on rows, and fails a transaction that reads before it writes beside another.
+        has_locks = connections[self.alias].features.has_select_for_update_skip_locked
+        with transaction.atomic(self.alias) if has_locks else nullcontext():
+            due = due.select_for_update(skip_locked=True) if has_locks else due
+            rows = [Row(row.id, bytes(row.job), row.failures) for row in due[:limit]]
+            self._rows.filter(id__in=[row.id for row in rows]).update(due_ms=until_ms)
+        return rows
+
+    def settle(self, sent: Sequence[int], postponed: Sequence[Postponed]) -> None:
+        self._rows.filter(id__in=sent).delete()
+        for row, due_ms, failures, error in postponed:
+            self._rows.filter(id=row).update(due_ms=due_ms, failures=failures, error=error)
+
+    async def acall(self, work: Callable[[], T]) -> T:
+        return await sync_to_async(work)()
+
+    def close(self) -> None:
+        connections[self.alias].close()

@@ -1,0 +1,48 @@
+"""The project's app, and what any app needs in order to run jobs in a Django project."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+from weakref import WeakSet
+
+import django
+from django.apps import apps as django_apps
+from django.conf import settings
+from django.utils.module_loading import autodiscover_modules, import_string
+
+from millpond.django.connections import fresh_connections
+from millpond.django.outbox import DjangoOutbox
+from millpond.django.settings import app_arguments, outbox_aliases
+from millpond.tasks import App
+from millpond.tasks.app import apps
+
+_attached: Final[WeakSet[App]] = WeakSet()
+
+
+def attach(app: App) -> App:
+    """Give an app fresh connections, Django's outboxes, and Django in the processes of its pool."""
+    if app not in _attached:
+        outboxes = [DjangoOutbox(app, alias) for alias in outbox_aliases()]
+        _attached.add(app)
+        app.outboxes += outboxes
+        app.arounds.insert(0, partial(fresh_connections, app))
+        app.initializers.append(discover)
+    return app
+
+
+def discover() -> list[App]:
+    """Set Django up if necessary, and import the module `tasks` of each installed app.
+
+    Returns the apps that a worker has to run: all that have tasks, or else the project's.
+    """
+    if not django_apps.ready:
+        django.setup()
+    autodiscover_modules("tasks")
+    for backend in getattr(settings, "TASKS", {}).values():
+        import_string(backend["BACKEND"])  # ours then finds the tasks in other modules
+    found = [attach(each) for each in apps if each.tasks or each.finders]
+    return sorted(found, key=lambda each: each.name) or [app]
+
+
+app: Final = attach(App(**app_arguments()))

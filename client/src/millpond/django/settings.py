@@ -1,0 +1,42 @@
+"""Reads and checks the setting MILLPOND."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.db import DEFAULT_DB_ALIAS, connections
+
+_KEYS: Final = ("NAME", "BOOTSTRAP", "DIRECTORY", "TIMEOUT", "OPTIONS", "OUTBOXES")
+
+
+def _given() -> dict[str, Any]:
+    given = getattr(settings, "MILLPOND", {})
+    if not isinstance(given, dict):
+        raise ImproperlyConfigured(f"the setting MILLPOND must be a dict, not {type(given).__name__}")
+    for key in given.keys() - _KEYS:
+        raise ImproperlyConfigured(f"the setting MILLPOND has no key {key!r}; it has {', '.join(_KEYS)}")
+    return given
+
+
+def project_package() -> str:
+    """Return the top-level package of the settings, or "django" if they are not in a module."""
+    return (getattr(settings, "SETTINGS_MODULE", None) or "django").partition(".")[0]
+
+
+def app_arguments() -> dict[str, Any]:
+    """Return the arguments of the project's `App`."""
+    given = _given()
+    found = {key.lower(): given[key] for key in given.keys() - {"OPTIONS", "OUTBOXES"}}
+    return {"name": re.sub(r"[^A-Za-z0-9_-]", "-", project_package()), **given.get("OPTIONS", {}), **found}
+
+
+def outbox_aliases() -> list[str]:
+    """Return the databases that have an outbox: by default the default one, if the project has that."""
+    has_default = connections.settings[DEFAULT_DB_ALIAS]["ENGINE"] != "django.db.backends.dummy"
+    aliases = _given().get("OUTBOXES", [DEFAULT_DB_ALIAS] if has_default else [])
+    if not (isinstance(aliases, list | tuple) and all(alias in connections.settings for alias in aliases)):
+        raise ImproperlyConfigured(f"OUTBOXES of MILLPOND must list aliases of DATABASES, not {aliases!r}")
+    return list(aliases)
