@@ -1,0 +1,123 @@
+"""Runs a task of `django.tasks` as the body of a job: with its context, and between Django's signals."""
+
+from __future__ import annotations
+
+import inspect
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial, update_wrapper
+from typing import Any, Final
+
+from django.utils import timezone
+from msgspec import json
+from msgspec.structs import replace
+
+from millpond._core.tasks.call import encode
+from millpond._core.tasks.jobs import UNKNOWN, Jobs
+from millpond._core.tasks.port import Put
+from millpond._core.tasks.status import Status
+from millpond.django.framework import (
+    Task,
+    TaskContext,
+    TaskError,
+    TaskResult,
+    TaskResultStatus,
+    normalize_json,
+    signals,
+)
+from millpond.django.project import app
+from millpond.django.results import Start, changed, result_of, signature_of
+from millpond.tasks import Fail, Snooze, current
+from millpond.tasks.session import worker_name
+from millpond.wire.errors import MillpondError
+
+_STARTED: Final = "started:"
+"""The prefix of the keys that say when the running attempt of a job began."""
+_START_MS: Final = 86_400_000
+"""How long such a key is kept if the task has no time limit."""
+
+
+def body_of(task: Task[Any, Any], sender: type) -> Callable[..., Any]:
+    """Return the function that workers call. It has the task's name, and the parameters that callers give."""
+
+    def run(*args: Any, **kwargs: Any) -> Any:
+        attempt = _Attempt(task)
+        result = attempt.begin(app.session.call(attempt.note_start))
+        signals.task_started.send_robust(sender, task_result=result)
+        try:
+            value = normalize_json(attempt.function(*args, **kwargs))
+        except BaseException as error:  # Django's logger wants the signal inside the handler; re-raised
+            if attempt.fail(error):
+                signals.task_finished.send_robust(sender, task_result=result)
+            raise
+        signals.task_finished.send_robust(sender, task_result=attempt.succeed(value))
+        return value
+
+    async def arun(*args: Any, **kwargs: Any) -> Any:
+        attempt = _Attempt(task)
+        result = attempt.begin(await app.session.acall(attempt.note_start))
+        await signals.task_started.asend_robust(sender, task_result=result)
+        try:
+            value = normalize_json(await attempt.function(*args, **kwargs))
+        except BaseException as error:  # as in `run`
+            if attempt.fail(error):
+                await signals.task_finished.asend_robust(sender, task_result=result)
+            raise
+        await signals.task_finished.asend_robust(sender, task_result=attempt.succeed(value))
+        return value
+
+    body: Any = arun if inspect.iscoroutinefunction(task.func) else run
+    update_wrapper(
+        body, task.func, assigned=("__module__", "__name__", "__qualname__", "__doc__"), updated=()
+    )
+    body.__annotations__, body.__signature__ = {}, signature_of(task)
+    return body  # type: ignore[no-any-return] # functions take attributes
+
+
+async def stored_start(jobs: Jobs, job: str) -> Start | None:
+    """Return the latest attempt of a job that has begun."""
+    (stored,) = await jobs.port.get([_STARTED + job])
+    return None if stored.value is None else json.decode(stored.value, type=Start)
+
+
+class _Attempt:
+    """Keeps the `TaskResult` of the job that is running."""
+
+    def __init__(self, task: Task[Any, Any]) -> None:
+        self._task = task
+        self._job = current()
+        self._settings = app.tasks[task.module_path].settings
+        self._start = Start(self._job.attempt, app.session.now_ms(), worker_name())
+
+    async def note_start(self, jobs: Jobs) -> Status:
+        """Store that the attempt has begun, and return the job's status. The job runs even if that fails."""
+        job, known, limit = self._job, UNKNOWN, self._settings.time_limit
+        with suppress(MillpondError):
+            ttl_ms = _START_MS if limit is None else round(limit * 1000) + 1000
+            await jobs.port.put([Put(_STARTED + job.id, encode(self._start), None, ttl_ms)])
+            known = await jobs.read(job.id) if job.attempt > 1 else known
+        return replace(known.status or Status(job.call), phase="open")
+
+    def begin(self, status: Status) -> TaskResult[Any]:
+        self._result = result_of(self._task, status, self._start)
+        context = [TaskContext(task_result=self._result)] if self._task.takes_context else []
+        self.function: Callable[..., Any] = partial(self._task.func, *context)
+        return self._result
+
+    def succeed(self, value: object) -> Any:
+        done = TaskResultStatus.SUCCESSFUL
+        return changed(self._result, status=done, finished_at=timezone.now(), _return_value=value)
+
+    def fail(self, error: BaseException) -> bool:
+        """Returns whether the job has failed for good, and will not be tried again."""
+        is_last = self._job.is_last_attempt or isinstance(error, (Fail, *self._settings.fail_on))
+        if not is_last or isinstance(error, Snooze) or self._job.cancelled:
+            return False
+        path, trace = (
+            f"{type(error).__module__}.{type(error).__qualname__}",
+            traceback.format_exception(error),
+        )
+        self._result.errors.append(TaskError(exception_class_path=path, traceback="".join(trace)))
+        changed(self._result, status=TaskResultStatus.FAILED, finished_at=timezone.now())
+        return True
