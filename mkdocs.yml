@@ -47,6 +47,7 @@ nav:
       - use/types.md
       - use/schemas.md
       - use/web.md
+      - use/django.md
       - use/testing.md
       - use/embedded.md
       - use/tracing.md

@@ -1,0 +1,1 @@
+"""A photo album: the project and its one app."""
