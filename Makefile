@@ -55,7 +55,7 @@ GRPCIO_NEWEST := grpcio<2
 STUBS := client/src/millpond/v1 broker/src/millpond_broker/v1
 
 .DELETE_ON_ERROR:
-.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check mqtt-check check-systems wine-check clean
+.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check mqtt-check django-check check-systems wine-check clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "%-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -181,6 +181,9 @@ mqtt-check: $(VENV)/.installed-dev .mqtt/mosquitto/.installed ## the MQTT gatewa
 	PATH="$$PATH:$(CURDIR)/.mqtt/mosquitto/bin:$(CURDIR)/.mqtt/mosquitto/sbin" $(BIN)/python -m pytest --quiet \
 		tests/integration/gateway/mqtt_peers tests/integration/gateway/test_mqtt_libraries.py $(PYTEST_ARGS)
 
+django-check: $(VENV)/.installed-databases .tools/postgresql/.installed ## Django and SQLAlchemy on a real PostgreSQL; for Django 6: PYTHON=python3.12 VENV=.venv-3.12
+	POSTGRES_BIN='$(CURDIR)/.tools/postgresql/bin' $(BIN)/python -m pytest --quiet tests/integration/databases $(PYTEST_ARGS)
+
 wine-check: $(VENV)/.installed-dev .wine/.installed ## the SDK and the commands in a Python for Windows, against a broker here: needs Wine and micromamba
 	$(WINE) WINDOWS_PYTHON='$(CURDIR)/.wine/python/python.exe' $(BIN)/python -m pytest --quiet tests/integration/systems/test_windows.py $(PYTEST_ARGS)
 
@@ -266,10 +269,14 @@ $(VENV)/.installed: $(VENV)/.created pyproject.toml
 
 $(VENV)/.installed-dev: $(VENV)/.created pyproject.toml
 	$(BIN)/python $(PIP_INSTALL) --editable '.[all,dev]'
-	@touch $@ $(VENV)/.installed $(VENV)/.installed-test
+	@touch $@ $(VENV)/.installed $(VENV)/.installed-test $(VENV)/.installed-databases
 
 $(VENV)/.installed-test: $(VENV)/.created pyproject.toml | .tools/uv/.installed
 	$(UV) pip install --python $(BIN)/python --editable '.[all,test]'
+	@touch $@ $(VENV)/.installed
+
+$(VENV)/.installed-databases: $(VENV)/.created pyproject.toml | .tools/uv/.installed
+	$(UV) pip install --python $(BIN)/python --editable '.[broker,cli,test-databases]'
 	@touch $@ $(VENV)/.installed
 
 .tools/uv/.installed:
@@ -299,6 +306,13 @@ CONTROL_PLANE := etcd kube-apiserver kube-controller-manager
 		[ -x .tools/kubernetes/bin/$$program ] || micromamba create --yes --quiet --prefix '$(CURDIR)/.tools/kubernetes' \
 			--channel conda-forge etcd kubernetes-server || exit 1; \
 		ln -sf ../kubernetes/bin/$$program .tools/bin/$$program; done
+	@touch $@
+
+# PostgreSQL: this machine's own, which Debian keeps off the path, or else that of conda-forge.
+.tools/postgresql/.installed:
+	@rm -rf $(@D); own=$$(command -v initdb || ls /usr/lib/postgresql/*/bin/initdb 2>/dev/null | tail -n 1); \
+	if [ -n "$$own" ]; then mkdir -p $(@D) && ln -s "$$(dirname "$$(realpath "$$own")")" $(@D)/bin; \
+	else micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge postgresql; fi
 	@touch $@
 
 .peers/.nats:

@@ -46,7 +46,7 @@ def test_without_arguments_everything_runs(run):
     status, made, _ = run()
     assert status == 0
     made.remove("proofs-simulated")  # they run beside the later parts
-    assert [target for target in made if "python" not in target] == [  # those depend on the machine
+    assert [*dict.fromkeys(each for each in made if "python" not in each)] == [  # Pythons differ by machine
         "test",
         "docs",
         "check-systems",
@@ -61,6 +61,8 @@ def test_without_arguments_everything_runs(run):
         "kafka-check",
         ".mqtt/mosquitto/.installed",
         "mqtt-check",
+        ".tools/postgresql/.installed",
+        "django-check",
         "demo",
     ]
 
