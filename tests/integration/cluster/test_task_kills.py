@@ -1,0 +1,17 @@
+"""Tasks keep their promises while their workers, callers and brokers are killed.
+
+`make task-kills MINUTES=n SEED=n` is the same for longer.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.chaos.tasks.run import prove
+
+
+@pytest.mark.timeout(900)  # it notices by itself when nothing moves
+def test_jobs_end_once_and_as_promised_while_all_kinds_of_processes_are_killed(tmp_path):
+    wrong, counts = prove(tmp_path, 0.0, seed=1)
+    assert wrong == []
+    assert min(counts[f"kills of {kind}s"] for kind in ("worker", "caller", "broker")) >= 2
