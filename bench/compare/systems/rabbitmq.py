@@ -35,6 +35,8 @@ def serve(directory: Path, setting: Setting, stack: ExitStack) -> Server:
     cookie.write_text("BENCH")
     cookie.chmod(0o400)
     shared = {"HOME": str(directory), "ERL_EPMD_PORT": str(epmd_port), "ERL_EPMD_ADDRESS": "127.0.0.1"}
+    on_loopback = "-kernel inet_dist_use_interface {127,0,0,1}"  # Erlang listens on all addresses otherwise
+    shared |= dict.fromkeys(("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "RABBITMQ_CTL_ERL_ARGS"), on_loopback)
     epmd = (program("epmd"), "-port", str(epmd_port), "-address", "127.0.0.1")
     stack.enter_context(running(epmd, directory / "epmd.log"))
     names = [f"bench{node}@localhost" for node in range(nodes)]
