@@ -16,6 +16,7 @@ MINUTES ?= 5
 NEMESIS ?= all
 CHAOS_ARGS ?=
 COMPARE_ARGS ?=
+BENCH_ARGS ?=
 
 # `make search` begins at a seed that no earlier search had, unless FIRST is given, and upgrades from these versions.
 SEARCH_SEEDS ?= 200
@@ -55,7 +56,7 @@ GRPCIO_NEWEST := grpcio<2
 STUBS := client/src/millpond/v1 broker/src/millpond_broker/v1
 
 .DELETE_ON_ERROR:
-.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check mqtt-check django-check check-systems wine-check clean
+.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank task-kills soak stalled bench bench-kafka bench-queues bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems wine-check clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "%-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -94,6 +95,7 @@ search: $(VENV)/.installed-dev ## new cases for all that is random, before a rel
 	try storage-fuzz EXAMPLES=$$((10 * $(SEARCH_SEEDS))); \
 	for commit in $(SEARCH_FROM); do try upgrade FROM=$$commit; done; \
 	try bank MINUTES=1 SEED=$$first; \
+	try task-kills MINUTES=1 SEED=$$first; \
 	[ -z "$$failed" ] || { printf "FAILED:$$failed\n"; exit 1; }
 
 search-tests: $(VENV)/.installed-dev ## the part of it that is tests: those with the mark `search` get more seeds, from FIRST on, and Hypothesis draws anew
@@ -193,6 +195,9 @@ upgrade: $(VENV)/.installed-dev ## three brokers of an earlier version, FROM=com
 bank: $(VENV)/.installed-dev ## MINUTES=n of kills for the bank of docs/examples and its brokers: SEED=n
 	$(BIN)/python -m tests.chaos.bank --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
+task-kills: $(VENV)/.installed-dev ## MINUTES=n of kills for the workers, callers and brokers of tasks: SEED=n
+	$(BIN)/python -m tests.chaos.tasks --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+
 soak: $(VENV)/.installed-dev ## MINUTES=n of everything that clients do, at once: do memory, descriptors or threads grow?
 	$(BIN)/python -m tests.soak --minutes $(MINUTES)
 
@@ -207,6 +212,11 @@ bench-kafka: $(VENV)/.installed-dev .kafka/.installed ## what a consumer group r
 
 bench-queues: ## only the work queues of `make compare`, on three nodes
 	@$(MAKE) --no-print-directory compare COMPARE_ARGS='--setting "3 nodes" --works jobs handle-200 --systems millpond NATS Redis RabbitMQ'
+
+bench-tasks: $(VENV)/.installed-dev ## millpond.tasks beside Celery and Dramatiq, and the memory for a million results: 6 minutes; BENCH_ARGS=--help
+	-@$(MAKE) --no-print-directory .peers/.servers
+	$(BIN)/python $(PIP_INSTALL) 'redis[hiredis]>=5.2,<8' 'pika>=1.3,<2' 'dramatiq>=2,<3'
+	PATH="$$PATH:$(CURDIR)/.peers/conda/bin" $(BIN)/python -m bench.tasks $(BENCH_ARGS)
 
 compare: $(VENV)/.installed-dev ## this product beside Kafka, NATS, Redis and RabbitMQ, as far as they can be had: 25 minutes, or QUICK=1; to compare.json and compare.svg
 	-@$(MAKE) --no-print-directory --keep-going .kafka/.installed .peers/.nats .peers/.servers

@@ -1,0 +1,122 @@
+"""The systems that take part. Another one is another row of `CONTENDERS`."""
+
+from __future__ import annotations
+
+import os
+import sys
+import tempfile
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from importlib import metadata
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from bench.compare import processes, systems
+from bench.compare.settings import Setting
+from bench.compare.system import Server, Skipped
+
+Environment = dict[str, str]
+APPS: Final = "bench.tasks.apps"
+
+
+class Servers:
+    """Starts the servers of one contender. They sync before they acknowledge, and end with the stack."""
+
+    def __init__(self, directory: Path, stack: ExitStack) -> None:
+        self.versions: dict[str, str] = {}
+        self._directory = directory
+        self._stack = stack
+
+    def millpond(self, brokers: int = 1) -> str:
+        return self._start("millpond", brokers).address["bootstrap"]
+
+    def redis(self) -> str:
+        return f"redis://127.0.0.1:{self._start('Redis').address['port']}"
+
+    def rabbitmq(self) -> str:
+        return f"amqp://127.0.0.1:{self._start('RabbitMQ').address['port']}"
+
+    def _start(self, name: str, nodes: int = 1) -> Server:
+        place = Path(tempfile.mkdtemp(dir=self._directory))
+        server = systems.load(name).serve(place, Setting(nodes=nodes), self._stack)
+        self.versions[name] = server.version
+        return server
+
+
+class Contender(NamedTuple):
+    """A framework on its servers."""
+
+    framework: str
+    """The name of its package, and of its application in `apps/`."""
+    serve: Callable[[Servers], Environment]
+    """Starts the servers, and returns the variables by which the application finds them."""
+    worker: str
+    """The command of a worker, after `python -m`."""
+    workers: int = 1
+    """How often that command runs."""
+
+    @property
+    def app(self) -> str:
+        return f"{APPS}.with_{self.framework}"
+
+
+class Started(NamedTuple):
+    """A contender whose servers and workers run."""
+
+    app: str
+    environment: Environment
+    versions: dict[str, str]
+    server_pids: set[int]
+    worker_pids: set[int]
+
+
+def start(contender: Contender, directory: Path, stack: ExitStack) -> Started:
+    """Start its servers and workers, which end with the stack. Raises Skipped."""
+    try:
+        version = metadata.version(contender.framework)
+    except metadata.PackageNotFoundError:
+        raise Skipped(f"{contender.framework} is not installed: make bench-tasks installs it") from None
+    servers, before = Servers(directory, stack), processes.children(os.getpid())
+    search_path = os.pathsep.join(filter(None, (str(Path(__file__).parents[2]), os.getenv("PYTHONPATH"))))
+    environment = contender.serve(servers) | {"PYTHONPATH": search_path}
+    server_pids = processes.children(os.getpid()) - before
+    for _ in range(contender.workers):
+        log = Path(tempfile.mkdtemp(dir=directory), "worker.log")
+        stack.enter_context(
+            processes.running((sys.executable, "-m", *contender.worker.split()), log, environment)
+        )
+    worker_pids = processes.children(os.getpid()) - before - server_pids
+    versions = {contender.framework: version} | servers.versions
+    return Started(contender.app, environment, versions, server_pids, worker_pids)
+
+
+def _on_millpond(servers: Servers, brokers: int = 1) -> Environment:
+    return {"MILLPOND_BOOTSTRAP": servers.millpond(brokers)}
+
+
+def _on_redis(servers: Servers) -> Environment:
+    return dict.fromkeys(("BROKER", "BACKEND"), servers.redis())
+
+
+def _on_rabbitmq(servers: Servers) -> Environment:
+    """RabbitMQ cannot keep results by id, so they are in Redis."""
+    return {"BROKER": servers.rabbitmq(), "BACKEND": servers.redis()}
+
+
+# Each worker has the options with which it was fastest on two cores. None of them logs a line for each job.
+_MILLPOND: Final = f"millpond tasks run {APPS}.with_millpond:app"
+_CELERY: Final = (
+    f"celery --app {APPS}.with_celery worker --pool solo "
+    "--without-gossip --without-mingle --without-heartbeat"
+)
+_DRAMATIQ: Final = f"dramatiq {APPS}.with_dramatiq --processes 2 --threads 8"
+
+OURS: Final = "millpond"
+CONTENDERS: Final = {
+    OURS: Contender("millpond", _on_millpond, _MILLPOND),
+    "Celery on Redis": Contender("celery", _on_redis, _CELERY, workers=2),
+    "Celery on RabbitMQ": Contender("celery", _on_rabbitmq, _CELERY, workers=2),
+    "Dramatiq on Redis": Contender("dramatiq", _on_redis, _DRAMATIQ),
+    "millpond, three brokers": Contender("millpond", partial(_on_millpond, brokers=3), _MILLPOND),
+}
