@@ -56,6 +56,7 @@ nav:
       - connect/http.md
       - connect/mqtt.md
       - connect/kafka.md
+      - connect/celery.md
       - connect/migrating.md
   - Operate:
       - operate/deploying.md

@@ -1,4 +1,4 @@
-"""The page "Migrating": its programs for millpond run as they stand there."""
+"""The pages "Migrating" and "Coming from Celery": their programs for millpond run as they stand there."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ import pytest
 
 from millpond.testing import LocalCluster
 
-PAGE = (Path(__file__).parents[3] / "docs/connect/migrating.md").read_text()
-BLOCKS = re.findall(r"^```(\w*)\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
+PAGES = [Path(__file__).parents[3] / "docs/connect" / name for name in ("migrating.md", "celery.md")]
+BLOCKS = re.findall(
+    r"^```(\w*)\n(.*?)^```$", "".join(page.read_text() for page in PAGES), re.MULTILINE | re.DOTALL
+)
 FILES = {named[1]: body for _, body in BLOCKS if (named := re.match(r"# (\w+\.py)\n", body))}
 COMMANDS = [body for language, body in BLOCKS if not language]
 SECONDS_MAX = 60
@@ -79,7 +81,10 @@ def test_workers_get_what_was_queued(place):
     run("python signup.py")
     with printing("python mailer.py") as lines:
         assert next(lines) == "mail to ann@example.org\n"
-    produce, work = COMMANDS[1].splitlines()
-    run(produce)
-    with printing(work) as lines:
-        assert next(lines) == "resized cat.png\n"
+
+
+def test_the_application_from_celery_has_its_result_and_its_continuation(place):
+    with printing(COMMANDS[1]) as lines:
+        with printing("python upload.py") as results:
+            assert list(results) == ["64/cat.png\n"]
+        assert "published pets\n" in lines

@@ -3,6 +3,9 @@
 A ```python block is a whole program, and a ```text block right after it is its exact output. The programs of
 a page run in their order, in one directory and against one new cluster. A ```py block is a fragment, which is
 only compiled. The quickstart's commands run too.
+
+A program that begins with a comment such as `# shop.py` is saved under that name. A ```sh block with
+`millpond tasks run` starts a worker, which stays until the next such block or the end of the page.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import os
 import re
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -28,6 +32,7 @@ PAGES = [
 ]
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```\n(?:\n```text\n(.*?)^```\n)?", re.MULTILINE | re.DOTALL)
 SECONDS_MAX = 90
+WORKER = "millpond tasks run "
 
 
 def blocks(text, *languages):
@@ -35,14 +40,22 @@ def blocks(text, *languages):
     return [found.groups() for found in BLOCK.finditer(text) if found[1] in languages]
 
 
-def run(cluster, directory, language, code, shown):
+def run(cluster, directory, workers, block):
     """Run a block as a reader would, compare its output with the page, and return it."""
-    (directory / "example.py").write_text(code)
-    command = [sys.executable, "example.py"] if language == "python" else ["bash", "-ec", code]
+    language, code, shown = block
+    name = named[1] if (named := re.match(r"# (\w+\.py)\n", code)) else "example.py"
+    (directory / name).write_text(code)
+    command = [sys.executable, name] if language == "python" else ["bash", "-ec", code]
     variables = {
         "MILLPOND_BOOTSTRAP": cluster.bootstrap,
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
     }
+    if code.startswith(WORKER):
+        workers.close()
+        worker = subprocess.Popen(["bash", "-ec", f"exec {code}"], cwd=directory, env=os.environ | variables)
+        workers.callback(worker.wait, SECONDS_MAX)
+        workers.callback(worker.terminate)
+        return ""
     done = subprocess.run(
         command,
         cwd=directory,
@@ -64,9 +77,10 @@ def run(cluster, directory, language, code, shown):
     ids=lambda page: page.name,
 )
 def test_the_programs_of_a_page_print_what_it_shows(page, tmp_path):
-    with LocalCluster() as cluster:
-        for block in blocks(page.read_text(), "python"):
-            run(cluster, tmp_path, *block)
+    with LocalCluster() as cluster, ExitStack() as workers:
+        for language, code, shown in blocks(page.read_text(), "python", "sh"):
+            if language == "python" or (page.name == "README.md" and code.startswith(WORKER)):
+                run(cluster, tmp_path, workers, (language, code, shown))
 
 
 def test_the_fragments_are_python():
@@ -77,12 +91,12 @@ def test_the_fragments_are_python():
 
 
 def test_the_quickstart_can_be_followed_to_its_end(tmp_path):
-    _, _, steps = QUICKSTART.read_text().partition("\n## Write and read a log\n")
+    _, _, steps = QUICKSTART.read_text().partition("\n## Run a task\n")
     before, after = steps.split("\n## Kill a broker\n")
-    with LocalCluster(brokers=3) as cluster:
-        printed = [run(cluster, tmp_path, *block) for block in blocks(before, "sh", "python")]
-        assert printed[0].endswith("created\npaid\n")
-        assert any("not an address" in output for output in printed), "the dead letter's reason"
+    with LocalCluster(brokers=3) as cluster, ExitStack() as workers:
+        printed = [run(cluster, tmp_path, workers, block) for block in blocks(before, "sh", "python")]
+        assert any(output.endswith("created\npaid\n") for output in printed)
+        assert any("not enough values" in output for output in printed), "the failed job's error"
         cluster.kill(0)
         (last,) = blocks(after, "sh")
-        assert "created\npaid\nshipped\ndelivered\n" in run(cluster, tmp_path, *last)
+        assert "created\npaid\nshipped\ndelivered\n" in run(cluster, tmp_path, workers, last)
