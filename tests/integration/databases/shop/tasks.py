@@ -103,7 +103,7 @@ def remind(user, text):
 
 @task(every=3600)
 def hourly():
-    note("an hour has passed")
+    return "an hour has passed"
 
 
 @receiver([signals.task_enqueued, signals.task_started, signals.task_finished])
