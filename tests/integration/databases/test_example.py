@@ -3,6 +3,7 @@
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import urllib.error
@@ -69,3 +70,29 @@ def test_an_upload_gets_an_email_and_a_thumbnail(engine, postgres, cluster, tmp_
         block_until(lambda: "".join(each.read_text() for each in site.glob("mail/*")).count("\nTo: ") == 2)
         block_until(lambda: len(app.jobs(state="failed")) == failed_before + 1)
         assert app.jobs(state="failed")[0].errors[0].type == "UnidentifiedImageError"
+
+
+def test_a_worker_that_reloads_outlasts_a_mistake_in_the_code(cluster, tmp_path):
+    site, log = shutil.copytree(SITE, tmp_path / "site"), tmp_path / "log"
+    tasks = site / "album/tasks.py"
+    dropped = {"DJANGO_SETTINGS_MODULE", "PGHOST"}
+    environment = {name: value for name, value in os.environ.items() if name not in dropped}
+    command = [sys.executable, "manage.py", "millpond_work", "--reload"]
+
+    def save_until(text, logged):
+        """Django notices only changes after its first look at a file."""
+        reloads = log.read_text().count("reloading")
+        tasks.write_text(text)
+        block_until(lambda: log.read_text().count("reloading") > reloads or tasks.touch())
+        block_until(lambda: logged in log.read_text())
+
+    with log.open("w") as output:
+        worker = subprocess.Popen(command, cwd=site, env=environment, stderr=output, process_group=0)
+    try:
+        block_until(lambda: "album: 2 tasks" in log.read_text())
+        code = tasks.read_text()
+        save_until(f"{code}\nmistake\n", "NameError")
+        save_until(f"{code}\n@app.task\ndef third(): ...\n", "album: 3 tasks")
+    finally:
+        os.killpg(worker.pid, signal.SIGKILL)
+        worker.wait()

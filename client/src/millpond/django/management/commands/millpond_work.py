@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from argparse import ArgumentParser
 from contextlib import AsyncExitStack, suppress
 from typing import Any
@@ -16,6 +17,7 @@ from millpond._transport.runner.job import JOBS_LOG
 from millpond.django.project import discover
 from millpond.tasks import App
 from millpond.tasks.app import WorkerOptions
+from millpond.tasks.worker import Worker
 from millpond.wire.errors import MillpondError
 
 
@@ -36,6 +38,7 @@ class Command(BaseCommand):
     """Its options are those of `app.running`."""
 
     help = "Run the jobs of all installed apps and relay the outbox, until SIGTERM or Ctrl-C."
+    requires_system_checks = ()  # they run later, where a mistake in the code does not end --reload
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         add = parser.add_argument
@@ -49,29 +52,42 @@ class Command(BaseCommand):
         add("--log-jobs", action="store_true", help="log a line for each attempt")
         add("--http", type=address, metavar="[HOST:]PORT", help="serve the worker's health there")
         add("--reload", action="store_true", help="start again when the code changes, for development")
+        add("--skip-checks", action="store_true", help="skip Django's system checks")
 
     def handle(self, *_args: Any, **options: Any) -> None:
         if options["log_jobs"]:
             JOBS_LOG.setLevel(logging.INFO)
             if not JOBS_LOG.hasHandlers():
                 JOBS_LOG.addHandler(logging.StreamHandler())
-        if options["reload"]:
-            autoreload.run_with_reloader(self._run, options)
-        else:
+        self._workers: list[Worker] = []
+        self._has_ended = threading.Event()
+        if not options["reload"]:
             self._run(options)
+            return
+        try:
+            autoreload.run_with_reloader(self._run, options)
+        finally:  # Django would abandon the thread, and its jobs would count as lost
+            for worker in self._workers:
+                worker.stop()
+            if self._workers:
+                self._has_ended.wait()
 
     def _run(self, options: dict[str, Any]) -> None:
         apps = discover()
+        if not options["skip_checks"]:
+            self.check()
         connections.close_all()  # no job runs in this thread
         try:
             with suppress(KeyboardInterrupt):
                 asyncio.run(self._work(apps, options))
         except (MillpondError, OSError, ValueError) as error:
             raise CommandError(str(error)) from error
+        finally:
+            self._has_ended.set()
 
     async def _work(self, apps: list[App], options: dict[str, Any]) -> None:
         given = {name: options[name] for name in WorkerOptions.__annotations__ if options[name] is not None}
-        workers = [app.running(**given) for app in apps]
+        workers = self._workers = [app.running(**given) for app in apps]
         async with AsyncExitStack() as stack:
             if options["http"]:
                 from millpond.cli.liveness import answering  # noqa: PLC0415 - only this option needs it
@@ -83,5 +99,5 @@ class Command(BaseCommand):
             for app, worker in zip(apps, workers, strict=True):
                 stack.callback(worker.stop)  # all stop at once, and share the time of grace
                 if options["verbosity"]:
-                    self.stderr.write(f"Working on app {app.name}: {', '.join(app.tasks) or 'no tasks'}", str)
+                    self.stderr.write(f"Working on app {app.name}: {len(app.tasks)} tasks", str)
             await asyncio.gather(*(worker.wait() for worker in workers))
