@@ -19,7 +19,7 @@ from msgspec import Struct, json
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL, Call, Claim, Member, decode_call, encode, is_id
-from millpond._core.tasks.members import add_members
+from millpond._core.tasks.members import add_members, is_complete
 from millpond._core.tasks.port import ROUNDS_MAX, Found, Outgoing, Port, Put, Stored, too_many_conflicts
 from millpond._core.tasks.status import (
     DONE_MS_MIN,
@@ -528,6 +528,11 @@ class Jobs:
         call = status.call
         if status.phase == "done":
             raise InvalidRequest(reason=f"job {call.id} is done, and does not run again; enqueue a new one")
+        if call.batch_size is not None and not call.token:  # it was cancelled while it waited for its batch
+            await self.write(Status(call, "held"), version)
+            if await is_complete(self.port, call.id, call.batch_size):
+                await self._continue(call.id)
+            return
         for _ in range(ROUNDS_MAX):
             claim = await self._claim_for_retry(call, version)
             if claim is None:

@@ -43,6 +43,12 @@ async def add_members(port: Port, calls: Sequence[Call]) -> list[str]:
     return [wanted[key][0] for key, count in (await _unite(port, roots)).items() if count == wanted[key][1]]
 
 
+async def is_complete(port: Port, batch: str, size: int) -> bool:
+    """Whether all members of a batch have been counted."""
+    (root,) = await port.get([f"batch:{batch}"])
+    return len(_members_in(root)) == ceil(size / CHUNK)
+
+
 async def member_ids(port: Port, batch: str, size: int) -> list[str]:
     """Return the ids of the members that have finished, in the order in which they were enqueued."""
     chunks = await port.get([_chunk_key(batch, number) for number in range(ceil(size / CHUNK))])

@@ -1,0 +1,27 @@
+"""Options of tasks that meet each other, or a deploy."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+from tests.support.waiting import WAIT_SECONDS as WAIT
+
+HOUR = timedelta(hours=1)
+
+
+def test_a_continuation_that_is_retried_still_waits_for_its_batch(world):
+    @world.app.task
+    def member() -> None: ...
+
+    @world.app.task
+    def after() -> None: ...
+
+    early = member.using(delay=HOUR).enqueue_many([()], then=after.later(), errors="collect")
+    late = member.using(delay=HOUR).enqueue_many([()], then=after.later(), errors="collect")
+    assert (early.then.cancel(), late.then.cancel()) == ("cancelled", "cancelled")
+    assert early.then.retry() == "scheduled"
+    for batch in (early, late):
+        batch.jobs[0].cancel()
+    assert late.then.retry() == "queued"
+    world.start()
+    assert (early.then.result(WAIT), late.then.result(WAIT)) == (None, None)
