@@ -25,3 +25,17 @@ def test_a_continuation_that_is_retried_still_waits_for_its_batch(world):
     assert late.then.retry() == "queued"
     world.start()
     assert (early.then.result(WAIT), late.then.result(WAIT)) == (None, None)
+
+
+def test_a_batch_counts_a_unique_job_that_is_already_forgotten(world):
+    @world.app.task(unique=True, keep=0.001)
+    def member() -> None: ...
+
+    @world.app.task
+    def after() -> None: ...
+
+    earlier = member.using(delay=0.3).enqueue()
+    batch = member.enqueue_many([()], then=after.later())
+    assert batch.jobs == [earlier]
+    world.start()
+    batch.then.result(WAIT)

@@ -130,12 +130,15 @@ class Attempts:
             job = replace(job, enqueued_ms=min(due_ms, self._port.now_ms()))
             await self._jobs.enqueue(job, is_named=True, skips_overlap=call.is_unique)
         elif call.member is not None:
-            with suppress(UnknownJob):
-                status = (await self._jobs.look(call.id)).status
-                if status.phase != "done" and not (status.is_final and call.member.collects):
-                    lease.release(FAILED_MEMBER_SECONDS if status.is_final else MEMBER_SECONDS)
-                    return
+            try:
+                status: Status | None = (await self._jobs.look(call.id)).status
+            except UnknownJob:  # its `keep` has passed. The status of a done job is the first to go
+                status = (await self._jobs.read(call.id)).status
+            if status is None or status.phase == "done" or (status.is_final and call.member.collects):
                 await self._jobs.count_members([call])
+            elif not status.is_forgotten(self._port.now_ms()):  # otherwise nobody can retry it
+                lease.release(FAILED_MEMBER_SECONDS if status.is_final else MEMBER_SECONDS)
+                return
         lease.ack()
 
     # --- after ------------------------------------------------------------------------------------------
