@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
+from millpond.tasks import App, Snooze, current
 from tests.support.waiting import WAIT_SECONDS as WAIT
 
 HOUR = timedelta(hours=1)
@@ -39,3 +40,22 @@ def test_a_batch_counts_a_unique_job_that_is_already_forgotten(world):
     assert batch.jobs == [earlier]
     world.start()
     batch.then.result(WAIT)
+
+
+def test_a_batch_that_outlasts_keep_has_all_results(millpond_tasks):
+    app = App("shop")
+
+    @app.task(keep=60)
+    def member(number: int) -> int:
+        if number and not snoozed:
+            snoozed.append(number)
+            raise Snooze(300)
+        return number
+
+    @app.task
+    def total() -> list[int]:
+        return current().batch().results(0)
+
+    snoozed = []
+    batch = member.enqueue_many([(0,), (1,)], then=total.later())
+    assert batch.results(HOUR) == batch.then.result(HOUR) == [0, 1]

@@ -109,7 +109,7 @@ class Current:
         if size is None:
             raise InvalidRequest(reason=f"job {call.id} does not continue a batch")
         ids = app.session.call(lambda jobs: member_ids(jobs.port, call.id, size), repeats=True)
-        return Batch(app, [Job(app, each) for each in ids], Job(app, call.id), collects=True)
+        return Batch(app, [Job(app, each) for each in ids], Job(app, call.id), collects=True, since_ms=0)
 
 
 def current() -> Current:

@@ -104,7 +104,9 @@ class Batch(Generic[R]):
         *,
         collects: bool,
         lane: str | None = None,
+        since_ms: int | None = None,
     ) -> None:
+        self._since_ms = since_ms
         self._app = app
         self._collects = collects
         self._lane = lane
@@ -133,7 +135,7 @@ class Batch(Generic[R]):
     def _waiting(self, timeout: Duration | None) -> Work[list[Status]]:
         ids, until_ms = [job.id for job in self.jobs], self._app.session.until_ms(timeout)
         options = {"collects": self._collects, "is_coming": bool(ids) and self.jobs[0].is_coming}
-        return lambda jobs: jobs.wait_for_all(ids, self._lane, until_ms, **options)
+        return lambda jobs: jobs.wait_for_all(ids, self._lane, until_ms, since_ms=self._since_ms, **options)
 
     def _results_of(self, statuses: list[Status], timeout: Duration | None) -> list[Any]:
         return [

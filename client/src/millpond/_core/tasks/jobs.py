@@ -447,21 +447,26 @@ class Jobs:
         *,
         collects: bool,
         is_coming: bool = False,
+        since_ms: int | None = None,
     ) -> list[Status]:
         """Return the statuses of jobs when all have ended. It ends early at a job that is unfinished at
         `until_ms` or, unless it `collects`, has ended without a result; the list then has only that one.
+        A job whose `keep` has passed after `since_ms`, by default now, counts while its status is stored.
         """
+        since_ms = self.port.now_ms() if since_ms is None else since_ms
         ended: dict[str, Status] = {}
         for start in range(0, len(jobs), TOGETHER):
             left = list(jobs[start : start + TOGETHER])
             while left:
                 doubtful = left[-1]
-                now_ms = self.port.now_ms()
                 for job, stored in zip(left, await self._get_or_nothing(left), strict=False):
                     status = known_of(stored).status
-                    if status is not None and status.phase == "done" and not status.is_forgotten(now_ms):
+                    if status is None or not status.is_final:
+                        continue
+                    is_past_keep = collects and status.is_forgotten(self.port.now_ms())
+                    if (status.phase == "done" or is_past_keep) and not status.is_forgotten(since_ms):
                         ended[job] = status
-                    elif status is not None and status.is_final:
+                    else:
                         doubtful = job
                 if left := [job for job in left if job not in ended]:
                     doubtful = left[-1] if doubtful in ended else doubtful
