@@ -59,3 +59,18 @@ def test_a_batch_that_outlasts_keep_has_all_results(millpond_tasks):
     snoozed = []
     batch = member.enqueue_many([(0,), (1,)], then=total.later())
     assert batch.results(HOUR) == batch.then.result(HOUR) == [0, 1]
+
+
+def test_a_renamed_task_finds_the_unique_job_of_its_old_name(world):
+    def index(page: int, version: int) -> int:
+        return version
+
+    old = world.app.task(name="old", unique="{page}")(index)
+    world.app.tasks.clear()
+    world.app._by_any_name.clear()
+    new = world.app.task(name="new", aliases=["old"], unique="{page}")(index)
+    job = old.using(delay=HOUR).enqueue(1, 1)
+    assert new.enqueue(1, 2) == new.using(debounce=0.01).enqueue(1, 3) == job
+    world.start()
+    assert job.result(WAIT) == 3
+    assert new.enqueue(1, 4).result(WAIT) == 4

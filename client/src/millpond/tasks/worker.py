@@ -18,8 +18,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
+from msgspec.structs import replace
+
 from millpond._core.durations import Duration
-from millpond._core.tasks.call import check_queue_name, encode, lane_of, queue_of
+from millpond._core.tasks.call import TaskInfo, check_queue_name, encode, lane_of, queue_of
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.releases import BEAT_MS, declare
 from millpond._core.timestamps import seconds
@@ -212,7 +214,7 @@ class Worker:
         return [lane for lane in lanes if self._takes(queue_of(lane))]
 
     def _taker(self, backend: Backend, lane: str) -> AbstractAsyncContextManager[Taker]:
-        tasks = [task for task in self._app.tasks.values() if lane_of(task.info, queue_of(lane)) == lane]
+        tasks = [task for task in self._app.tasks.values() if lane in _lanes_of(task.info, queue_of(lane))]
         rate = min((task.info.rate for task in tasks if task.info.rate is not None), default=None)
         own = [task.settings.is_in_process for task in tasks if task.info.queue == queue_of(lane)]
         concurrency = self._pool_concurrency if own and all(own) else self._concurrency
@@ -242,6 +244,11 @@ class Worker:
                 is_busy = is_relaying or any(it["ready"] or it["leased"] for it in counts)
                 empty_rounds = 0 if is_busy else empty_rounds + 1
         self.stop()
+
+
+def _lanes_of(task: TaskInfo, queue: str) -> list[str]:
+    """Return a task's lanes in a queue. Jobs from before its renaming wait in those of its aliases."""
+    return [lane_of(replace(task, name=name), queue) for name in (task.name, *task.aliases)]
 
 
 def _reach(moment: Future[None]) -> None:

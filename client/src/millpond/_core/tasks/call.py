@@ -78,6 +78,8 @@ class Call(Struct, frozen=True, omit_defaults=True):
     priority: Priority = "normal"
     key: str = ""
     """A digest of what makes the job unique, or of what it is debounced by."""
+    former_keys: tuple[str, ...] = ()
+    """The same under each alias of the task, since a job from before its renaming may be unfinished."""
     is_unique: bool = False
     is_debounced: bool = False
     claim: Claim | None = None
@@ -208,6 +210,8 @@ def call_of(task: TaskInfo, arguments: bytes, options: Options, new_id: str, now
     if due_ms is not None and due_ms > now_ms + AHEAD_MS_MAX:
         raise ValueError("a job cannot be due more than ten years ahead")
     template = task.unique or (ALL_ARGUMENTS if is_debounced and options.id is None else None)
+    names = () if template is None else (task.name, *task.aliases)
+    keys = [key_of(task, template or "", arguments, name) for name in names]
     return Call(
         options.id or new_id,
         task.name,
@@ -218,7 +222,8 @@ def call_of(task: TaskInfo, arguments: bytes, options: Options, new_id: str, now
         due_ms=due_ms,
         expires_ms=None if options.ttl is None else max(due_ms or 0, now_ms) + ttl_ms(options.ttl),
         priority=options.priority or task.priority,
-        key="" if template is None else key_of(task, template, arguments),
+        key=keys[0] if keys else "",
+        former_keys=tuple(keys[1:]),
         is_unique=task.unique is not None,
         is_debounced=is_debounced,
     )
@@ -258,13 +263,13 @@ def fields_of(template: str) -> list[list[str]]:
     return paths
 
 
-def key_of(task: TaskInfo, template: str, arguments: bytes) -> str:
+def key_of(task: TaskInfo, template: str, arguments: bytes, alias: str = "") -> str:
     """Return a digest of the task and of the values that a template names. Raises InvalidArguments.
 
     It is made from JSON, so that a caller without the task's code gets the same.
     """
     values = {each.name: each.default for each in task.parameters} | json.decode(arguments)
-    parts: list[Any] = [task.name]
+    parts: list[Any] = [alias or task.name]
     for path in [[]] if template == ALL_ARGUMENTS else fields_of(template):
         value: Any = values
         for name in path:

@@ -159,6 +159,8 @@ class Jobs:
             if call.key and other.status is None:
                 other, key_version, freed_ms = await self._holder(call.key)
                 claim = Claim(own.version, key_version)
+                for key in call.former_keys:
+                    other = (await self._holder(key)).job if other.status is None else other
                 if skips_overlap and freed_ms > (call.due_ms or 0):
                     return Enqueued(call.id, is_new=False)
             status = other.status
