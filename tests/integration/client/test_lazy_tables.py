@@ -33,7 +33,7 @@ from millpond.v1 import keys_pb2
 from millpond.wire.partitioner import partition_for
 from millpond_broker.keys import stream
 from millpond_broker.rpc import keys as rpc_keys
-from tests.support.waiting import until
+from tests.support.waiting import WAIT_SECONDS, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -472,3 +472,16 @@ async def test_a_silent_broker_gets_a_new_stream(served, client, new_table, monk
     await until(lambda: deaf and deaf[0] not in served.broker._streams)
     monkeypatch.undo()
     assert await writing == (await table.get(b"k")).version
+
+
+async def test_a_scheduled_key_without_room_waits_and_holds_up_no_other(client, name):
+    config = {"cleanup_policy": "compact", "key_index": "true", "keys_max": 1}
+    await client.admin.create_topic(name, partitions=1, config=config)
+    table = client.table(name, lazy=True)
+    version = await table.set(b"a", b"1")
+    async with client.producer() as producer:
+        await asyncio.gather(*(producer.schedule(name, b"2", key=key, delay=0.1) for key in (b"new", b"a")))
+        entry = await table.wait(b"a", version, timeout=WAIT_SECONDS)
+        assert entry.value == b"2"
+        await producer.schedule(name, None, key=b"a", delay=0.1)
+    assert (await table.wait(b"new", 0, timeout=WAIT_SECONDS)).value == b"2"

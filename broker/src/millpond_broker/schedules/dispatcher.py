@@ -81,6 +81,8 @@ class Dispatcher:
                 await self._collect_due()
                 is_idle = self._clock.monotonic() - tidied_at >= POLL_SECONDS_MAX
                 tidied_at = self._clock.monotonic() if is_idle else tidied_at
+                for each in self._writers.values() if is_idle else ():
+                    each.retry_keys_without_room()
                 open_to = [messages.target_number(place) for place in messages.batches] if is_idle else ()
                 for target in dict.fromkeys((*open_to, *messages.pending.targets())):
                     writer = self._writers.get(target)

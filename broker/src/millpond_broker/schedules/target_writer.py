@@ -21,6 +21,7 @@ from millpond.wire.errors import (
     MillpondError,
     OffsetOutOfRange,
     OutOfOrderSequence,
+    TooManyKeys,
 )
 from millpond.wire.partitioner import KEY_HASHES
 from millpond.wire.record import Headers
@@ -57,6 +58,8 @@ SPREAD_MS: Final = 1000
 """The time for which messages without a key go to the same partition, unless there are many of them."""
 PAUSE_SECONDS: Final = (0.05, 0.1, 0.2, 0.5, 1.0)
 """The pauses after successive failures. The last one repeats."""
+NO_ROOM_MS: Final = 5000
+"""How long after the last refusal the messages for which a key index had no room are tried again."""
 
 
 class DueMessage(NamedTuple):
@@ -106,6 +109,17 @@ class TargetWriter:
         # What the topic allows. Messages that were set aside are tried again when it changes.
         self._record_bytes_max, self._needs_keys = 0, False
         self._has_set_aside = False
+        # Keys for which the topic's index had no room, and when they are tried again.
+        self._without_room: set[bytes | None] = set()
+        self._room_check_ms = 0
+        # This many of the next messages are posted one by one, to find those for which there is no room.
+        self._singles = 0
+
+    def retry_keys_without_room(self) -> None:
+        """Make the messages that a full key index has refused due again, if it is time."""
+        if self._without_room and not self.is_running and self._clock.now_ms() >= self._room_check_ms:
+            self._without_room.clear()
+            self._log.messages.pending.retry_set_aside(self._number)
 
     def reason(self, entry: Entry, message: Message) -> str:
         """Return why a due message has not been posted; empty if nothing is wrong."""
@@ -123,6 +137,8 @@ class TargetWriter:
             return f"it is larger than the {self._record_bytes_max} bytes that its topic allows"
         if self._needs_keys and message.key is None:
             return "it has no key, which its compacted topic requires"
+        if message.key in self._without_room:  # later messages of the key too, which keeps their order
+            return "the key index of its topic has no room for its key"
         if message.cron:
             try:
                 self._next_run(message)
@@ -253,7 +269,8 @@ class TargetWriter:
             pending.retry_set_aside(self._number)
         end = self._log.leader.high_watermark
         bytes_max = min(BYTES_MAX, self._log.partition.options.limits.batch_bytes_max // 4)
-        count = max(1, min(MESSAGES_MAX, bytes_max // self._average_bytes))
+        count = 1 if self._singles else max(1, min(MESSAGES_MAX, bytes_max // self._average_bytes))
+        self._singles = max(0, self._singles - 1)
         entries = [entry for entry in pending.due(self._number, count) if entry.offset < end]
         ahead = self._read
         records = self._log.records(entry.offset for entry in entries if entry.offset not in ahead)
@@ -357,6 +374,9 @@ class TargetWriter:
             except OutOfOrderSequence:
                 # The topic has lost earlier batches, or forgotten this producer: it does not have this batch.
                 is_known = False
+            except TooManyKeys:
+                is_refused = True
+                self._note_no_room(batch)
             except (MillpondError, TimeoutError) as error:
                 if topic_id not in self._image().topics:
                     return
@@ -372,14 +392,25 @@ class TargetWriter:
                 self._log.posted[self._target.topic_id] += len(batch.offsets)
                 return
 
+    def _note_no_room(self, batch: Batch) -> None:
+        """Note that a full key index has refused a batch. It does not say for which of several messages."""
+        if len(batch.offsets) > 1:
+            self._singles += len(batch.offsets)
+            return
+        (record,) = self._log.records(batch.offsets.values()).values()
+        self._without_room.add(decode_message(record).key)
+        self._room_check_ms = self._clock.now_ms() + NO_ROOM_MS
+
     async def _return_to_pending(self, batch: Batch) -> None:
-        """Make the messages of a batch pending again, because the topic now requires keys and has refused it.
-        The messages without a key are then set aside.
+        """Make the messages of a batch pending again, because the topic has refused it: it now requires keys,
+        or has no room for one. The messages at fault are then set aside.
         """
         records = self._log.records(batch.offsets.values())
         messages = [decode_message(records[batch.offsets[number]]) for number in batch.opened.numbers]
         plain = [each._replace(number=NEW, id="", cron="", timezone="") for each in messages]
         await self._log.ask(Post([batch.place], again=plain))
+        if (opened := batch.opened).producer_id == self._producer_id:  # the topic expects the same sequence
+            self._sequences[bytes.fromhex(opened.posted_to), opened.partition] = opened.sequence
 
     async def _reopen_with_new_producer_id(self, batch: Batch) -> Batch:
         """Reopen the batch under a new producer id."""
