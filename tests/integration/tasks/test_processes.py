@@ -94,6 +94,14 @@ def test_importing_and_declaring_load_neither_grpc_nor_asyncio():
     subprocess.run([sys.executable, "-c", code], check=True, timeout=WAIT)
 
 
+def test_a_wait_ends_at_its_own_timeout_while_the_cluster_is_away():
+    with socket.socket() as silent:
+        silent.bind(("127.0.0.1", 0))
+        app = App("shop", bootstrap=f"127.0.0.1:{silent.getsockname()[1]}", timeout=WAIT)
+        with closing(app), pytest.raises(TimeoutError, match="waiting for jobs"):
+            app.job("a").result(0.01)
+
+
 def test_a_cluster_that_is_away_raises():
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))

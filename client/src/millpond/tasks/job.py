@@ -50,10 +50,10 @@ class Job(Generic[R]):
         Raises JobFailed if it has failed, was cancelled or has expired, and OperationTimeout, which is a
         TimeoutError, after `timeout`.
         """
-        return self._result_of(self._app.session.call(self._waiting(timeout), repeats=True), timeout)
+        return self._result_of(self._app.session.wait(self._waiting(timeout), timeout), timeout)
 
     async def aresult(self, timeout: Duration | None = None) -> R:
-        return self._result_of(await self._app.session.acall(self._waiting(timeout), repeats=True), timeout)
+        return self._result_of(await self._app.session.await_(self._waiting(timeout), timeout), timeout)
 
     def _waiting(self, timeout: Duration | None) -> Work[View]:
         until_ms = self._app.session.until_ms(timeout)
@@ -127,10 +127,10 @@ class Batch(Generic[R]):
         Raises JobFailed for a job without a result; with `errors="collect"`, the list has that error in the
         job's place. Raises OperationTimeout after `timeout`. `aresults` is the twin for coroutines.
         """
-        return self._results_of(self._app.session.call(self._waiting(timeout), repeats=True), timeout)
+        return self._results_of(self._app.session.wait(self._waiting(timeout), timeout), timeout)
 
     async def aresults(self, timeout: Duration | None = None) -> list[R]:
-        return self._results_of(await self._app.session.acall(self._waiting(timeout), repeats=True), timeout)
+        return self._results_of(await self._app.session.await_(self._waiting(timeout), timeout), timeout)
 
     def _waiting(self, timeout: Duration | None) -> Work[list[Status]]:
         ids, until_ms = [job.id for job in self.jobs], self._app.session.until_ms(timeout)

@@ -51,6 +51,14 @@ class Session:
         """The same as `call`, in a coroutine."""
         raise NotImplementedError
 
+    def wait(self, work: Work[T], timeout: Duration | None) -> T:
+        """Run `work` that waits for up to `timeout`. It ends then even if the backend does not answer."""
+        return self.call(work, repeats=True)
+
+    async def await_(self, work: Work[T], timeout: Duration | None) -> T:
+        """The same as `wait`, in a coroutine."""
+        return await self.acall(work, repeats=True)
+
     def close(self) -> None:
         """Release what is open. The next call opens it again."""
 

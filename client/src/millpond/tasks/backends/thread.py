@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from millpond._core.durations import Duration
 from millpond._core.tasks.jobs import Jobs
 from millpond._system import at_fork
 from millpond._transport import at_exit  # noqa: F401 - its exit handler has to run after the one below
@@ -20,12 +21,15 @@ from millpond._transport.loop_thread import LoopThread
 from millpond._transport.tasks import Tasks
 from millpond.tasks.backends.base import Backend
 from millpond.tasks.session import Session, Work
-from millpond.wire.errors import ClientClosed, MillpondError, Outcome
+from millpond.wire.errors import ClientClosed, MillpondError, OperationTimeout, Outcome
 
 if TYPE_CHECKING:
     from millpond.tasks.app import App
 
 T = TypeVar("T")
+
+LAST_LOOK_SECONDS: Final = 0.5
+"""How long after its timeout a wait may take for its last look at the job."""
 
 _open: Final[dict[ThreadSession, None]] = {}
 _forking = threading.RLock()
@@ -66,6 +70,17 @@ class _Connection:
             raise
         finally:
             self._running.discard(task)
+
+    async def run_within(self, work: Work[T], seconds: float | None) -> T:
+        """Run a wait of this length. One of no length is a plain question, with the app's timeout."""
+        limit = asyncio.timeout(seconds + LAST_LOOK_SECONDS if seconds else None)
+        try:
+            async with limit:
+                return await self.run(work)
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            raise OperationTimeout(what="waiting for jobs", timeout=seconds or 0.0) from None
 
     async def _opened(self) -> Jobs:
         """Open the backend. Callers that come meanwhile share the attempt, and so its timeout."""
@@ -145,6 +160,17 @@ class ThreadSession(Session):
         while True:
             with self._used(repeats=repeats) as connection:
                 return await connection.thread.run_async(lambda: connection.run(work))
+
+    def wait(self, work: Work[T], timeout: Duration | None) -> T:
+        while True:
+            with self._used(repeats=True) as connection:
+                return connection.thread.run(lambda: connection.run_within(work, self.seconds_of(timeout)))
+
+    async def await_(self, work: Work[T], timeout: Duration | None) -> T:
+        seconds = self.seconds_of(timeout)
+        while True:
+            with self._used(repeats=True) as connection:
+                return await connection.thread.run_async(lambda: connection.run_within(work, seconds))
 
     def close(self) -> None:
         with _forking:
