@@ -7,11 +7,14 @@ import os
 import socket
 import time
 from collections.abc import Callable, Coroutine, Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from millpond._core.durations import Duration
 from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.status import JOB
 from millpond._core.timestamps import seconds
+from millpond.tasks.backends.names import STATE_PARTITIONS
+from millpond.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
     from millpond.tasks.app import App
@@ -19,7 +22,10 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-Work: TypeAlias = Callable[[Jobs], Coroutine[Any, Any, T]]
+Work: TypeAlias = Callable[[Jobs], Coroutine[Any, Final, Any, Final, T]]
+
+TURN_MS: Final = 20
+_ENDS: Final = tuple(b"%02x" % number for number in range(256))
 
 in_tests: Callable[[App], Session] | None = None
 """While the fixture `millpond_tasks` is in use: gives each app its session in memory."""
@@ -30,9 +36,24 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
+def partition_in_turn(partitions: int) -> int:
+    """Return the partition for jobs that are made now. An append costs far more than a record in it, so jobs
+    of the same moment should share one. Any other partition would be correct too.
+    """
+    return now_ms() // TURN_MS % partitions
+
+
 def new_id() -> str:
-    """Return 32 hexadecimal digits: the time, so that ids sort by it, and 64 random bits."""
-    return f"{time.time_ns():016x}{os.urandom(8).hex()}"
+    """Return 32 hexadecimal digits: the time, so that ids sort by it, 56 random bits, and two more digits.
+
+    Those two place the job's status in the partition whose turn it is.
+    """
+    start, wanted = f"{time.time_ns():016x}{os.urandom(7).hex()}", partition_in_turn(STATE_PARTITIONS)
+    key = (JOB + start).encode()
+    for end in _ENDS:
+        if partition_for(key + end, STATE_PARTITIONS) == wanted:
+            return start + end.decode()
+    return f"{start}00"
 
 
 def worker_name() -> str:

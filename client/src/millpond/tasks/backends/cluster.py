@@ -29,14 +29,13 @@ from millpond.tasks.backends.base import (
     stored_after,
     stored_of,
 )
-from millpond.tasks.backends.names import LANE, lane_in, prefix_of
+from millpond.tasks.backends.names import LANE, STATE_PARTITIONS, lane_in, prefix_of
+from millpond.tasks.session import partition_in_turn
 from millpond.wire.companions import Priority
 from millpond.wire.errors import Forbidden, OperationTimeout, PartialDelivery, UnknownGroup, UnknownTopic
 
 T = TypeVar("T")
 
-STATE_PARTITIONS: Final = 6
-"""Few enough for results to share batches, and enough to rebuild an index of a million keys in a second."""
 STATE_CONFIG: Final = {"cleanup_policy": "compact", "key_index": "true"}
 PAGE_OFFSETS: Final = (200, 5000)
 """How many offsets of each partition the first page of the history spans, and each later one."""
@@ -110,7 +109,7 @@ class ClusterPort(RealPort):
         producer, (lane, key, value, priority, _) = await self._opened_producer(), messages[0]
         bound = producer.topic(self._topic(lane), priority=None if priority == "normal" else priority)
         if len(messages) == 1:
-            await bound.send(value, key=key.encode())
+            await bound.send(value, key=key.encode(), partition=lambda _key, _value, n: partition_in_turn(n))
         else:
             await bound.send_many([it.value for it in messages], keys=[it.key.encode() for it in messages])
 
