@@ -101,7 +101,7 @@ def main() -> None:
     add("--systems", nargs="*", choices=CONTENDERS, default=list(CONTENDERS), help="only these")
     add("--works", nargs="+", choices=WORKS, default=list(WORKS), help="only these")
     add("--rounds", type=int, default=3)
-    add("--seconds", type=float, default=3.0, help="for which a round enqueues")
+    add("--seconds", type=float, default=2.0, help="for which a round enqueues")
     add("--kept", type=int, default=1_000_000, help="results to measure memory with; 0 leaves that out")
     given = parser.parse_args()
     if given.systems:

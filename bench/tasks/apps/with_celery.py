@@ -10,7 +10,7 @@ app = Celery("bench", broker=os.environ["BROKER"], backend=os.environ["BACKEND"]
 app.conf.update(
     task_acks_late=True,
     task_reject_on_worker_lost=True,
-    worker_prefetch_multiplier=int(os.environ.get("PREFETCH", "64")),
+    worker_prefetch_multiplier=64,
     worker_enable_remote_control=False,
     broker_pool_limit=32,  # a connection for each thread of the caller
 )
