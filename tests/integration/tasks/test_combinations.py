@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
+import threading
+from datetime import UTC, datetime, timedelta
 
 from millpond.tasks import App, Snooze, current
 from tests.support.waiting import WAIT_SECONDS as WAIT
@@ -74,3 +75,21 @@ def test_a_renamed_task_finds_the_unique_job_of_its_old_name(world):
     world.start()
     assert job.result(WAIT) == 3
     assert new.enqueue(1, 4).result(WAIT) == 4
+
+
+def test_a_running_job_has_the_time_of_its_start(real):
+    begun, go = [], threading.Event()
+
+    @real.app.task
+    def slow() -> None:
+        begun.append(datetime.now(UTC))
+        go.wait(WAIT)
+
+    real.start()
+    job = slow.enqueue()
+    real.until(lambda: begun)
+    real.until(lambda: job.info().started_at <= begun[0])
+    info = job.info()
+    go.set()
+    assert info.state == "running"
+    assert info.enqueued_at <= info.started_at

@@ -16,9 +16,9 @@ from typing import Any, Final, NamedTuple
 
 from millpond._core.tasks.attempts import Attempts, Ended, Ending
 from millpond._core.tasks.call import Call, decode_call, encode
-from millpond._core.tasks.jobs import Jobs, progress_key
+from millpond._core.tasks.jobs import Jobs, progress_key, start_key
 from millpond._core.tasks.port import Put
-from millpond._core.tasks.status import Progress
+from millpond._core.tasks.status import FAILED_MS, Progress
 from millpond._core.worker.messages import Message
 from millpond._transport.runner.failures import DescribedError, Failures
 from millpond._transport.runner.job import JOBS_LOG
@@ -51,6 +51,8 @@ STUBBORN_SECONDS: Final = 5.0
 PROGRESS_SECONDS: Final = 0.1
 """The least time between two writes of progress."""
 PROGRESS_MS: Final = 86_400_000
+START_MS: Final = 400
+"""The start of an attempt is stored once it has run this long, so that quick jobs cost no further write."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -82,6 +84,9 @@ class Dispatch:
         self._has_ended, self._has_stored = asyncio.Event(), asyncio.Event()
         self._progress: dict[str, Progress] = {}
         self._has_progress = asyncio.Event()
+        self._begun: dict[Current, tuple[int, float | None]] = {}
+        """The start and the time limit of each running attempt whose start is not stored."""
+        self._has_begun = asyncio.Event()
         self._trouble = ""
 
     @asynccontextmanager
@@ -94,6 +99,7 @@ class Dispatch:
             for _ in range(WRITERS):
                 writers.start(self._write_endings(), "statuses")
             writers.start(self._write_progress(), "progress")
+            writers.start(self._write_starts(), "starts")
             threads = Runner(self._run_in_thread, concurrency=THREADS_MAX, run_in="thread")
             self._threads = await stack.enter_async_context(threads)
             in_process = [task for task in self._app.tasks.values() if task.settings.is_in_process]
@@ -170,6 +176,8 @@ class Dispatch:
 
     async def _run(self, task: Task[Any, Any], job: Current, call: Call) -> Ending:
         limit_s, started_ms = task.settings.time_limit, self._port.now_ms()
+        self._begun[job] = started_ms, limit_s
+        self._has_begun.set()
         try:
             if task.settings.is_in_process:
                 if self._pool is None:
@@ -192,6 +200,8 @@ class Dispatch:
             if not is_cancelled:  # the worker stops, and gives the job back
                 raise
             ending, patience_s = Ending("cancelled"), STUBBORN_SECONDS if task.is_async else limit_s or 1e9
+        finally:
+            self._begun.pop(job, None)
         until = self._loop.time() + patience_s
         while job.is_running and self._loop.time() < until:  # noqa: ASYNC110 - it keeps its slot and its key
             await asyncio.sleep(0.01)
@@ -251,6 +261,24 @@ class Dispatch:
             with suppress(RuntimeError):  # a thread has outlived its worker
                 self._loop.call_soon_threadsafe(self._has_progress.set)
 
+    async def _write_starts(self) -> None:
+        while True:
+            if not self._begun:
+                self._has_begun.clear()
+                await self._has_begun.wait()
+            await asyncio.sleep(START_MS / 1000)
+            before_ms = self._port.now_ms() - START_MS
+            writes = {
+                job: Put(start_key(job.id, job.attempt), encode(at_ms), None, _start_ttl_ms(limit_s))
+                for job, (at_ms, limit_s) in self._begun.items()
+                if at_ms <= before_ms
+            }
+            if writes:
+                with suppress(MillpondError):  # the next round repeats it
+                    await self._port.put(list(writes.values()))
+                    for job in writes:
+                        self._begun.pop(job, None)
+
     async def _write_progress(self) -> None:
         while True:
             if not self._progress:
@@ -260,6 +288,10 @@ class Dispatch:
             with suppress(MillpondError):  # the next report replaces it, and the status has the last one
                 await self._port.put([Put(key, encode(it), None, PROGRESS_MS) for key, it in latest.items()])
             await asyncio.sleep(PROGRESS_SECONDS)
+
+
+def _start_ttl_ms(limit_s: float | None) -> int:
+    return FAILED_MS if limit_s is None else round(1000 * (limit_s + STUBBORN_SECONDS))
 
 
 def _size_of(ended: Ended) -> int:

@@ -34,6 +34,7 @@ from millpond._core.tasks.status import (
     info_of,
     opened,
     put_of,
+    time_of,
 )
 from millpond.wire.errors import Forbidden, InvalidRequest, MillpondError, QueueFull, UnknownJob
 
@@ -86,6 +87,11 @@ _decode_progress: Final = json.Decoder(Progress).decode
 def progress_key(job: str, attempt: int) -> str:
     """Return the key of what a running attempt has reported."""
     return f"progress:{attempt}:{job}"
+
+
+def start_key(job: str, attempt: int) -> str:
+    """Return the key of when an attempt began. Only attempts that take some time have it."""
+    return f"start:{attempt}:{job}"
 
 
 def known_of(stored: Stored) -> Known:
@@ -337,13 +343,16 @@ class Jobs:
         return (await self.described([view]))[0]
 
     async def described(self, views: Sequence[View]) -> list[JobInfo]:
-        """Describe jobs, with the progress of those that run."""
+        """Describe jobs, with the start and the progress of those that run."""
         infos = [info_of(view) for view in views]
         running = [index for index, info in enumerate(infos) if info.state == "running"]
-        keys = [progress_key(infos[index].id, infos[index].attempts) for index in running]
-        for index, stored in zip(running, await self.port.get(keys) if keys else [], strict=True):
-            progress = None if stored.value is None else _decode_progress(stored.value)
-            infos[index] = dataclasses.replace(infos[index], progress=progress)
+        keys = [key(infos[at].id, infos[at].attempts) for at in running for key in (progress_key, start_key)]
+        now_ms = self.port.now_ms()
+        found = [stored.value for stored in await self.port.get(keys)] if keys else []
+        for index, reported, start in zip(running, found[::2], found[1::2], strict=True):
+            progress = None if reported is None else _decode_progress(reported)
+            started_at = time_of(now_ms if start is None else int(start))
+            infos[index] = dataclasses.replace(infos[index], progress=progress, started_at=started_at)
         return infos
 
     async def _look_in_queues(self, job: str, lane: str | None) -> View | None:
