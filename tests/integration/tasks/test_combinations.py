@@ -5,6 +5,8 @@ from __future__ import annotations
 import threading
 from datetime import UTC, datetime, timedelta
 
+import pytest
+
 from millpond.tasks import App, Snooze, current
 from tests.support.waiting import WAIT_SECONDS as WAIT
 
@@ -93,3 +95,18 @@ def test_a_running_job_has_the_time_of_its_start(real):
     go.set()
     assert info.state == "running"
     assert info.enqueued_at <= info.started_at
+
+
+@pytest.mark.parametrize("real", ["cluster"], indirect=True)
+def test_the_first_retry_does_not_wait_for_the_workers_ping(real, monkeypatch):
+    @real.app.task(retries=0)
+    def second() -> None:
+        assert current().attempt == 2
+
+    for interval in ("PING_SECONDS", "IDLE_PING_SECONDS"):
+        monkeypatch.setattr(f"millpond._core.worker.lane.{interval}", 3600.0)
+    real.start()
+    job = second.enqueue()
+    real.until_state(job, "failed")
+    job.retry()
+    job.result(WAIT)

@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
+from operator import is_not
 from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
 
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, UnsupportedFormat
@@ -59,6 +62,8 @@ from millpond_broker.transactions.markers import Marker
 
 RANGES_MAX: Final = 10_000
 """The maximum number of ranges in one change, which is one record of the coordinator's log."""
+ANNOUNCE_SECONDS: Final = 0.2
+"""The least time between two checks of all workers for redrives, however often the metadata changes."""
 
 
 class Queue(NamedTuple):
@@ -129,6 +134,7 @@ class WorkQueues:
             died=self._webhooks.died,
         )
         self._joined = TransactionalMessages(self._dispatchers, clock, ask_transactions)
+        self._sessions: WeakKeyDictionary[WorkSession, None] = WeakKeyDictionary()
         self._single = SingleMessages(self._dispatchers, clock)
         self.restoring: Final = Restoring(partitions, self.registry.ask, self._dispatchers)
         """Reads and restores queues for backups."""
@@ -148,6 +154,7 @@ class WorkQueues:
             tasks.create_task(self._joined.run(), name="messages of transactions")
             tasks.create_task(self.backlogs.run(), name="backlogs of queues")
             tasks.create_task(chore(self._clock, self._webhooks.run), name="webhooks")
+            tasks.create_task(self._announce_redrives(), name="announcements of redrives")
 
     def gauges(self) -> Iterator[Gauge]:
         """Yield the metrics that are computed at each scrape."""
@@ -340,7 +347,18 @@ class WorkQueues:
 
     def session(self) -> WorkSession:
         """Return the session for a worker's new stream."""
-        return WorkSession(self._dispatchers, self._clock, self._is_redriven)
+        session = WorkSession(self._dispatchers, self._clock, self._is_redriven)
+        self._sessions[session] = None
+        return session
+
+    async def _announce_redrives(self) -> None:
+        """Tell workers of a group's first redrive at once, and not only at their next ping."""
+        while True:
+            seen = self._metadata.image
+            for session in list(self._sessions):
+                session.announce_redrives()
+            await asyncio.sleep(ANNOUNCE_SECONDS)
+            await self._metadata.wait(partial(is_not, seen))
 
     def _is_redriven(self, group: str, topic_id: bytes) -> bool:
         """Whether dead letters of a topic were redriven for the group."""

@@ -285,16 +285,23 @@ class WorkSession:
             if table is not None and table.changes.pending:
                 work.dispatcher.flush_timer.hurry(interval_ms)
 
-    def ping(self, number: int) -> None:
-        """Answer a ping, which renews the leases of the messages that the worker holds."""
-        self._pong = number
-        now = self.clock.monotonic()
+    def announce_redrives(self) -> None:
+        """Tell the worker, once for each partition, that dead letters of its topic were redriven."""
         for work in list(self._works.values()):
-            table = work.dispatcher.table
             topic_id = work.dispatcher.partition.topic_id
             if not work.knows_redriven and self._is_redriven(self.options.group, topic_id):
                 work.knows_redriven = True
                 self._redriven.append(work.handle)
+        if self._redriven:
+            self.wake()
+
+    def ping(self, number: int) -> None:
+        """Answer a ping, which renews the leases of the messages that the worker holds."""
+        self._pong = number
+        now = self.clock.monotonic()
+        self.announce_redrives()
+        for work in list(self._works.values()):
+            table = work.dispatcher.table
             if not work.is_connected or table is None:
                 continue
             if not work.dispatcher.may_lease:
