@@ -115,7 +115,7 @@ class Attempts:
                 await jobs.write(cancelled(status, now_ms, may_have_run=lease.may_have_run), known.version)
             elif has_expired(call, now_ms) and not lease.is_redriven:
                 await jobs.write(status.ended("expired", now_ms), known.version)
-            elif (call.key or call.is_debounced) and not status.has_begun:
+            elif call.is_replaceable and not status.has_begun:
                 known = await jobs.write(begun := replace(status, has_begun=True), known.version)
                 if known.status == begun:
                     return known

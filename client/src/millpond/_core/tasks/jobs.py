@@ -588,9 +588,9 @@ def _covers(known: Call, call: Call) -> bool:
 
 
 def _is_replaceable(status: Status) -> bool:
-    """Whether a job still waits. Workers store `has_begun` only for jobs with a key or `debounce`."""
-    is_tracked = bool(status.call.key) or status.call.is_debounced
-    return is_tracked and status.phase == "open" and not status.has_begun and status.cancel_ms is None
+    """Whether a job still waits."""
+    is_waiting = status.phase == "open" and not status.has_begun and status.cancel_ms is None
+    return is_waiting and status.call.is_replaceable
 
 
 def _cancelling(status: Status, now_ms: int) -> Status:
