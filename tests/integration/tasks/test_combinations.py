@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from millpond import connect
 from millpond.tasks import App, Snooze, current
 from tests.support.waiting import WAIT_SECONDS as WAIT
 
@@ -121,3 +122,22 @@ def test_debounce_replaces_a_delayed_job_with_the_same_id(world):
     job = echo.using(id="a", debounce=0.01).enqueue(2)
     world.start()
     assert (job.is_new, job.result(WAIT)) == (False, 2)
+
+
+@pytest.mark.parametrize("real", ["cluster"], indirect=True)
+async def test_a_batch_that_collects_errors_continues_after_a_purge(real, millpond_cluster):
+    @real.app.task
+    def member() -> None: ...
+
+    @real.app.task
+    def after() -> list[str]:
+        return [error.state for error in current().batch().results(WAIT)]
+
+    topic = f"tasks.{real.app.name}.queue-default"
+    batch = await member.aenqueue_many([(), ()], then=after.later(), errors="collect")
+    async with await connect(millpond_cluster.bootstrap) as client:
+        for job in batch:  # one by one, which spares the watch on a slow machine
+            found = await client.admin.find_message(topic, topic, key=job.id.encode())
+            assert await client.admin.purge(topic, topic, id=found.id) == 1
+    async with real.app.running():
+        assert await batch.then.aresult(WAIT) == ["expired", "expired"]

@@ -124,11 +124,13 @@ class Attempts:
         raise too_many_conflicts()
 
     async def handle_other(self, call: Call, lease: Lease, due_ms: int) -> None:
-        """Handle and settle a tick that was due at this time, or a reminder."""
+        """Handle and settle a tick that was due at this time, a watch or a reminder."""
         if call.kind == "tick":
             job = replace(call, kind="job", id=f"{call.task}-{due_ms}", token="", due_ms=due_ms)
             job = replace(job, enqueued_ms=min(due_ms, self._port.now_ms()))
             await self._jobs.enqueue(job, is_named=True, skips_overlap=call.is_unique)
+        elif call.kind == "watch":
+            await self._jobs.check_watched(call)
         elif call.member is not None:
             try:
                 status: Status | None = (await self._jobs.look(call.id)).status

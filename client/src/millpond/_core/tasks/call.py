@@ -69,8 +69,10 @@ class Call(Struct, frozen=True, omit_defaults=True):
     """A JSON object, by the names of the parameters."""
     enqueued_ms: int
     keep_ms: int
-    kind: Literal["job", "tick", "reminder"] = "job"
-    """A tick makes a job of a periodic task. A reminder counts the job `id` for its batch once it ends."""
+    kind: Literal["job", "tick", "reminder", "watch"] = "job"
+    """A tick makes a job of a periodic task. A reminder counts the job `id` for its batch once it ends.
+    A watch finds the members of a batch that have ended without a worker; its arguments list them.
+    """
     token: str = ""
     """The key of the message, if the job can have several. Only the one that its status names counts."""
     due_ms: int | None = None

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from msgspec import Struct, json
+from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL, Call, Claim, Member, decode_call, encode, is_id
@@ -43,6 +43,8 @@ LOOK_SECONDS: Final = (1.0, 2.0, 4.0)
 OUTAGE_MS: Final = 60_000
 """How long a caller that waits without a timeout bears with a cluster that is away."""
 REMINDER_MS: Final = 5000
+WATCH_MS: Final = (5000, 600_000)
+"""The least and the most time between two looks at the members of a batch that collects errors."""
 TOGETHER: Final = 1000
 """The most jobs in one step of a call for many."""
 _UNIQUE: Final = "unique:"
@@ -81,6 +83,7 @@ class _Holder(NamedTuple):
 
 
 _decode_key: Final = json.Decoder(_Key).decode
+_decode_watched: Final = json.Decoder(list[tuple[str, Member]]).decode
 _decode_progress: Final = json.Decoder(Progress).decode
 
 
@@ -190,6 +193,10 @@ class Jobs:
             else:
                 await self.send(part)
                 found += [Enqueued(call.id, is_new=True) for call in part]
+            watched = zip(found[start:], part, strict=True)
+            if members := [(job.id, it.member) for job, it in watched if it.member and it.member.collects]:
+                now_ms = self.port.now_ms()
+                await self._watch(Call(part[0].id, part[0].task, part[0].queue, NULL, now_ms, 0), members)
         return found
 
     async def _enqueue_one(self, call: Call, is_named: bool) -> Enqueued:
@@ -312,6 +319,34 @@ class Jobs:
         """Make sure that a batch learns of a member's end, although the member's message is about to go."""
         if call.member is not None and call.member.collects:
             await self._remind(call, REMINDER_MS)
+
+    async def _watch(self, watch: Call, members: list[tuple[str, Member]]) -> None:
+        """Schedule a look at members. Unlike a message that waits in its queue, it survives a purge."""
+        now_ms, (least, most) = self.port.now_ms(), WATCH_MS
+        due_ms = now_ms + min(most, max(least, now_ms - watch.enqueued_ms))
+        arguments, token = Raw(encode(members)), self.port.new_id()
+        await self.send([replace(watch, kind="watch", arguments=arguments, token=token, due_ms=due_ms)])
+
+    async def check_watched(self, watch: Call) -> None:
+        """Count the members that have ended, such as by a purge, and go on watching the others."""
+        members = _decode_watched(watch.arguments)
+        stored = await self.port.get([JOB + job for job, _ in members])
+        ended: list[Call] = []
+        left: list[tuple[str, Member]] = []
+        for (job, member), (status, _) in zip(members, map(known_of, stored), strict=True):
+            has_ended = status is not None and status.is_final
+            if not (has_ended or left):  # one unfinished member is reason enough to come back
+                try:
+                    has_ended = (await self.look(job)).status.is_final
+                except UnknownJob:  # its `keep` has passed
+                    has_ended = True
+            if has_ended:
+                ended.append(replace(watch, id=job, member=member))
+            else:
+                left.append((job, member))
+        await self.count_members(ended)
+        if left:
+            await self._watch(watch, left)
 
     async def _remind(self, call: Call, delay_ms: int) -> None:
         now_ms, token = self.port.now_ms(), self.port.new_id()
