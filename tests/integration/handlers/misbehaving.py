@@ -9,6 +9,7 @@ import functools
 import json
 import multiprocessing
 import os
+import select
 import signal
 import sys
 import threading
@@ -245,3 +246,18 @@ def crashes_late(message) -> None:
         note(job, "beside")
         LET_GO.wait()
     _good(message, job)
+
+
+async def exit_in_a_task_while_a_job_arrives(message) -> None:
+    """The loop is left by SystemExit after it has seen that the next job is there, and before it reads it."""
+    job = json.loads(message.value)
+    if job["do"] == "good":
+        _good(message, job)
+        return
+
+    async def leave() -> None:
+        sys.exit(5)
+
+    note(job, "here")
+    select.select([message.lease._child._connection], [], [], 100)
+    await asyncio.gather(leave())

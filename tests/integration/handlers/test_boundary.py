@@ -59,6 +59,17 @@ def _has_all_slots(place: Place) -> bool:
     return not meeting & place.dead().keys()
 
 
+def test_an_exit_in_a_task_does_not_block_its_process(place: Place) -> None:
+    bad = place.send("exit")
+    options = {"run_in": "process", "processes": 1}
+    with place.running(misbehaving.exit_in_a_task_while_a_job_arrives, options, concurrency=2):
+        block_until(lambda: place.notes("here"))
+        good = place.send("good")
+        block_until(lambda: place.dead() and place.done())
+    assert place.dead() == {bad: "SystemExit: 5"}
+    assert place.done().keys() == {good}
+
+
 def test_a_decorated_asynchronous_handler_runs(place: Place) -> None:
     good, bad, hung = place.send("good"), place.send("exit"), place.send("hang")
     with place.running(misbehaving.decorated, time_limit=LIMIT_SECONDS):

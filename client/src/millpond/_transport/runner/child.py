@@ -7,6 +7,7 @@ import io
 import multiprocessing.spawn
 import os
 import pickle
+import selectors
 import signal
 import socket
 import sys
@@ -141,11 +142,13 @@ class _Child:
             tell=self._report_failure,
         )
         handlers = await running.made(self, work)
-        loop.add_reader(self._connection, self._read_from_worker, handlers)
-        handlers.start()
-        self.send("ready", is_asynchronous(handler))
-        await self._ended.wait()
-        loop.remove_reader(self._connection)
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._connection, selectors.EVENT_READ)
+            loop.add_reader(self._connection, self._read_from_worker, selector, handlers)
+            handlers.start()
+            self.send("ready", is_asynchronous(handler))
+            await self._ended.wait()
+            loop.remove_reader(self._connection)
         await handlers.finish(0.0)
         if handlers.failure is not None:
             raise handlers.failure
@@ -205,7 +208,10 @@ class _Child:
         self.send(what, question, *items)
         return answer
 
-    def _read_from_worker(self, handlers: Handlers) -> None:
+    def _read_from_worker(self, selector: selectors.BaseSelector, handlers: Handlers) -> None:
+        # The socket blocks. And after SystemExit in a task, the loop calls this twice for the same data.
+        if not selector.select(0):
+            return
         try:
             data = self._connection.recv(READ_BYTES)
         except OSError:
