@@ -104,7 +104,7 @@ def _on_rabbitmq(servers: Servers) -> Environment:
     return {"BROKER": servers.rabbitmq(), "BACKEND": servers.redis()}
 
 
-# Each worker has the options with which it was fastest on two cores. None of them logs a line for each job.
+# The others' workers have the fastest options that were tried on two cores. None logs a line for each job.
 _MILLPOND: Final = f"millpond tasks run {APPS}.with_millpond:app"
 _CELERY: Final = (
     f"celery --app {APPS}.with_celery worker --pool solo "
