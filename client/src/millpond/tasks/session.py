@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-Work: TypeAlias = Callable[[Jobs], Coroutine[Any, Final, Any, Final, T]]
+Work: TypeAlias = Callable[[Jobs], Coroutine[Any, Any, T]]
 
 TURN_MS: Final = 20
 _ENDS: Final = tuple(b"%02x" % number for number in range(256))
