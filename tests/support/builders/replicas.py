@@ -61,7 +61,7 @@ class Replicated(Cluster):
         return self.do(
             replace(
                 registration(broker_id, start=number),
-                feature_level=2,
+                feature_level=max(2, self.image.feature_level),
                 previous_epoch=clean if previous_epoch is None else previous_epoch,
                 cuts=reports,
                 rack=rack,
@@ -183,10 +183,10 @@ def only(result: Applied) -> Refused | None:
     return result.value[0].refused if result.value else None
 
 
-def replicated(*brokers: int) -> Replicated:
-    """A cluster of level 2 in which these brokers run; the first is voter and controller."""
+def replicated(*brokers: int, level: int = 2) -> Replicated:
+    """A cluster of this feature level in which these brokers run; the first is voter and controller."""
     made = Replicated()
-    made.must(InitCluster(CLUSTER, (Voter(brokers[0], disk_of(brokers[0])),), 2))
+    made.must(InitCluster(CLUSTER, (Voter(brokers[0], disk_of(brokers[0])),), level))
     made.must(ClaimController(brokers[0], 1))
     for broker_id in brokers:
         made.start(broker_id)

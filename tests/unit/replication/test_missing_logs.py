@@ -8,6 +8,7 @@ import pytest
 
 from millpond.wire.errors import StorageFailed
 from millpond_broker.core.metadata.commands import CreateTopic
+from millpond_broker.core.metadata.image import Truncation
 from millpond_broker.core.storage.retention import nothing_needed
 from millpond_broker.replication.troubles import Troubles
 from millpond_broker.storage.inventory import Inventory, LostRange
@@ -134,6 +135,27 @@ async def test_a_log_that_is_removed_under_a_running_broker_is_copied_anew() -> 
         await leader.up()
         values = [value for value in cluster.values(leader) if value != b"into a removed file"]
         assert values == [b"before", b"under another leader"]
+
+
+async def test_a_restart_reports_the_log_that_the_last_eligible_replica_lost_while_it_ran() -> None:
+    """On that report the controller elects another replica."""
+    async with brokers() as cluster:
+        await cluster.create(min_insync=1)
+        await cluster.send(b"before")
+        await cluster.settled()
+        last, other = cluster.nodes[1], cluster.nodes[2]
+        await other.crash()
+        await cluster.nodes[3].crash()
+        await until(lambda: cluster.state().isr == (1,))
+        last.lose_disk()
+        await last.partitions.upkeep(nothing_needed)
+        await until(lambda: last.partition().is_gone)
+        await other.up()
+        assert cluster.state().isr == (1,), "broker 2 cannot join a leader without a log"
+        await last.crash()
+        await last.up()
+        assert (cluster.state().is_offline, cluster.state().cuts) == (False, (Truncation(1, None, 0),))
+        assert cluster.values(other) == [b"before"]
 
 
 @pytest.mark.parametrize("how", ["removed", "replaced"])

@@ -13,12 +13,13 @@ from millpond.wire.errors import (
     UnknownTopic,
 )
 from millpond_broker.core.cluster.admin_requests import new_reassignment
+from millpond_broker.core.metadata.commands import KEPT_ELR_LEVEL
 from tests.support.builders.metadata import id_of, topic
 from tests.support.builders.replicas import ORDERS, Replicated, replicated
 
 
-def five(*replicas: int, min_insync: int = 2) -> Replicated:
-    c = replicated(1, 2, 3, 4, 5)
+def five(*replicas: int, min_insync: int = 2, level: int = 2) -> Replicated:
+    c = replicated(1, 2, 3, 4, 5, level=level)
     c.must(topic("orders", replicas or (1, 2, 3), min_insync=min_insync))
     return c
 
@@ -118,9 +119,29 @@ def test_another_order_is_another_preferred_leader_and_nothing_else() -> None:
     assert c.says == "leader 3 in 1, isr 1,2,3"
 
 
-def test_another_replication_factor_clears_the_elr() -> None:
-    """Rule 13."""
-    c = five(1, 2, 3, min_insync=3)
+def test_an_eligible_replica_takes_over_if_the_last_in_sync_one_fails_during_a_reassignment() -> None:
+    """Rule 13. Broker 2 has every acknowledged record, because none was committed since it left."""
+    c = five(1, 2, level=KEPT_ELR_LEVEL)
+    c.fence(2)
+    assert c.reassign(3, 2) is None
+    assert c.says == "leader 1 in 0, isr 1, elr 2, adding 3, removing 1"
+    c.start(2)
+    c.unfence(2)
+    assert c.give_up(1, leaves=True) is None
+    assert c.says == "leader 2 in 1, isr 2, adding 3, removing 1"
+
+
+def test_an_eligible_replica_stays_so_when_a_reassignment_is_taken_back() -> None:
+    c = five(1, 2, min_insync=2, level=KEPT_ELR_LEVEL)
+    assert c.reassign(3, 4) is None
+    c.fence(2)
+    assert c.reassign(1, 2) is None
+    assert c.says == "leader 1 in 0, isr 1, elr 2"
+
+
+def test_at_earlier_levels_another_replication_factor_clears_the_elr() -> None:
+    """Rule 13: all versions must apply the command alike."""
+    c = five(1, 2, 3, min_insync=3, level=KEPT_ELR_LEVEL - 1)
     c.fence(3)
     assert c.says == "leader 1 in 0, isr 1,2, elr 3"
     assert c.reassign(1, 2, 3, 4) is None

@@ -35,7 +35,8 @@ next one. What each level adds:
   rules can name MQTT topics, and there can be 20,000 tokens and users;
   coordinators know the open transactions of gateways.
 - 10: topics can have a key index; followers answer roll calls;
-  single messages of queues can be found, cancelled, and parked until their key has a slot.
+  single messages of queues can be found, cancelled, and parked until their key has a slot;
+  a reassignment keeps the ELR.
 """
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
@@ -111,6 +112,8 @@ KEYS_LEVEL: Final = 10
 """The feature level from which topics can have a key index, whose reads need roll calls (rule 49)."""
 SINGLE_MESSAGES_LEVEL: Final = 10
 """The feature level from which single messages can be found, cancelled and parked (rules Q14 to Q16)."""
+KEPT_ELR_LEVEL: Final = 10
+"""The feature level from which the start of a reassignment keeps the ELR (rule 13)."""
 GROUP_NAMES_LEVEL: Final = 9
 """The feature level from which any text can name a consumer group, in rules too: older brokers would refuse
 its members.

@@ -214,9 +214,8 @@ def _taken_offline(old: PartitionImage, broker_id: int) -> PartitionImage:
 
 
 def with_cleared_elr(old: PartitionImage) -> PartitionImage:
-    """Clear the ELR after a change of the minimum ISR or the replication factor (rule 13). Without an ISR the
-    ELR stays: nothing is committed until a member leads again, and no other replica has all acknowledged
-    records.
+    """Clear the ELR after a change of the minimum ISR (rule 13). Without an ISR the ELR stays: nothing is
+    committed until a member leads again, and no other replica has all acknowledged records.
     """
     if not old.isr or not old.elr:
         return old
@@ -343,9 +342,12 @@ def after_disk_loss(old: PartitionImage, broker_id: int) -> PartitionImage:
 # --- reassignment ----------------------------------------------------------------------------------------
 
 
-def with_reassignment_started(old: PartitionImage, target: Assignment) -> PartitionImage:
+def with_reassignment_started(old: PartitionImage, target: Assignment, *, keeps_elr: bool) -> PartitionImage:
     """Start a reassignment to the target. New replicas are added at once, and old ones stay until it is
     finished. Replicas that an earlier reassignment added and that are not needed are removed at once.
+
+    Members of the ELR stay replicas, so the ISR stays below the effective minimum, and they still have all
+    acknowledged records (rule 13). `keeps_elr` is false at the feature levels that clear the ELR anyway.
     """
     base = [member for member in old.replicas if member not in old.adding]
     leaving = tuple(
@@ -359,8 +361,7 @@ def with_reassignment_started(old: PartitionImage, target: Assignment) -> Partit
     if (replicas, adding, leaving) == (old.replicas, old.adding, old.removing):
         return old
     added = tuple(member for member in target if member not in old.replicas)
-    # Another replication factor clears the ELR, as in `with_cleared_elr` (rule 13).
-    clears = len(replicas) != len(old.replicas) and old.isr
+    clears = not keeps_elr and len(replicas) != len(old.replicas) and old.isr
     return replace(
         old,
         replicas=replicas,

@@ -24,6 +24,7 @@ from millpond.wire.errors import (
 )
 from millpond_broker.core.metadata.commands import (
     CLOCKS_LEVEL,
+    KEPT_ELR_LEVEL,
     AlterPartitions,
     Election,
     ElectionKind,
@@ -222,7 +223,7 @@ def reassign_partitions(
             raise InvalidRequest(reason=f"replicas {target[:REPLICAS_MAX]}: each once, at least one")
         if unknown := [member for member in target if member not in image.brokers]:
             raise InvalidRequest(reason=f"broker {unknown[0]} has not registered")
-        return with_reassignment_started(old, target)
+        return with_reassignment_started(old, target, keeps_elr=image.feature_level >= KEPT_ELR_LEVEL)
 
     return _apply_each(image, command.reassignments, change)
 
