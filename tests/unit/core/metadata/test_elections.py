@@ -88,6 +88,31 @@ def test_another_replica_leads_where_the_last_one_in_sync_lost_everything() -> N
     assert c.says == "leader 2 in 1, isr 2, recovering"
 
 
+def moving_to_an_empty_replica() -> Replicated:
+    """Broker 1 is alone in sync, broker 2 has fallen behind, and broker 3 has just been added."""
+    c = replicated(1, 2, 3)
+    c.must(topic("orders", (1, 2), min_insync=1))
+    assert c.in_sync(1) is None
+    assert c.reassign(3, 2) is None
+    return c
+
+
+def test_a_replica_that_was_in_sync_once_leads_before_one_that_is_being_added() -> None:
+    c = moving_to_an_empty_replica()
+    c.fence(1)
+    c.start(1, 2, cuts=[(0, None, 0)])
+    c.unfence(1)
+    c.control(1, 2, 3)
+    assert c.partition("orders").leader == 2
+
+
+def test_an_administrator_elects_a_replica_that_was_in_sync_once_before_one_that_is_being_added() -> None:
+    c = moving_to_an_empty_replica()
+    assert c.give_up(1, leaves=True) is None
+    (command,) = unclean_elections(c.image, [(ORDERS, 0)])
+    assert command.elections[0].leader == 2
+
+
 def test_a_log_that_was_trimmed_to_its_end_is_not_taken_for_one_that_lost_everything() -> None:
     """Its broker crashed in the middle of an append: it still has all there is, and leads by itself."""
     c = three(min_insync=1)

@@ -250,7 +250,7 @@ def _choose_leader(
         # All members that were in sync have lost everything. Any other replica has at least as much, which it
         # would truncate if an empty one led. So wait for such a replica, unless the topic prefers
         # availability.
-        others = [member for member in partition.replicas if member not in emptied]
+        others = [member for member in _replicas_with_new_ones_last(partition) if member not in emptied]
         for member in others:
             if member in inputs.alive:
                 return member, ElectionKind.UNCLEAN
@@ -296,8 +296,18 @@ def unclean_leader(topic: TopicImage, partition: PartitionImage, alive: frozense
         partition.last_leader,
     ]
     worst = _members_that_lost_everything(partition).union(partition.elr if partition.is_offline else ())
-    ordered = sorted((*preferred, *partition.replicas), key=lambda member: member in worst)
+    ordered = sorted(
+        (*preferred, *_replicas_with_new_ones_last(partition)), key=lambda member: member in worst
+    )
     return next((member for member in ordered if member in alive), None)
+
+
+def _replicas_with_new_ones_last(partition: PartitionImage) -> list[int]:
+    """Return the replicas, ending with those that a reassignment has added and that were never in sync. Their
+    logs may be empty, although they come first in the assignment.
+    """
+    new = set(partition.adding).intersection(dict(partition.floors))
+    return sorted(partition.replicas, key=lambda member: member in new)
 
 
 def _members_that_lost_everything(partition: PartitionImage) -> frozenset[int]:
