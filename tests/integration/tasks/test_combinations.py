@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from millpond import connect
-from millpond.tasks import App, Snooze, current
+from millpond.tasks import App, Fail, Snooze, current
 from tests.support.waiting import WAIT_SECONDS as WAIT
 
 HOUR = timedelta(hours=1)
@@ -100,15 +101,19 @@ def test_a_running_job_has_the_time_of_its_start(real):
 
 @pytest.mark.parametrize("real", ["cluster"], indirect=True)
 def test_the_first_retry_does_not_wait_for_the_workers_ping(real, monkeypatch):
-    @real.app.task(retries=0)
+    is_mended = threading.Event()
+
+    @real.app.task
     def second() -> None:
-        assert current().attempt == 2
+        if not is_mended.is_set():
+            raise Fail("not yet")
 
     for interval in ("PING_SECONDS", "IDLE_PING_SECONDS"):
-        monkeypatch.setattr(f"millpond._core.worker.lane.{interval}", 3600.0)
+        monkeypatch.setattr(f"millpond._core.worker.lane.{interval}", math.inf)
     real.start()
     job = second.enqueue()
     real.until_state(job, "failed")
+    is_mended.set()
     job.retry()
     job.result(WAIT)
 

@@ -288,11 +288,14 @@ class WorkSession:
     def announce_redrives(self) -> None:
         """Tell the worker, once for each partition, that dead letters of its topic were redriven."""
         for work in list(self._works.values()):
-            topic_id = work.dispatcher.partition.topic_id
-            if not work.knows_redriven and self._is_redriven(self.options.group, topic_id):
-                work.knows_redriven = True
-                self._redriven.append(work.handle)
-        if self._redriven:
+            self._announce_redrive(work)
+
+    def _announce_redrive(self, work: PartitionWork) -> None:
+        if not work.knows_redriven and self._is_redriven(
+            self.options.group, work.dispatcher.partition.topic_id
+        ):
+            work.knows_redriven = True
+            self._redriven.append(work.handle)
             self.wake()
 
     def ping(self, number: int) -> None:
@@ -348,6 +351,7 @@ class WorkSession:
 
     def connected(self, work: PartitionWork) -> None:
         """Apply the outcomes that arrived before the dispatcher had accepted the worker."""
+        self._announce_redrive(work)
         self._settle(work, self._early.pop(work.handle, ()))
         self._has_room.set()
 
