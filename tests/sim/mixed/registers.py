@@ -167,7 +167,7 @@ def wrong_with_keys(model: Model, *, is_calm: bool) -> Iterator[Anomaly]:
 def _wrong_writes(
     entries: list[Entry], for_key: list[KeyCall], calls: list[KeyCall], by_write: dict[object, KeyCall]
 ) -> Iterator[Anomaly]:
-    by_version = {call.written: call for call in calls}
+    by_version = {call.written: call for call in calls if call.written}
     for before, entry in zip([None, *entries], entries, strict=False):
         if entry.origin is not None:
             continue  # it was judged where it was written

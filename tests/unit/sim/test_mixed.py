@@ -15,8 +15,9 @@ import pytest
 from millpond_broker.core.metadata.image import BrokerState
 from tests.sim.mixed.features import NAMES, Meeting, meetings_told
 from tests.sim.mixed.judge import owed
-from tests.sim.mixed.model import Entry, Log, Model, Topic
+from tests.sim.mixed.model import Entry, KeyCall, Log, Model, Topic
 from tests.sim.mixed.mutants import MUTANTS, Mutant
+from tests.sim.mixed.registers import _wrong_writes
 from tests.sim.mixed.run import Plan, run
 from tests.sim.mixed.stories import story
 from tests.sim.mixed.watch import Watch
@@ -80,6 +81,15 @@ def test_only_a_fenced_leader_with_a_lease_may_tell_an_old_end(state, began_at, 
     watch.told_end(3, topic.id, 0, 16)
 
     assert [entry.offset for entry in owed(promised, began_at)] == offsets
+
+
+@pytest.mark.parametrize(("deletes", "found"), [(True, []), (False, ["key-lost"])])
+def test_a_deletion_whose_outcome_is_unknown_explains_a_tombstone(deletes, found) -> None:
+    topic = Topic(b"id", "a", 0.0)
+    tombstone = Entry(Log(topic, 0), 7, b"key", None, Mock(), None, 5.0)
+    calls = [KeyCall("holder", b"key", topic, began_at=1.0, ended_at=3.0, deletes=deletes)]
+
+    assert [anomaly.name for anomaly in _wrong_writes([tombstone], calls, calls, {})] == found
 
 
 def test_a_seed_is_a_run() -> None:
