@@ -106,6 +106,14 @@ def test_an_app_with_a_directory_is_named_by_its_module(cli: Cli, name, tmp_path
     assert "result     3" in finish(cli, tmp_path, "show", "shop:app", "first")
 
 
+def test_a_module_that_needs_django_points_to_its_command(cli: Cli, tmp_path):
+    (tmp_path / "shop.py").write_text("from django.contrib.auth.models import User")
+    with cli.start("tasks", "run", "shop:app", directory=tmp_path) as process:
+        _, error = process.communicate(timeout=90)
+    assert process.returncode == 2
+    assert b"manage.py millpond_work" in error.splitlines()[-1]
+
+
 def test_wrong_names_are_refused(cli: Cli):
     assert command.STATES == STATES
     assert "there is no app 'nothing'" in cli.refusal("tasks", "list", "nothing")

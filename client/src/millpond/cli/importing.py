@@ -23,10 +23,17 @@ def import_named(module: str, name: str) -> Any:
         is_missing = isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}.")
         if not is_missing:
             sys.stderr.writelines(traceback.format_exception(error))
-        raise click.UsageError(f"{module}:{name} cannot be imported: {str(error) or repr(error)}") from error
+        raise click.UsageError(f"{module}:{name} cannot be imported: {_reason_of(error)}") from error
     try:
         for part in name.split("."):
             found = getattr(found, part)
     except AttributeError as error:
         raise click.UsageError(f"{module}:{name} cannot be imported: {error}") from error
     return found
+
+
+def _reason_of(error: BaseException) -> str:
+    reason, django = str(error) or repr(error), sys.modules.get("django.apps")
+    if django and not django.apps.ready and type(error).__module__ == "django.core.exceptions":
+        return f"{reason} (Django is not set up here; `python manage.py millpond_work` runs its tasks)"
+    return reason
