@@ -74,6 +74,7 @@ nav:
           - reference/api/producer.md
           - reference/api/consumer.md
           - reference/api/worker.md
+          - reference/api/tasks.md
           - reference/api/admin.md
           - reference/api/admin-queues.md
           - reference/api/admin-rights.md
