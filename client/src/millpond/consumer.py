@@ -37,6 +37,7 @@ from millpond._core.retry import Deadline
 from millpond._core.serdes import Deserializer
 from millpond._core.timestamps import milliseconds
 from millpond._transport.admin.ends import find_ends, stop_offsets
+from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, check_partition, list_offsets
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.beginnings import start_offset
@@ -200,6 +201,8 @@ class Consumer(Openable, Generic[K, V]):
     async def _open(self) -> None:
         self._connection.adopt(self)
         deadline = self._connection.deadline(None)
+        if self._stop is not None:  # the end includes partitions that were just added
+            await catch_up(self._connection, deadline)
         for topic in self._subscription.topics:
             await self._connection.topic(topic, deadline)
         view = self._connection.view

@@ -33,6 +33,7 @@ from millpond._core.consumer.share import InHand, Share
 from millpond._core.consumer.subscription import assign, subscribed
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.retry import Deadline
+from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import past_the_end
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.beginnings import Beginnings
@@ -198,6 +199,8 @@ class GroupConsumer(Consumer[K, V]):
     async def _open(self) -> None:
         self._connection.adopt(self, _LeaveGroupAtExit(self))
         deadline = self._connection.deadline(None)
+        if self._stop is not None:  # the end includes partitions that were just added
+            await catch_up(self._connection, deadline)
         for topic in self._subscription.topics:
             await self._connection.topic(topic, deadline)
         view = self._connection.view

@@ -19,6 +19,7 @@ from millpond._core.serdes import Deserializer
 from millpond._core.timestamps import seconds
 from millpond._core.worker.messages import Message, Settlement
 from millpond._core.worker.traced import traced
+from millpond._transport.admin.metadata import catch_up
 from millpond._transport.connection import Connection
 from millpond._transport.opening import Openable
 from millpond._transport.runner.running import RunOptions, validate_run_arguments
@@ -161,6 +162,8 @@ class Worker(Openable, Generic[K, V]):
     async def _open(self) -> None:
         self._connection.adopt(self)
         deadline = self._connection.deadline(None)
+        if self._stops_at_end:  # the end includes partitions that were just added
+            await catch_up(self._connection, deadline)
         for topic in self._topics:
             await self._connection.topic(topic, deadline)
         tells_end = self._begins_at_end and not await begin_at_end(

@@ -475,3 +475,12 @@ async def test_types_follow_the_deserializers(broker: ScriptedBroker, client: Cl
         assert record.value == 1
         with pytest.raises(TypeError):
             client.consumer("t", bufer_bytes=1)  # type: ignore[call-overload]  # what is refused
+
+
+async def test_the_end_includes_a_partition_that_the_client_has_not_heard_of(
+    broker: ScriptedBroker, client: Client
+) -> None:
+    broker.add_partition()
+    broker.append(2, b"in the new one")
+    async with client.consumer("t", stop="end") as consumer:
+        assert [record.value async for record in consumer] == [b"in the new one"]
