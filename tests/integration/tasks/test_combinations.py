@@ -146,3 +146,29 @@ async def test_a_batch_that_collects_errors_continues_after_a_purge(real, millpo
             assert await client.admin.purge(topic, topic, id=found.id) == 1
     async with real.app.running():
         assert await batch.then.aresult(WAIT) == ["expired", "expired"]
+
+
+@pytest.mark.parametrize("is_adopted", [False, True])
+def test_a_continuation_has_the_results_from_before_a_late_retry(millpond_tasks, is_adopted):
+    app, mended = App("shop"), []
+
+    @app.task(unique=True)
+    def member(number: int) -> int:
+        if number and not mended:
+            raise Fail("not yet")
+        return number
+
+    @app.task
+    def total() -> list[int]:
+        return current().batch().results(0)
+
+    if is_adopted:
+        member.enqueue(0)
+    batch = member.enqueue_many([(0,), (1,)], then=total.later())
+    for _ in range(2):
+        millpond_tasks.drain()
+        millpond_tasks.advance(2)
+    millpond_tasks.advance(hours=48)
+    mended.append(True)
+    batch.jobs[1].retry()
+    assert batch.then.result(60) == [0, 1]

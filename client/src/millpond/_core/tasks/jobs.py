@@ -203,6 +203,8 @@ class Jobs:
         job = await self.enqueue(call, is_named=is_named, is_stored=is_named)
         if job.id != call.id and call.member is not None:  # the other job does not know this batch
             await self._remind(replace(call, id=job.id), 0)
+            if (known := await self.read(job.id)).status is not None and not known.status.is_adopted:
+                await self.change(known.status.call, known, partial(replace, is_adopted=True))
         return job
 
     async def enqueue_batch(self, calls: Sequence[Call], then: Call, *, collects: bool) -> list[Enqueued]:

@@ -84,6 +84,8 @@ class Status(Struct, frozen=True, omit_defaults=True):
     """When it was asked to cancel the job."""
     unfit_since_ms: int | None = None
     """Since when workers have not known the task, or have refused its arguments."""
+    is_adopted: bool = False
+    """Whether a batch has found this unique job, and counts it as a member."""
 
     @property
     def is_final(self) -> bool:
@@ -116,7 +118,8 @@ def put_of(status: Status, version: int, now_ms: int) -> Put:
         value = encode(replace(status, call=replace(call, arguments=NULL)))
     ttl_ms = None
     if status.phase == "done":
-        ttl_ms = max(call.keep_ms, DONE_MS_MIN)
+        is_member = call.member is not None or status.is_adopted  # its continuation may run much later
+        ttl_ms = max(call.keep_ms, FAILED_MS if is_member else DONE_MS_MIN)
     elif status.is_final:
         ttl_ms = max(call.keep_ms, FAILED_MS + max(0, (call.due_ms or 0) - now_ms))
     return Put(JOB + call.id, value, version, ttl_ms)
@@ -126,7 +129,8 @@ def opened(call: Call, before: Status | None) -> Status:
     """Return the status of a job whose message has just won its claim."""
     if before is None or call.claim is None or not call.claim.is_retry:
         return Status(call)
-    return Status(call, attempts=before.attempts, earlier_attempts=before.attempts, errors=before.errors)
+    attempts, errors = before.attempts, before.errors
+    return Status(call, "open", attempts, attempts, errors, is_adopted=before.is_adopted)
 
 
 def concluded(status: Status, found: Found | None, now_ms: int) -> Status | None:
