@@ -172,3 +172,22 @@ def test_a_continuation_has_the_results_from_before_a_late_retry(millpond_tasks,
     mended.append(True)
     batch.jobs[1].retry()
     assert batch.then.result(60) == [0, 1]
+
+
+def test_a_batch_continues_after_retries_that_come_weeks_later(millpond_tasks):
+    app = App("shop")
+
+    @app.task
+    def member() -> None: ...
+
+    @app.task
+    def after() -> None: ...
+
+    batch = member.enqueue_many([(), ()], then=after.later())
+    late = batch.jobs[1]
+    for _ in range(2):
+        assert late.cancel() == "cancelled"
+        millpond_tasks.drain()
+        millpond_tasks.advance(hours=20 * 24)
+        assert late.retry() == "queued"
+    assert batch.then.result(60) is None

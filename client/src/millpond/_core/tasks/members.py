@@ -15,10 +15,11 @@ from msgspec import json
 
 from millpond._core.tasks.call import Call, encode
 from millpond._core.tasks.port import ROUNDS_MAX, Port, Put, Stored, too_many_conflicts
-from millpond._core.tasks.status import FAILED_MS
 
 CHUNK: Final = 128
 """The members in one key. A member that finishes alone rewrites about 3 KB."""
+COUNTED_MS: Final = 365 * 86_400_000
+"""How long a member stays counted. Another may run late, and then wait a month for each of its retries."""
 
 _decode: Final = json.Decoder(dict[int, str]).decode
 
@@ -67,7 +68,7 @@ async def _unite(port: Port, additions: dict[str, dict[int, str]]) -> dict[str, 
             if additions[key].keys() <= members.keys():
                 sizes[key] = len(members)
             else:
-                writes.append(Put(key, encode(members | additions[key]), stored.version, FAILED_MS))
+                writes.append(Put(key, encode(members | additions[key]), stored.version, COUNTED_MS))
         if not writes:
             return sizes
         keys, found = [each.key for each in writes], await port.put(writes)

@@ -92,8 +92,12 @@ class Status(Struct, frozen=True, omit_defaults=True):
         return self.phase in FINAL
 
     def is_forgotten(self, now_ms: int) -> bool:
-        """Whether `keep` has passed. A failed job stays as long as its dead letter."""
+        """Whether `keep` has passed. A failed job stays as long as its dead letter, and so does one whose
+        batch waits for its retry.
+        """
         if self.finished_ms is None or not self.is_final or self.phase == "failed":
+            return False
+        if self.phase != "done" and self.call.member is not None and not self.call.member.collects:
             return False
         return now_ms >= self.finished_ms + self.call.keep_ms
 
