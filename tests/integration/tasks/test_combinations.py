@@ -118,12 +118,13 @@ def test_the_first_retry_does_not_wait_for_the_workers_ping(real, monkeypatch):
     job.result(WAIT)
 
 
-def test_debounce_replaces_a_delayed_job_with_the_same_id(world):
+@pytest.mark.parametrize("delay", [None, HOUR])
+def test_debounce_replaces_a_waiting_job_with_the_same_id(world, delay):
     @world.app.task
     def echo(number: int) -> int:
         return number
 
-    echo.using(id="a", delay=HOUR).enqueue(1)
+    echo.using(id="a", delay=delay).enqueue(1)
     job = echo.using(id="a", debounce=0.01).enqueue(2)
     world.start()
     assert (job.is_new, job.result(WAIT)) == (False, 2)

@@ -98,8 +98,7 @@ class Call(Struct, frozen=True, omit_defaults=True):
     @property
     def is_replaceable(self) -> bool:
         """Whether `debounce` can replace it until it begins. Workers store `has_begun` only for these."""
-        has_time = bool(self.token) and self.due_ms is not None and self.batch_size is None
-        return bool(self.key) or self.is_debounced or has_time
+        return bool(self.token) and self.batch_size is None
 
     @property
     def queue(self) -> str:
