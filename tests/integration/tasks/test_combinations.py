@@ -192,3 +192,11 @@ def test_a_batch_continues_after_retries_that_come_weeks_later(millpond_tasks):
         millpond_tasks.advance(hours=20 * 24)
         assert late.retry() == "queued"
     assert batch.then.result(60) is None
+
+
+def test_both_releases_of_a_renamed_task_ask_for_the_same_slots():
+    def slow(number: int) -> None: ...
+
+    old = App("shop").task(name="old", limit=1)(slow)
+    new = App("shop").task(name="new", aliases=["old"], limit=1)(slow)
+    assert old.slot_of(old.prepare(1).call) == new.slot_of(new.prepare(2).call)

@@ -305,7 +305,8 @@ class Task(Bound[P, R]):
         """Return the limit of a job, and its key for that. Raises InvalidArguments."""
         if (limit := self.settings.limit) is None:
             return None
-        return limit[0], key_of(self.info, limit[1], bytes(call.arguments))
+        first_name = (*self.info.aliases, self.name)[0]  # which the release before a renaming uses too
+        return limit[0], key_of(self.info, limit[1], bytes(call.arguments), first_name)
 
 
 class AsyncTask(Task[P, R]):
