@@ -200,3 +200,14 @@ def test_both_releases_of_a_renamed_task_ask_for_the_same_slots():
     old = App("shop").task(name="old", limit=1)(slow)
     new = App("shop").task(name="new", aliases=["old"], limit=1)(slow)
     assert old.slot_of(old.prepare(1).call) == new.slot_of(new.prepare(2).call)
+
+
+def test_a_continuation_that_waits_has_the_counts_of_its_batch(world):
+    @world.app.task
+    def member() -> None: ...
+
+    batch = member.using(delay=HOUR).enqueue_many([()] * 3, then=member.later(), errors="collect")
+    batch.jobs[1].cancel()
+    progress = batch.then.info().progress
+    assert (progress.done, progress.of) == (1, 3)
+    assert repr(batch) == f"<Batch of 3 in {world.app.name}, then {batch.then.id}>"

@@ -115,6 +115,10 @@ class Batch(Generic[R]):
         self.then = then
         """The job that runs when they have finished, if any. It is `scheduled` until then."""
 
+    def __repr__(self) -> str:
+        then = "" if self.then is None else f", then {self.then.id}"
+        return f"<Batch of {len(self)} in {self._app.name}{then}>"
+
     def __len__(self) -> int:
         return len(self.jobs)
 

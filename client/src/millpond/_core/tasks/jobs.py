@@ -19,7 +19,7 @@ from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL, Call, Claim, Member, decode_call, encode, is_id
-from millpond._core.tasks.members import add_members, is_complete
+from millpond._core.tasks.members import add_members, is_complete, member_ids
 from millpond._core.tasks.port import ROUNDS_MAX, Found, Outgoing, Port, Put, Stored, too_many_conflicts
 from millpond._core.tasks.status import (
     DONE_MS_MIN,
@@ -380,8 +380,13 @@ class Jobs:
         return (await self.described([view]))[0]
 
     async def described(self, views: Sequence[View]) -> list[JobInfo]:
-        """Describe jobs, with the start and the progress of those that run."""
+        """Describe jobs, with the start and the progress of those that run, and the counts of batches."""
         infos = [info_of(view) for view in views]
+        for index, (status, _) in enumerate(views):
+            if status.phase == "held" and (size := status.call.batch_size):
+                finished = len(await member_ids(self.port, status.call.id, size))
+                counts = Progress(finished, size, "jobs of its batch have finished")
+                infos[index] = dataclasses.replace(infos[index], progress=counts)
         running = [index for index, info in enumerate(infos) if info.state == "running"]
         keys = [key(infos[at].id, infos[at].attempts) for at in running for key in (progress_key, start_key)]
         now_ms = self.port.now_ms()
