@@ -92,11 +92,11 @@ def test_a_running_job_has_the_time_of_its_start(real):
     real.start()
     job = slow.enqueue()
     real.until(lambda: begun)
-    real.until(lambda: job.info().started_at <= begun[0])
+    real.until(lambda: job.info().started_at is not None)
     info = job.info()
     go.set()
     assert info.state == "running"
-    assert info.enqueued_at <= info.started_at
+    assert info.enqueued_at <= info.started_at <= begun[0]
 
 
 @pytest.mark.parametrize("real", ["cluster"], indirect=True)

@@ -389,11 +389,10 @@ class Jobs:
                 infos[index] = dataclasses.replace(infos[index], progress=counts)
         running = [index for index, info in enumerate(infos) if info.state == "running"]
         keys = [key(infos[at].id, infos[at].attempts) for at in running for key in (progress_key, start_key)]
-        now_ms = self.port.now_ms()
         found = [stored.value for stored in await self.port.get(keys)] if keys else []
         for index, reported, start in zip(running, found[::2], found[1::2], strict=True):
             progress = None if reported is None else _decode_progress(reported)
-            started_at = time_of(now_ms if start is None else int(start))
+            started_at = None if start is None else time_of(int(start))
             infos[index] = dataclasses.replace(infos[index], progress=progress, started_at=started_at)
         return infos
 

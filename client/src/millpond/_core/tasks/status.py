@@ -203,8 +203,8 @@ class JobError:
 class JobInfo(AsDict):
     """A job at one moment. `arguments` (by name) and `result` are JSON values. `attempts` includes the one
     that runs, and `errors` has those of the last ten. `due_at` is when the job, or its retry, is planned.
-    `started_at` is when the last attempt began; in a running attempt's first second it can be the present
-    time. `batch` is the id of the job that continues this job's batch.
+    `started_at` is when the last attempt began; in a running attempt's first second it can be None.
+    `batch` is the id of the job that continues this job's batch.
     """
 
     id: str
