@@ -211,3 +211,13 @@ def test_a_continuation_that_waits_has_the_counts_of_its_batch(world):
     progress = batch.then.info().progress
     assert (progress.done, progress.of) == (1, 3)
     assert repr(batch) == f"<Batch of 3 in {world.app.name}, then {batch.then.id}>"
+
+
+async def test_a_replaced_job_leaves_nothing_in_its_queue(world):
+    @world.app.task
+    def echo(number: int) -> None: ...
+
+    await echo.using(id="a").aenqueue(1)
+    await echo.using(id="a", debounce=HOUR).aenqueue(2)
+    counts = await world.app.call_admin(lambda tasks: tasks.counts())
+    assert (counts["queued"], counts["scheduled"]) == (0, 1)

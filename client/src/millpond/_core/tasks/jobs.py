@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -235,9 +236,13 @@ class Jobs:
         return True
 
     async def _discard(self, call: Call) -> None:
-        """Take back a message that does not count. If it is in its queue already, a worker will drop it."""
-        if _delay_ms(call, self.port.now_ms()):
-            await self.port.unschedule(call.lane, call.message_key)
+        """Take back a message that does not count. A worker would drop it, but only while the job's status is
+        stored: after a long pause of its queue, its claim could win again.
+        """
+        if _delay_ms(call, self.port.now_ms()) and await self.port.unschedule(call.lane, call.message_key):
+            return
+        with suppress(MillpondError):  # the call has succeeded, and its caller may lack the right to this
+            await self.port.withdraw(call.lane, call.message_key)
 
     async def claim(self, call: Call) -> bool:
         """Take the unique key and the status for a message, if it can. Returns whether the message counts."""
