@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from millpond import connect
+from millpond.errors import InvalidRequest
 from millpond.tasks import App, Fail, Snooze, current
 from tests.support.waiting import WAIT_SECONDS as WAIT
 
@@ -221,3 +222,15 @@ async def test_a_replaced_job_leaves_nothing_in_its_queue(world):
     await echo.using(id="a", debounce=HOUR).aenqueue(2)
     counts = await world.app.call_admin(lambda tasks: tasks.counts())
     assert (counts["queued"], counts["scheduled"]) == (0, 1)
+
+
+@pytest.mark.parametrize("delay", [None, HOUR])
+def test_the_id_of_an_ordinary_job_makes_no_second_one(world, delay):
+    @world.app.task
+    def echo(number: int) -> None: ...
+
+    job = echo.using(delay=delay).enqueue(1)
+    assert not echo.using(id=job.id).enqueue(2).is_new
+    with pytest.raises(InvalidRequest, match="cannot replace"):
+        echo.using(id=job.id, debounce=1).enqueue(3)
+    assert job.info().arguments == {"number": 1}

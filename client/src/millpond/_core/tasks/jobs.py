@@ -11,6 +11,7 @@ Any process may die between two steps, so three rules hold throughout:
 from __future__ import annotations
 
 import dataclasses
+import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -49,6 +50,8 @@ WATCH_MS: Final = (5000, 600_000)
 TOGETHER: Final = 1000
 """The most jobs in one step of a call for many."""
 _UNIQUE: Final = "unique:"
+_GENERATED: Final = re.compile(r"[12][0-9a-f]{31}")
+"""The ids that are made for jobs begin with the time in ns, whose first digit is one of these until 2079."""
 
 
 class Enqueued(NamedTuple):
@@ -158,7 +161,7 @@ class Jobs:
             await self.send([call])
             return Enqueued(call.id, is_new=True)
         for _ in range(ROUNDS_MAX):
-            own = await self.read(call.id) if is_named else UNKNOWN
+            own = await self._own(call, is_stored=is_stored) if is_named else UNKNOWN
             if is_stored and own.status is not None and _covers(own.status.call, call):
                 return Enqueued(call.id, is_new=False)
             if own.status is not None and not own.status.is_forgotten(self.port.now_ms()):
@@ -183,6 +186,21 @@ class Jobs:
             elif await self._start(call, claim):
                 return Enqueued(call.id, is_new=True)
         raise too_many_conflicts()
+
+    async def _own(self, call: Call, *, is_stored: bool) -> Known:
+        """Return the job that has a call's id. An ordinary job that waits has no status, so if the id may be
+        a generated one, look in the queues too.
+        """
+        own = await self.read(call.id)
+        if own.status is None and not is_stored and _GENERATED.fullmatch(call.id):
+            with suppress(UnknownJob, Forbidden):
+                view = await self.look(call.id)
+                if call.is_debounced and not view.status.call.token and view.state in ("scheduled", "queued"):
+                    reason = f"debounce= cannot replace job {call.id}, which was enqueued without id="
+                    raise InvalidRequest(reason=reason)
+                own = await self.read(call.id)
+                return Known(view.status, 0) if own.status is None else own
+        return own
 
     async def enqueue_many(self, calls: Sequence[Call], *, is_named: bool) -> list[Enqueued]:
         """Enqueue jobs, in steps that are not atomic."""
