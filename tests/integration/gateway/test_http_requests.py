@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import json
 import random
+import re
 from codecs import BOM_UTF8
 from datetime import UTC, datetime, timedelta
 
@@ -58,7 +59,7 @@ def test_a_purge_follows_the_options_in_its_body(gateway: Gateway, topic: str, t
 
 @pytest.mark.parametrize("operation", OPERATIONS, ids=lambda each: each.run.__name__)
 def test_every_route_refuses_an_unknown_option_in_the_query_and_in_the_body(gateway: Gateway, operation):
-    path = operation.path.format(topic="t", group="g", member="m", partition=0, id="i")
+    path = re.sub(r"{\w+}", "x", operation.path.replace("{partition}", "0"))
     in_query = gateway.call(operation.method, f"{path}?colour=red")
     assert (in_query.status, "`colour`" in in_query.error["message"]) == (400, True)
     body = [{"colour": "red"}] if path.endswith("/settle") else {"colour": "red"}

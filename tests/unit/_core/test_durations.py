@@ -32,6 +32,7 @@ NOT_FOR_PROGRAMS = {
     "stats.py:Reporter.close",
     "tracing.py:Exporter.close",
     "_core/worker/messages.py:Holder.wait",
+    "_core/worker/messages.py:LocalHolder.wait",
     "_transport/runner/running.py:validate_run_arguments",
 }
 

@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 import threading
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -165,6 +166,11 @@ def lock_twice(_topic):
 
 
 def import_everything(_topic):
+    with suppress(ModuleNotFoundError):  # where Django is installed, its modules need its settings
+        from django import conf, setup  # noqa: PLC0415 - optional
+
+        conf.settings.configure(INSTALLED_APPS=["millpond.django"])
+        setup()
     for found in pkgutil.walk_packages(millpond.__path__, "millpond.", onerror=lambda _name: None):
         try:
             importlib.import_module(found.name)
