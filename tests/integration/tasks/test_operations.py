@@ -1,15 +1,19 @@
-"""An app whose operator pauses its queue, or restores it from a backup."""
+"""An app whose operator pauses its queue, restores it from a backup, or limits its rights."""
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import ExitStack, closing
 from datetime import timedelta
 
 import pytest
 
 import millpond
+import millpond.sync
 from millpond.backup import back_up, opened, restore
+from millpond.errors import Forbidden
 from millpond.tasks import App, Fail, JobFailed, current
+from millpond.testing import LocalCluster
 from tests.support.served_broker import serving
 from tests.support.waiting import WAIT_SECONDS as WAIT
 
@@ -89,3 +93,58 @@ async def test_jobs_can_be_replaced_and_cancelled_while_their_queue_is_paused(re
         for job in (kept, again):
             await job.aresult(WAIT)
     assert sorted(ran) == ["again", "new"]
+
+
+@pytest.mark.parametrize("tenant", [None, "acme"])
+async def test_principals_of_an_app_replace_and_cancel_the_delayed_jobs_of_each_other(tenant):
+    ran, prefix = [], "tasks.shop.*" if tenant is None else f"{tenant}.tasks.shop.*"
+
+    def note(word: str) -> None:
+        ran.append(word)
+
+    with (
+        LocalCluster(config={"security.required": True}) as cluster,
+        millpond.sync.connect(cluster.bootstrap, token=cluster.admin_token) as client,
+        ExitStack() as stack,
+    ):
+        tasks = {}
+        for who, operations in (("web", "read write"), ("cron", "read write"), ("worker", "administer")):
+            if tenant is not None:
+                client.admin.add_members(f"tenant:{tenant}", who)
+            for operation in operations.split():
+                client.admin.add_rule(who, operation, f"topic:{prefix}")
+            client.admin.add_rule(who, operations.split()[0], f"group:{prefix}")
+            app = App("shop", bootstrap=cluster.bootstrap, token=client.admin.create_token(who), timeout=WAIT)
+            tasks[who] = stack.enter_context(closing(app)).task(note)
+        web, cron, worker = tasks.values()
+        async with worker.app.running():
+            replaced = await web.using(id="a", debounce=HOUR).aenqueue("old")
+            await cron.using(id="a", debounce=0.01).aenqueue("new")
+            await replaced.aresult(WAIT)
+            delayed = await web.using(delay=HOUR).aenqueue("delayed")
+            assert await cron.app.job(delayed.id).acancel() == "cancelled"
+            await delayed.aretry()
+            await delayed.aresult(WAIT)
+    assert ran == ["new", "delayed"]
+
+
+def test_a_scheduled_message_that_cannot_be_taken_back_never_runs(millpond_tasks, monkeypatch):
+    app, ran = App("shop"), []
+
+    @app.task(keep=60)
+    def note(word: str) -> None:
+        ran.append(word)
+
+    async def refuse(*_):
+        raise Forbidden(principal="cron", operation="administer", resource="topic:tasks.shop.queue-default")
+
+    monkeypatch.setattr("millpond.tasks.backends.memory.MemoryPort.unschedule", refuse)
+    later = note.using(delay=100 * HOUR)
+    cancelled, retried = later.enqueue("cancelled"), later.enqueue("retried")
+    assert (cancelled.cancel(), retried.cancel(), retried.retry()) == ("cancelled", "cancelled", "queued")
+    later.using(id="a").enqueue("old")
+    note.using(id="a", debounce=1).enqueue("new")
+    for _ in range(12):
+        millpond_tasks.advance(hours=10.01)
+        millpond_tasks.drain()
+    assert sorted(ran) == ["new", "retried"]

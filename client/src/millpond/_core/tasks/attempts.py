@@ -78,7 +78,8 @@ def lost_ending(waits: Sequence[float], attempt: int) -> Ending | None:
 
 def needs_status(call: Call, lease: Lease) -> bool:
     """Whether a message has to pass `Attempts.admit`. The first delivery of an ordinary job does not."""
-    return call.claim is not None or call.expires_ms is not None or lease.may_have_run or lease.attempt > 1
+    has_time = call.due_ms is not None or call.expires_ms is not None
+    return call.claim is not None or has_time or lease.may_have_run or lease.attempt > 1
 
 
 class Attempts:

@@ -85,6 +85,8 @@ class Call(Struct, frozen=True, omit_defaults=True):
     is_unique: bool = False
     is_debounced: bool = False
     claim: Claim | None = None
+    former_due_ms: int = 0
+    """When the last of the job's earlier messages is due. If it is still scheduled, it must find a status."""
     member: Member | None = None
     batch_size: int | None = None
     """For a continuation: the number of jobs that it waits for."""
@@ -99,6 +101,11 @@ class Call(Struct, frozen=True, omit_defaults=True):
     def is_replaceable(self) -> bool:
         """Whether `debounce` can replace it until it begins. Workers store `has_begun` only for these."""
         return bool(self.token) and self.batch_size is None
+
+    @property
+    def last_due_ms(self) -> int:
+        """When the last of the job's messages so far is due."""
+        return max(self.due_ms or 0, self.former_due_ms)
 
     @property
     def queue(self) -> str:

@@ -248,7 +248,8 @@ class Jobs:
 
     async def _replace(self, old: Call, version: int, new: Call) -> bool:
         """Give a waiting job other arguments and another time."""
-        if not await self._start(replace(new, id=old.id, key=old.key, member=old.member), Claim(version)):
+        new = replace(new, id=old.id, key=old.key, member=old.member, former_due_ms=old.last_due_ms)
+        if not await self._start(new, Claim(version)):
             return False
         await self._discard(old)
         return True
@@ -257,10 +258,10 @@ class Jobs:
         """Take back a message that does not count. A worker would drop it, but only while the job's status is
         stored: after a long pause of its queue, its claim could win again.
         """
-        if _delay_ms(call, self.port.now_ms()) and await self.port.unschedule(call.lane, call.message_key):
-            return
+        lane, key = call.lane, call.message_key
         with suppress(MillpondError):  # the call has succeeded, and its caller may lack the right to this
-            await self.port.withdraw(call.lane, call.message_key)
+            if not (_delay_ms(call, self.port.now_ms()) and await self.port.unschedule(lane, key)):
+                await self.port.withdraw(lane, key)
 
     async def claim(self, call: Call) -> bool:
         """Take the unique key and the status for a message, if it can. Returns whether the message counts."""
@@ -577,8 +578,16 @@ class Jobs:
                 return await self.look(job, call.lane)
         raise too_many_conflicts()
 
+    async def _unschedule(self, call: Call) -> bool:
+        """Whether the message was still scheduled. That of another principal stays, and a worker drops it."""
+        try:
+            return await self.port.unschedule(call.lane, call.message_key)
+        except Forbidden:
+            found = await self.port.find(call.lane, call.message_key)
+            return found is not None and found.place == "scheduled"
+
     async def _withdraw(self, call: Call, known: Known) -> None:
-        if call.due_ms is not None and await self.port.unschedule(call.lane, call.message_key):
+        if call.due_ms is not None and await self._unschedule(call):
             may_have_run = False
         else:
             is_cancelled, may_have_run = await self.port.withdraw(call.lane, call.message_key)
@@ -619,7 +628,8 @@ class Jobs:
                 raise InvalidRequest(reason=f"an unfinished job has the unique key of job {call.id}")
             if status.phase == "failed" and await self.port.redrive(call.lane, call.message_key):
                 return
-            if await self._start(replace(call, due_ms=None, expires_ms=None), claim):
+            again = replace(call, due_ms=None, expires_ms=None, former_due_ms=call.last_due_ms)
+            if await self._start(again, claim):
                 return
             if (await self.read(call.id)).version != version:  # somebody else has retried it
                 return

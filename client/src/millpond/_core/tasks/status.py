@@ -123,9 +123,10 @@ def put_of(status: Status, version: int, now_ms: int) -> Put:
     ttl_ms = None
     if status.phase == "done":
         is_member = call.member is not None or status.is_adopted  # its continuation may run much later
-        ttl_ms = max(call.keep_ms, FAILED_MS if is_member else DONE_MS_MIN)
+        least_ms = max(call.keep_ms, DONE_MS_MIN) + max(0, call.former_due_ms - now_ms)
+        ttl_ms = max(least_ms, FAILED_MS if is_member else 0)
     elif status.is_final:
-        ttl_ms = max(call.keep_ms, FAILED_MS + max(0, (call.due_ms or 0) - now_ms))
+        ttl_ms = max(call.keep_ms, FAILED_MS + max(0, call.last_due_ms - now_ms))
     return Put(JOB + call.id, value, version, ttl_ms)
 
 
