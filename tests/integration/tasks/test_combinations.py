@@ -234,3 +234,21 @@ def test_the_id_of_an_ordinary_job_makes_no_second_one(world, delay):
     with pytest.raises(InvalidRequest, match="cannot replace"):
         echo.using(id=job.id, debounce=1).enqueue(3)
     assert job.info().arguments == {"number": 1}
+
+
+@pytest.mark.parametrize("options", [{}, {"debounce": 1}])
+def test_a_stored_call_that_found_another_job_makes_none_when_it_is_sent_again(millpond_tasks, options):
+    app, ran = App("shop"), []
+
+    @app.task(unique="{page}")
+    def index(page: int, version: int) -> None:
+        ran.append(version)
+
+    job = index.using(**options).enqueue(1, 1)
+    stored = index.using(**options).prepare(1, 2)
+    assert app.send(stored) == job
+    job.result(60)
+    assert app.send(stored) == job
+    millpond_tasks.advance(5)
+    millpond_tasks.drain()
+    assert ran == [2 if options else 1]

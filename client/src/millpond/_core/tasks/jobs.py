@@ -219,7 +219,15 @@ class Jobs:
         return found
 
     async def _enqueue_one(self, call: Call, is_named: bool) -> Enqueued:
-        job = await self.enqueue(call, is_named=is_named, is_stored=is_named)
+        # A stored call that finds another job leaves no status, so a note tells its repeats which job it was.
+        note = f"found:{call.enqueued_ms}:{call.id}"
+        noted = (await self.port.get([note]))[0].value if is_named and call.key else None
+        if noted is not None:
+            job = Enqueued(noted.decode(), is_new=False)
+        else:
+            job = await self.enqueue(call, is_named=is_named, is_stored=is_named)
+            if is_named and job.id != call.id:
+                await self.port.put([Put(note, job.id.encode(), None, max(call.keep_ms, DONE_MS_MIN))])
         if job.id != call.id and call.member is not None:  # the other job does not know this batch
             await self._remind(replace(call, id=job.id), 0)
             if (known := await self.read(job.id)).status is not None and not known.status.is_adopted:
