@@ -27,28 +27,57 @@ Offsets = dict[str, dict[Partition, Offset]]
 """The next offset for each topic and partition."""
 
 
+Search = Annotated[str, msgspec.Meta(max_length=1000, description="A part of the name, in any case.")]
+Rows = Annotated[int, msgspec.Meta(ge=1, le=1000)]
+Total = Annotated[int, msgspec.Meta(description="How many match, on all pages.")]
+
+
 class Page(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """Which part of a list: by default all of it."""
 
+    search: Search = ""
     limit: Count | None = None
+    after: After = None
+
+
+class Listing(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """Which part of a list: by default its first hundred."""
+
+    search: Search = ""
+    limit: Rows = 100
     after: After = None
 
 
 def page_of(
     items: Iterable[T], wanted: Page, key: Callable[[T], K], kind: type[K]
 ) -> tuple[list[T], str | None]:
-    """Return one page of the items, sorted by `key`, and the cursor of the next page, or None.
+    """Return one page of the items and the cursor of the next, as `listing_of` does."""
+    return listing_of(items, wanted, key, kind)[:2]
 
-    A key is the last one of a page, so that items may come and go between two pages. Raises InvalidRequest.
+
+def listing_of(
+    items: Iterable[T], wanted: Page | Listing, key: Callable[[T], K], kind: type[K]
+) -> tuple[list[T], str | None, int]:
+    """Return one page of the items, sorted by `key`; the cursor of the next page, or None; and how many items
+    match. The search looks at the texts in the key.
+
+    A cursor is the last key of a page, so that items may come and go between pages. Raises InvalidRequest.
     """
-    found = sorted(items, key=key)  # type: ignore[arg-type]  # keys are texts and tuples of them
+    if search := wanted.search.casefold():
+        items = [item for item in items if search in _text_of(key(item)).casefold()]
+    found = sorted(items, key=key)  # type: ignore[arg-type]  # keys are texts, numbers and tuples of them
+    total = len(found)
     if wanted.after is not None:
         last: Any = decode_cursor(wanted.after, kind)
         found = [item for item in found if key(item) > last]
     if wanted.limit is None or len(found) <= wanted.limit:
-        return found, None
+        return found, None, total
     page = found[: wanted.limit]
-    return page, encode_opaque(key(page[-1]))
+    return page, encode_opaque(key(page[-1])), total
+
+
+def _text_of(key: object) -> str:
+    return " ".join(part for part in (key if isinstance(key, tuple) else (key,)) if isinstance(part, str))
 
 
 def decode_cursor(text: str, kind: type[K]) -> K:

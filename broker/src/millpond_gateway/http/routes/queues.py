@@ -100,6 +100,12 @@ class PageOfGroup(Page, kw_only=True, forbid_unknown_fields=True):
     )
 
 
+class PageOfQueues(Page, kw_only=True, forbid_unknown_fields=True):
+    """Which part of the list: of all queues, or of those on one topic."""
+
+    topic: TopicName | None = None
+
+
 State = Literal["ready", "leased", "waiting", "dead"]
 
 
@@ -187,7 +193,7 @@ def _given_settings(settings: Settings) -> dict[str, Any]:
 
 async def list_queues(gateway: Gateway, call: Call) -> Queues:
     """List queues. A queue is there from when its first worker has come, or it was created."""
-    found = await (await _admin_client(gateway)).list_queues()
+    found = await (await _admin_client(gateway)).list_queues(call.query.topic)
     queues, after = page_of(found, call.query, lambda each: (each.topic, each.group), tuple[str, str])
     return Queues(queues=[_queue_response(each) for each in queues], next=after)
 
@@ -322,7 +328,7 @@ async def purge(gateway: Gateway, call: Call) -> Changed:
 
 _QUEUE = "/v1/queues/{topic}"
 OPERATIONS = (
-    Operation(method="GET", path="/v1/queues", run=list_queues, query=Page, answer=Queues),
+    Operation(method="GET", path="/v1/queues", run=list_queues, query=PageOfQueues, answer=Queues),
     Operation(method="POST", path="/v1/queues", run=create_queue, body=NewQueue, answer=Queue, status=201),
     Operation(method="GET", path=_QUEUE, run=describe_queue, query=OfGroup, answer=QueueDescription),
     Operation(method="DELETE", path=_QUEUE, run=delete_queue, query=OfGroup, status=204),
