@@ -155,6 +155,10 @@ class Caller:
             self._decisions[key] = found
         return found
 
+    def own_rights(self) -> list[tuple[Operation, Resource]] | None:
+        """Return what the principal may do, in the names that it uses. None: everything."""
+        return None if self._permissions is None else self._permissions.in_own_names()
+
     def mqtt_filters(self, operation: Operation) -> list[str]:
         """Return the MQTT topic filters for which rules give the principal an operation."""
         return [] if self._permissions is None else list(self._permissions.mqtt_filters(operation))

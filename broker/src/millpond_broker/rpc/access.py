@@ -10,7 +10,9 @@ from millpond.v1 import access_pb2 as pb
 from millpond.wire.credentials import ScramKeys, Verifier
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
+from millpond_broker.core.access.rules import CLUSTER, Operation
 from millpond_broker.rpc.calls import unary
+from millpond_broker.rpc.gate import gate
 from millpond_broker.rpc.logins import LoginChecker
 
 
@@ -36,7 +38,18 @@ class AccessService:
     async def _identify(self, _request: pb.IdentifyRequest) -> pb.IdentifyResponse:
         caller = current()
         name, kind, roles = caller.principal.name, caller.principal.kind, caller.principal.roles
-        return pb.IdentifyResponse(name=name, kind=kind, roles=roles, tenant=caller.tenant)
+        rights = None if (its := gate()) is None else its.caller.own_rights()
+        return pb.IdentifyResponse(
+            name=name,
+            kind=kind,
+            roles=roles,
+            tenant=caller.tenant,
+            secured=self._broker.access.is_required,
+            rights=[
+                pb.OwnRight(operation=operation, resource=str(resource))
+                for operation, resource in ([(Operation.ADMINISTER, CLUSTER)] if rights is None else rights)
+            ],
+        )
 
     async def _create_token(self, request: pb.CreateTokenRequest) -> pb.AccessChanged:
         lifetime_ms = request.lifetime_ms if request.HasField("lifetime_ms") else None

@@ -31,6 +31,7 @@ from millpond_gateway.http.openapi import describe
 from millpond_gateway.http.operations import Call, Operation, TopicName
 from millpond_gateway.http.requests import convert_parameters, parse_request
 from millpond_gateway.http.routes import (
+    access,
     consuming,
     groups,
     producing,
@@ -55,6 +56,7 @@ OPERATIONS: Final = (
     *tasks.OPERATIONS,
     *topics.OPERATIONS,
     *tracing.OPERATIONS,
+    *access.OPERATIONS,
 )
 STATIC: Final = Path(__file__).parent / "static"
 PAGE_HEADERS: Final = {

@@ -8,6 +8,7 @@ from typing import Final
 
 from starlette.requests import Request
 
+from millpond.admin import Admin
 from millpond.converter import JsonConverter
 from millpond.errors import BrokerNotReady, Unauthenticated
 from millpond_gateway.http.callers import Callers
@@ -27,6 +28,10 @@ class Gateway:
         self.readers: Final = Readers(cluster)
         self.members: Final = Members(cluster)
         self._converter: JsonConverter | None = None
+
+    async def admin(self) -> Admin:
+        """Return the admin client. Waits and raises as `Cluster.client` does."""
+        return (await self.cluster.client()).admin
 
     async def converter(self) -> JsonConverter:
         """Return the converter for values with schemas. Waits and raises as `Cluster.client` does."""

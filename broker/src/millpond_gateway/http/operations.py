@@ -54,6 +54,11 @@ def datetime_of(time: int | str, name: str) -> datetime:
     return EPOCH + timedelta(milliseconds=milliseconds_of(time, name) or 0)
 
 
+def to_milliseconds(at: datetime) -> int:
+    """Convert a datetime to milliseconds since 1970, for an answer."""
+    return (at - EPOCH) // timedelta(milliseconds=1)
+
+
 def _parse_iso_time(text: str, name: str) -> int:
     date_end = len("2025-01-31T")
     try:  # in a query string, the + of a time zone arrives as a space

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import secrets
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
-from millpond._core.as_dict import AsDict
+from millpond._core.as_dict import AsDict, dict_of
 from millpond._core.durations import Duration, in_seconds
 from millpond._transport.admin import access as calls
 from millpond._transport.connection import Connection
@@ -32,12 +32,21 @@ SOON: Final = timedelta(days=7)
 class Identity(AsDict):
     """The identity that brokers have authenticated for a client. `kind` is the method: token, password,
     certificate or anonymous.
+
+    `secured` says whether the cluster checks rights. `rights` has what the client may do, as pairs such as
+    ("read", "topic:orders*") with its tenant's names. Both are None if the broker is too old to say.
     """
 
     name: str
     kind: str
     roles: tuple[str, ...]
     tenant: str
+    secured: bool | None = field(default=None, compare=False)
+    rights: tuple[tuple[str, str], ...] | None = field(default=None, compare=False)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON."""
+        return dict_of(self, without=("secured", "rights"))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,7 +80,15 @@ class AccessAdmin:
     async def identify(self, *, timeout: Duration | None = None) -> Identity:
         """Return the identity as which the brokers have authenticated this client."""
         found = await calls.identify(self._connection, self._connection.deadline(timeout))
-        return Identity(name=found.name, kind=found.kind, roles=tuple(found.roles), tenant=found.tenant)
+        knows = found.HasField("secured")
+        return Identity(
+            name=found.name,
+            kind=found.kind,
+            roles=tuple(found.roles),
+            tenant=found.tenant,
+            secured=found.secured if knows else None,
+            rights=tuple((each.operation, each.resource) for each in found.rights) if knows else None,
+        )
 
     async def create_token(
         self, name: str, *, expires_in: Duration | None = None, timeout: Duration | None = None

@@ -11,16 +11,28 @@ class IdentifyRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class IdentifyResponse(_message.Message):
-    __slots__ = ("name", "kind", "roles", "tenant")
+    __slots__ = ("name", "kind", "roles", "tenant", "secured", "rights")
     NAME_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     ROLES_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
+    SECURED_FIELD_NUMBER: _ClassVar[int]
+    RIGHTS_FIELD_NUMBER: _ClassVar[int]
     name: str
     kind: str
     roles: _containers.RepeatedScalarFieldContainer[str]
     tenant: str
-    def __init__(self, name: _Optional[str] = ..., kind: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., tenant: _Optional[str] = ...) -> None: ...
+    secured: bool
+    rights: _containers.RepeatedCompositeFieldContainer[OwnRight]
+    def __init__(self, name: _Optional[str] = ..., kind: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., tenant: _Optional[str] = ..., secured: bool = ..., rights: _Optional[_Iterable[_Union[OwnRight, _Mapping]]] = ...) -> None: ...
+
+class OwnRight(_message.Message):
+    __slots__ = ("operation", "resource")
+    OPERATION_FIELD_NUMBER: _ClassVar[int]
+    RESOURCE_FIELD_NUMBER: _ClassVar[int]
+    operation: str
+    resource: str
+    def __init__(self, operation: _Optional[str] = ..., resource: _Optional[str] = ...) -> None: ...
 
 class AccessChanged(_message.Message):
     __slots__ = ("version",)

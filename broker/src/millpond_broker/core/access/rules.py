@@ -206,6 +206,20 @@ class Permissions:
                 return Decision(allowed=True, rule=rule)
         return Decision(allowed=False, reason=f"no rule allows {self._name} to {operation} {resource}")
 
+    def in_own_names(self) -> list[tuple[Operation, Resource]]:
+        """Return what the rules allow. A tenant's principal gets what lies in its tenant, without the prefix."""
+        prefix, found = prefix_of(self.tenant), set[tuple[Operation, Resource]]()
+        for rule in self._rules:
+            if not prefix or rule.kind is Kind.MQTT or rule.name.startswith(prefix):
+                name = rule.name if rule.kind is Kind.MQTT else rule.name.removeprefix(prefix)
+                found.add((rule.operation, Resource(rule.kind, name)))
+            elif rule.kind is not Kind.CLUSTER:
+                if rule.matches_name(prefix):
+                    found.add((rule.operation, Resource(rule.kind, EVERYBODY)))
+            elif rule.operation is Operation.ADMINISTER:
+                found |= {(rule.operation, Resource(kind, EVERYBODY)) for kind in (Kind.TOPIC, Kind.GROUP)}
+        return sorted(found)
+
     def mqtt_filters(self, operation: Operation) -> dict[str, Rule]:
         """Return the MQTT topic filters for which the principal has an operation, each with its rule."""
         return {

@@ -163,13 +163,9 @@ class Changed(msgspec.Struct, kw_only=True):
     count: int
 
 
-async def _admin_client(gateway: Gateway) -> Admin:
-    return (await gateway.cluster.client()).admin
-
-
-async def _resolve_queue(gateway: Gateway, call: Call) -> tuple[Admin, str, str]:
+async def resolve_queue(gateway: Gateway, call: Call) -> tuple[Admin, str, str]:
     """Return the admin client, and the topic and group that the request refers to."""
-    admin = await _admin_client(gateway)
+    admin = await gateway.admin()
     topic, group = call.path.topic, call.query.group
     if group is None:
         groups = [each.group for each in await admin.list_queues(topic)]
@@ -193,7 +189,7 @@ def _given_settings(settings: Settings) -> dict[str, Any]:
 
 async def list_queues(gateway: Gateway, call: Call) -> Queues:
     """List queues. A queue is there from when its first worker has come, or it was created."""
-    found = await (await _admin_client(gateway)).list_queues(call.query.topic)
+    found = await (await gateway.admin()).list_queues(call.query.topic)
     queues, after = page_of(found, call.query, lambda each: (each.topic, each.group), tuple[str, str])
     return Queues(queues=[_queue_response(each) for each in queues], next=after)
 
@@ -201,15 +197,13 @@ async def list_queues(gateway: Gateway, call: Call) -> Queues:
 async def create_queue(gateway: Gateway, call: Call) -> Queue:
     """Create a queue before its first worker comes, or change its settings."""
     wanted: NewQueue = call.body
-    made = await (await _admin_client(gateway)).alter_queue(
-        wanted.topic, wanted.group, **_given_settings(wanted)
-    )
+    made = await (await gateway.admin()).alter_queue(wanted.topic, wanted.group, **_given_settings(wanted))
     return _queue_response(made)
 
 
 async def alter_queue(gateway: Gateway, call: Call) -> Queue:
     """Change settings of a queue. Workers that run follow within a moment."""
-    admin, topic, group = await _resolve_queue(gateway, call)
+    admin, topic, group = await resolve_queue(gateway, call)
     if group not in [each.group for each in await admin.list_queues(topic)]:
         raise UnknownGroup(group=group)
     return _queue_response(await admin.alter_queue(topic, group, **_given_settings(call.body)))
@@ -217,31 +211,31 @@ async def alter_queue(gateway: Gateway, call: Call) -> Queue:
 
 async def pause_queue(gateway: Gateway, call: Call) -> None:
     """Hand out no more messages. Workers finish what they have."""
-    admin, topic, group = await _resolve_queue(gateway, call)
+    admin, topic, group = await resolve_queue(gateway, call)
     await admin.pause_queue(topic, group)
 
 
 async def resume_queue(gateway: Gateway, call: Call) -> None:
     """Hand out messages again."""
-    admin, topic, group = await _resolve_queue(gateway, call)
+    admin, topic, group = await resolve_queue(gateway, call)
     await admin.resume_queue(topic, group)
 
 
 async def describe_queue(gateway: Gateway, call: Call) -> QueueDescription:
     """Count the messages of a queue, and describe its workers."""
-    admin, topic, group = await _resolve_queue(gateway, call)
+    admin, topic, group = await resolve_queue(gateway, call)
     return await admin.describe_queue(topic, group)
 
 
 async def delete_queue(gateway: Gateway, call: Call) -> None:
     """Forget a queue without workers. Its messages stay in the topic."""
-    admin, topic, group = await _resolve_queue(gateway, call)
+    admin, topic, group = await resolve_queue(gateway, call)
     await admin.delete_queue(topic, group)
 
 
 async def peek(gateway: Gateway, call: Call) -> QueuedMessages:
     """Look at messages of a queue without taking them."""
-    admin, topic, group = await _resolve_queue(gateway, call)
+    admin, topic, group = await resolve_queue(gateway, call)
     wanted: PageOfChosen = call.query
     before = {} if wanted.after is None else decode_cursor(wanted.after, Offsets)
     limit = wanted.limit or 100
@@ -285,7 +279,7 @@ async def peek(gateway: Gateway, call: Call) -> QueuedMessages:
 
 async def workers(gateway: Gateway, call: Call) -> Workers:
     """List the workers of a queue."""
-    admin, topic, group = await _resolve_queue(gateway, call)
+    admin, topic, group = await resolve_queue(gateway, call)
     found = (await admin.describe_queue(topic, group)).members
     members, after = page_of(found, call.query, lambda each: each.id, str)
     return Workers(workers=members, next=after)
@@ -293,7 +287,7 @@ async def workers(gateway: Gateway, call: Call) -> Workers:
 
 async def redrive(gateway: Gateway, call: Call) -> Changed:
     """Hand dead letters to the workers again: all, or those that are chosen."""
-    admin, topic, group = await _resolve_queue(gateway, call)
+    admin, topic, group = await resolve_queue(gateway, call)
     wanted: ChosenById = call.query
     if wanted.state not in (None, "dead"):
         raise InvalidRequest(reason="only dead letters are handed out again")
@@ -311,7 +305,7 @@ async def redrive(gateway: Gateway, call: Call) -> Changed:
 
 async def purge(gateway: Gateway, call: Call) -> Changed:
     """Settle messages that nobody is to work on: all but the dead letters, or those that are chosen."""
-    admin, topic, group = await _resolve_queue(gateway, call)
+    admin, topic, group = await resolve_queue(gateway, call)
     wanted: ChosenById = call.query
     count = await admin.purge(
         topic,
