@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import ast
 import dataclasses
-import inspect
 import json
 from pathlib import Path
 
 from millpond_broker import config
 from millpond_broker.core.metadata.topic_config import TopicConfig
+from millpond_broker.serving.docstrings import docstrings
 
 PAGE = Path(__file__).with_name("reference") / "configuration.md"
 
@@ -59,25 +58,6 @@ The embedded queue keeps records forever by default (`retention_ms=-1`), and tak
 `open`. It refuses notes, `catch_up_rate`, `compression`, `key_hash`, `restoring`, `schema`,
 `timestamp_type` and `unclean_election`.
 """
-
-
-def docstrings(cls: type) -> tuple[str, dict[str, str]]:
-    """Return the docstring of a dataclass and those of its fields, each on one line."""
-    (definition,) = ast.parse(inspect.getsource(cls)).body
-    assert isinstance(definition, ast.ClassDef)
-    found = {}
-    for field, text in zip(definition.body, definition.body[1:], strict=False):
-        if (
-            isinstance(field, ast.AnnAssign)
-            and isinstance(field.target, ast.Name)
-            and isinstance(text, ast.Expr)
-        ):
-            found[field.target.id] = _one_line(ast.literal_eval(text.value))
-    return _one_line(ast.get_docstring(definition) or ""), found
-
-
-def _one_line(text: str) -> str:
-    return " ".join(text.split())
 
 
 def allowed(field: dataclasses.Field[object]) -> str:
