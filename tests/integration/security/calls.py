@@ -130,6 +130,7 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     "AdminService/AlterTopic": lambda _: admin_pb2.AlterTopicRequest(
         name=TOPIC, set={"retention_ms": "60000"}
     ),
+    "AdminService/ListTopicSettings": lambda _: admin_pb2.ListTopicSettingsRequest(),
     "AdminService/TrimTopic": lambda made: admin_pb2.TrimTopicRequest(topic_id=made.topic_id),
     "AdminService/CompactTopic": lambda made: admin_pb2.CompactTopicRequest(topic_id=made.topic_id),
     "AdminService/ReassignPartitions": lambda _: admin_pb2.ReassignPartitionsRequest(

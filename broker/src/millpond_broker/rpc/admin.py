@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import fields
 from typing import Any, Final
 
 import grpc
@@ -12,11 +13,13 @@ from millpond.wire.errors import InvalidRequest
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.rules import Operation
 from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
+from millpond_broker.core.metadata.topic_config import TopicConfig, texts_of
 from millpond_broker.core.queues.settings import DEFAULTS, shown_pairs
 from millpond_broker.rpc.calls import unary
 from millpond_broker.rpc.convert import topic_message
 from millpond_broker.rpc.gate import meter, sees_cluster, sees_group, visible_metadata
 from millpond_broker.serving.admin_replicas import LedPartition
+from millpond_broker.serving.docstrings import docstrings
 
 CHANGE_BYTES_MAX: Final = 512 << 10
 """The limit for requests that change metadata. Each becomes one entry of the metadata log, which may be twice
@@ -35,6 +38,7 @@ class AdminService:
             "CreateTopic": unary(admin_pb2.CreateTopicRequest, self._create, CHANGE_BYTES_MAX),
             "DeleteTopic": unary(admin_pb2.DeleteTopicRequest, self._delete, CHANGE_BYTES_MAX),
             "AlterTopic": unary(admin_pb2.AlterTopicRequest, self._alter, CHANGE_BYTES_MAX),
+            "ListTopicSettings": unary(admin_pb2.ListTopicSettingsRequest, self._list_topic_settings),
             "TrimTopic": unary(admin_pb2.TrimTopicRequest, self._trim, CHANGE_BYTES_MAX),
             "CompactTopic": unary(admin_pb2.CompactTopicRequest, self._compact, CHANGE_BYTES_MAX),
             "ReassignPartitions": unary(
@@ -70,6 +74,23 @@ class AdminService:
     def _topic_response(self, topic: TopicImage, version: int) -> admin_pb2.TopicResponse:
         level = self._broker.metadata().feature_level
         return admin_pb2.TopicResponse(topic=topic_message(topic, level), version=version)
+
+    async def _list_topic_settings(
+        self, _request: admin_pb2.ListTopicSettingsRequest
+    ) -> admin_pb2.ListTopicSettingsResponse:
+        defaults = texts_of(TopicConfig(), self._broker.metadata().feature_level)
+        _, descriptions = docstrings(TopicConfig)
+        settings = [
+            admin_pb2.TopicSetting(
+                key=each.name,
+                default_value=defaults[each.name],
+                description=descriptions[each.name],
+                choices=each.metadata.get("choices", ()),
+            )
+            for each in fields(TopicConfig)
+            if each.name in defaults
+        ]
+        return admin_pb2.ListTopicSettingsResponse(settings=settings)
 
     async def _delete(self, request: admin_pb2.DeleteTopicRequest) -> admin_pb2.DeleteTopicResponse:
         return admin_pb2.DeleteTopicResponse(version=await self._broker.topics().delete(request.name))

@@ -79,6 +79,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         ),
         "AdminService/DeleteTopic": MethodRights((_topic(_ADMINISTER, "name"),)),
         "AdminService/AlterTopic": MethodRights((_topic(_ADMINISTER, "name"),)),
+        "AdminService/ListTopicSettings": MethodRights(),
         "AdminService/TrimTopic": MethodRights((_topic(_ADMINISTER, "topic_id"),)),
         "AdminService/CompactTopic": MethodRights((_topic(_ADMINISTER, "topic_id"),)),
         "AdminService/ReassignPartitions": _ADMINISTRATOR,

@@ -67,10 +67,12 @@ class PartitionDescription:
     """Replicas that a reassignment in progress adds."""
     removing: tuple[int, ...] = ()
     """Replicas that the reassignment removes once the added ones are in sync."""
+    size_bytes: int | None = field(default=None, compare=False)
+    """The size of the leader's log."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON."""
-        return dict_of(self, without=("last_stable", "adding", "removing"))
+        return dict_of(self, without=("last_stable", "adding", "removing", "size_bytes"))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,6 +89,16 @@ class TopicDescription:
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON."""
         return dict_of(self, without=("replicas", "min_insync")) | {"id": str(self.id)}
+
+
+@dataclass(frozen=True, kw_only=True)
+class TopicSetting:
+    """A key of a topic's `config`. One without `choices` is a number, for which -1 means no limit."""
+
+    name: str
+    default: str
+    description: str
+    choices: tuple[str, ...]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -218,6 +230,15 @@ class Admin(
         """Describe all topics, sorted by name, without log offsets. `internal` includes internal topics."""
         topics = await calls.describe(self._connection, (), self._connection.deadline(timeout))
         return [_topic_description(topic) for topic in topics if internal or not topic.name.startswith("__")]
+
+    async def topic_settings(self, *, timeout: Duration | None = None) -> list[TopicSetting]:
+        """Describe the settings that topics can have. Raises UnsupportedFormat if the broker is too old."""
+        return [
+            TopicSetting(
+                name=it.key, default=it.default_value, description=it.description, choices=tuple(it.choices)
+            )
+            for it in await calls.list_settings(self._connection, self._connection.deadline(timeout))
+        ]
 
     async def alter_topic(
         self,
@@ -455,7 +476,7 @@ class Admin(
         by_leader: dict[int, list[OffsetQuestion]] = {}
         for partition in topic.partitions:
             if partition.leader is not None:
-                question = OffsetQuestion(topic, partition.partition, uncommitted=True)
+                question = OffsetQuestion(topic, partition.partition, uncommitted=True, with_size=True)
                 by_leader.setdefault(partition.leader, []).append(question)
         wait = self._connection.deadline(min(OFFSETS_WAIT_SECONDS, self._connection.left_s(deadline)))
         # One request per leader, so that a leader that does not answer does not delay the others.
@@ -543,6 +564,7 @@ def _partition_description(partition: PartitionView, ends: OffsetAnswer | None) 
         last_stable=None if ends is None else ends.last_stable,
         adding=partition.adding,
         removing=partition.removing,
+        size_bytes=None if ends is None else ends.size_bytes,
     )
 
 

@@ -36,6 +36,7 @@ class Admin:
     delete_topic = _as_blocking(asyncio_admin.Admin.delete_topic)
     describe_topic = _as_blocking(asyncio_admin.Admin.describe_topic)
     list_topics = _as_blocking(asyncio_admin.Admin.list_topics)
+    topic_settings = _as_blocking(asyncio_admin.Admin.topic_settings)
     alter_topic = _as_blocking(asyncio_admin.Admin.alter_topic)
     trim_topic = _as_blocking(asyncio_admin.Admin.trim_topic)
     compact_topic = _as_blocking(asyncio_admin.Admin.compact_topic)

@@ -73,6 +73,28 @@ class AlterTopicRequest(_message.Message):
     replicas: int
     def __init__(self, name: _Optional[str] = ..., partitions: _Optional[int] = ..., set: _Optional[_Mapping[str, str]] = ..., unset: _Optional[_Iterable[str]] = ..., min_insync: _Optional[int] = ..., replicas: _Optional[int] = ...) -> None: ...
 
+class ListTopicSettingsRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ListTopicSettingsResponse(_message.Message):
+    __slots__ = ("settings",)
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    settings: _containers.RepeatedCompositeFieldContainer[TopicSetting]
+    def __init__(self, settings: _Optional[_Iterable[_Union[TopicSetting, _Mapping]]] = ...) -> None: ...
+
+class TopicSetting(_message.Message):
+    __slots__ = ("key", "default_value", "description", "choices")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    DEFAULT_VALUE_FIELD_NUMBER: _ClassVar[int]
+    DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    CHOICES_FIELD_NUMBER: _ClassVar[int]
+    key: str
+    default_value: str
+    description: str
+    choices: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, key: _Optional[str] = ..., default_value: _Optional[str] = ..., description: _Optional[str] = ..., choices: _Optional[_Iterable[str]] = ...) -> None: ...
+
 class TrimTopicRequest(_message.Message):
     __slots__ = ("topic_id", "partitions")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]

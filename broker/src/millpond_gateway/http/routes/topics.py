@@ -7,7 +7,7 @@ from typing import Annotated
 
 import msgspec
 
-from millpond.admin import ClusterStatus, TopicDescription
+from millpond.admin import ClusterStatus, TopicDescription, TopicSetting
 from millpond.errors import Unauthenticated
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Call, Operation, Partition, TopicName
@@ -40,6 +40,12 @@ class Topics(msgspec.Struct, kw_only=True):
 
     topics: list[TopicDescription]
     next: Next = None
+
+
+class TopicSettings(msgspec.Struct, kw_only=True):
+    """The keys of a topic's `config`."""
+
+    settings: list[TopicSetting]
 
 
 class Ready(msgspec.Struct, kw_only=True):
@@ -86,6 +92,11 @@ async def delete_topic(gateway: Gateway, call: Call) -> None:
     await (await gateway.cluster.client()).admin.delete_topic(call.path.topic)
 
 
+async def topic_settings(gateway: Gateway, _call: Call) -> TopicSettings:
+    """Describe the settings that topics can have, with their defaults."""
+    return TopicSettings(settings=await (await gateway.admin()).topic_settings())
+
+
 async def cluster(gateway: Gateway, _call: Call) -> ClusterStatus:
     """Describe the brokers and what is wrong with them, and all topics."""
     return await (await gateway.cluster.client()).admin.status()
@@ -108,6 +119,7 @@ OPERATIONS = (
         method="PATCH", path="/v1/topics/{topic}", run=alter_topic, body=TopicChange, answer=TopicDescription
     ),
     Operation(method="DELETE", path="/v1/topics/{topic}", run=delete_topic, status=204),
+    Operation(method="GET", path="/v1/topic-settings", run=topic_settings, answer=TopicSettings),
     Operation(method="GET", path="/v1/cluster", run=cluster, answer=ClusterStatus),
     Operation(method="GET", path="/readyz", run=ready, answer=Ready),
 )

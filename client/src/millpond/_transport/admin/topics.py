@@ -338,3 +338,12 @@ def _current_partition(connection: Connection, topic: TopicView, number: int) ->
     if found is None or found.topic_id != topic.topic_id:
         raise UnknownTopic(topic=topic.name)
     return found.partitions[number]
+
+
+async def list_settings(connection: Connection, deadline: Deadline) -> Sequence[admin_pb2.TopicSetting]:
+    """Ask any broker which settings topics can have."""
+    request = admin_pb2.ListTopicSettingsRequest()
+    answer: admin_pb2.ListTopicSettingsResponse = await connection.call_any(
+        ADMIN, "ListTopicSettings", request, deadline
+    )
+    return answer.settings
