@@ -16,6 +16,7 @@ from millpond_gateway.http.operations import (
     Count,
     Offset,
     Operation,
+    Partition,
     Time,
     TopicName,
     Wait,
@@ -87,20 +88,37 @@ class Commit(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class Reset(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """Where a group goes on in a topic: an offset, an end, or a time. `dry_run` only says where that is."""
+    """Where a group goes on in a topic: an offset, an end, a time, or `shift` records from where it is.
+    `dry_run` only says where that is.
+    """
 
     topic: TopicName
     to: Annotated[
         Offset | Literal["beginning", "end"] | None, msgspec.Meta(description="By default the beginning.")
     ] = None
     timestamp: Time | None = None
+    shift: int | None = None
+    partitions: Annotated[list[Partition], msgspec.Meta(min_length=1)] | None = None
     dry_run: bool = False
+
+
+class OffsetChange(msgspec.Struct, kw_only=True):
+    """How a partition's offset moves. `before` is null if the group has committed nothing there. The lags are
+    the offsets up to the end of the log.
+    """
+
+    partition: int
+    before: int | None
+    after: int
+    lag_before: int
+    lag_after: int
 
 
 class Offsets(msgspec.Struct, kw_only=True):
     """The next offset of each partition."""
 
     offsets: dict[int, int]
+    changes: list[OffsetChange]
 
 
 class Group(msgspec.Struct, kw_only=True):
@@ -190,19 +208,31 @@ async def describe_group(gateway: Gateway, call: Call) -> dict[str, Any]:
 async def reset_offsets(gateway: Gateway, call: Call) -> Offsets:
     """Let a group without members go on elsewhere in a topic."""
     wanted: Reset = call.body
-    to: int | datetime | Literal["beginning", "end"] = "beginning" if wanted.to is None else wanted.to
+    given = [name for name in ("to", "timestamp", "shift") if getattr(wanted, name) is not None]
+    if len(given) > 1:
+        raise InvalidRequest(reason=f"{given[0]!r} and {given[1]!r} exclude each other")
+    to: int | datetime | Literal["beginning", "end"] | None = wanted.to if given else "beginning"
     if wanted.timestamp is not None:
-        if wanted.to is not None:
-            raise InvalidRequest(reason="'to' and 'timestamp' exclude each other")
         to = datetime_of(wanted.timestamp, "timestamp")
-    admin = (await gateway.cluster.client()).admin
+    admin, group, topic = await gateway.admin(), call.path.group, wanted.topic
+    # All is read first, so that no error follows a change.
+    starts, ends = await admin.list_offsets(topic), await admin.list_offsets(topic, at="end")
+    described = await admin.describe_group(group)
+    before = {each.partition: each.committed for each in described.offsets if each.topic == topic}
     found = await admin.reset_offsets(
-        call.path.group,
-        wanted.topic,
-        to=to,
-        dry_run=wanted.dry_run,
+        group, topic, to=to, shift=wanted.shift, partitions=wanted.partitions, dry_run=wanted.dry_run
     )
-    return Offsets(offsets={key.partition: offset for key, offset in found.items()})
+    changes = [
+        OffsetChange(
+            partition=key.partition,
+            before=before.get(key.partition),
+            after=offset,
+            lag_before=max(0, ends.get(key, 0) - max(starts.get(key, 0), before.get(key.partition) or 0)),
+            lag_after=max(0, ends.get(key, 0) - offset),
+        )
+        for key, offset in found.items()
+    ]
+    return Offsets(offsets={each.partition: each.after for each in changes}, changes=changes)
 
 
 async def delete_group(gateway: Gateway, call: Call) -> None:
