@@ -153,8 +153,9 @@ PAGES: Final = (
             Part("admin.Admin", ADMIN, title="Topics, brokers and offsets", own=True),
             Part("admin.rebalance.RebalanceAdmin", ADMIN, title="Moving replicas"),
             Part("admin.transactions.TransactionAdmin", ADMIN, title="Transactions"),
+            Part("admin.activity.ActivityAdmin", ADMIN, title="Overviews", own=True),
         ),
-        ("admin", "admin.rebalance", "admin.transactions"),
+        ("admin", "admin.activity", "admin.rebalance", "admin.transactions"),
     ),
     Page(
         "admin-queues",

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from millpond.wire.allocator import keep_freed_memory
-from millpond.wire.errors import InvalidConfig, MillpondError
+from millpond.wire.errors import BrokerNotReady, InvalidConfig, MillpondError
 from millpond_broker.broker import LOGS_AT_ONCE, Broker, Phase
 from millpond_broker.cluster.own_address import watch_own_address
 from millpond_broker.cluster.takeover import Alone, DryRunEnded
@@ -205,6 +205,7 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
                 gc.freeze()
                 gc.set_threshold(GARBAGE_OBJECTS)
                 helpers.append(tasks.create_task(_report_readiness(broker, server), name="readiness"))
+                helpers.append(tasks.create_task(_keep_history(broker), name="history"))
                 if config.broker.advertise is not None:
                     watching = watch_own_address(*Address.parse(address), broker.troubles)
                     helpers.append(tasks.create_task(watching, name="own address"))
@@ -214,6 +215,20 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
             for task in helpers:
                 task.cancel()
         event(_log, logging.INFO, "stopped", broker=config.broker.id)
+
+
+async def _keep_history(broker: Broker) -> None:
+    """Sample the broker's figures once in each step of its history, until cancelled."""
+    while True:
+        seconds = 1.0
+        try:
+            await broker.activity().sample()
+            seconds = broker.activity().seconds_to_next_sample()
+        except BrokerNotReady:
+            pass
+        except Exception as error:  # a fault in a measurement must not end the broker
+            event(_log, logging.WARNING, "history_not_sampled", error=repr(error), trace=error)
+        await asyncio.sleep(seconds)
 
 
 def assemble(

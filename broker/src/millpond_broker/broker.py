@@ -54,6 +54,7 @@ from millpond_broker.schedules.coordinator import Schedules
 from millpond_broker.schemas.record_checks import RecordChecks
 from millpond_broker.schemas.registry import SchemaRegistry
 from millpond_broker.serving import gauges
+from millpond_broker.serving.activity import Activity
 from millpond_broker.serving.admin_topics import Topics
 from millpond_broker.serving.admin_voters import Voters
 from millpond_broker.serving.clients import Clients
@@ -539,6 +540,15 @@ class Broker:
     def transactions(self) -> Transactions:
         """Return the service for transactions. Raises BrokerNotReady."""
         return self._require_running(self._features).transactions
+
+    def activity(self) -> Activity:
+        """Return the figures and the history of this broker. Raises BrokerNotReady."""
+        return self._require_running(self._features).activity
+
+    @property
+    def disk_free_bytes(self) -> int | None:
+        """The free space of the disk at the latest look, if it is known."""
+        return self._files.free
 
     def queues(self) -> WorkQueues:
         """Return the service for work queues. Raises BrokerNotReady."""

@@ -19,6 +19,7 @@ from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.schedules.coordinator import Schedules
 from millpond_broker.schemas.record_checks import RecordChecks
 from millpond_broker.schemas.registry import SchemaRegistry
+from millpond_broker.serving.activity import Activity
 from millpond_broker.system import ClusterClock, chore
 from millpond_broker.transactions.coordinator import Transactions
 
@@ -81,6 +82,15 @@ class Features:
             outbox=outbox,
             ask_transactions=self.transactions.ask_coordinators,
             webhook_networks=options.webhook_networks,
+        )
+        self.activity = Activity(
+            lambda: metadata.image,
+            partitions,
+            clock,
+            metrics=metrics,
+            queues=self.queues.census,
+            groups=self.groups.lag,
+            schedules=self.schedules,
         )
 
     async def run(self) -> None:

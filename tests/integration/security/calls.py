@@ -20,6 +20,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from millpond.v1 import (
     access_pb2,
+    activity_pb2,
     admin_pb2,
     backup_pb2,
     errors_pb2,
@@ -63,6 +64,7 @@ RULES: Final = (
 
 MODULES: Final = (
     access_pb2,
+    activity_pb2,
     admin_pb2,
     backup_pb2,
     fetch_pb2,
@@ -160,6 +162,8 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     "AccessService/ListUsers": lambda _: access_pb2.ListUsersRequest(),
     "AccessService/DeleteUser": lambda _: access_pb2.DeleteUserRequest(name="none"),
     "AccessService/CheckLogins": lambda _: access_pb2.CheckLoginsRequest(),
+    "ActivityService/Measure": lambda _: activity_pb2.MeasureRequest(with_topics=True, with_queues=True),
+    "ActivityService/ReadHistory": lambda _: activity_pb2.ReadHistoryRequest(),
     "GroupService/Join": lambda _: groups_pb2.MemberRequest(
         request_id=1, join=groups_pb2.JoinGroup(group="acme.readers", member_id="m", topics=[TOPIC])
     ),

@@ -234,6 +234,16 @@ class LagMonitor:
 
     # --- metrics --------------------------------------------------------------------------------------
 
+    def lags(self) -> Iterator[tuple[str, int, list[tuple[str, Lag]]]]:
+        """Yield each measured group: its name, how many members are stuck, and the topic and lag of each of
+        its partitions.
+        """
+        by_id = self._topics().by_id
+        for each in self._measured:
+            if each.is_current():
+                lags = [(by_id[key][0], lag) for (key, _), lag in each.lags.items() if key in by_id]
+                yield each.name, len(self._stuck.of(each.name) & each.group.members.keys()), lags
+
     def gauges(self) -> Iterator[Gauge]:
         """Yield the metrics of the groups that exist and were measured."""
         yield "groups_not_measured", {}, self._unmeasured

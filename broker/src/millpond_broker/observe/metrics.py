@@ -74,14 +74,18 @@ OTHER_TOPICS: Final = "(others)"
 
 
 class Traffic:
-    """Counts the records and bytes produced to a topic, and the bytes fetched from it."""
+    """Counts the records and bytes produced to a topic, the bytes fetched from it, and the batches that were
+    acknowledged, with the sum of their latencies.
+    """
 
-    __slots__ = ("bytes_in", "bytes_out", "records_in")
+    __slots__ = ("bytes_in", "bytes_out", "records_in", "write_seconds", "writes")
 
     def __init__(self) -> None:
         self.records_in = 0
         self.bytes_in = 0
         self.bytes_out = 0
+        self.writes = 0
+        self.write_seconds = 0.0
 
 
 def _no_gauges() -> Iterable[Gauge]:
@@ -149,6 +153,12 @@ class BrokerMetrics:
         traffic.records_in += records
         traffic.bytes_in += size_bytes
 
+    def acknowledged(self, topic: str, seconds: float) -> None:
+        """Count a batch that was acknowledged this long after it arrived."""
+        traffic = self.topics.get(topic) or self._add_topic_traffic(topic)
+        traffic.writes += 1
+        traffic.write_seconds += seconds
+
     def fetched(self, topic: str, batches: int, size_bytes: int) -> None:
         """Count batches that were read for a consumer."""
         self.batches_out += batches
@@ -160,12 +170,15 @@ class BrokerMetrics:
             topic = OTHER_TOPICS
         return self.topics.setdefault(topic, Traffic())
 
+    def forget_deleted(self, topics: Container[str]) -> None:
+        """Forget the traffic of topics that no longer exist."""
+        for name in [name for name in self.topics if name not in topics and name != OTHER_TOPICS]:
+            del self.topics[name]
+
     def traffic(self, topics: Container[str]) -> Iterator[Gauge]:
-        """Yield the metrics of each topic. Those of topics that no longer exist are forgotten."""
+        """Yield the metrics of each of the topics that exist."""
+        self.forget_deleted(topics)
         for name, traffic in list(self.topics.items()):
-            if name not in topics and name != OTHER_TOPICS:
-                del self.topics[name]
-                continue
             labels = {"topic": name}
             yield "topic_records_in_total", labels, traffic.records_in
             yield "topic_bytes_in_total", labels, traffic.bytes_in

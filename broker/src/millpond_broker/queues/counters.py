@@ -28,6 +28,10 @@ class QueueCounters:
     delivered: int = 0
     waits: list[int] = field(default_factory=lambda: [0] * (len(WAITS_MS) + 1))
     """First deliveries by their bucket of WAITS_MS. The last bucket has no bound."""
+    waited_ms: int = 0
+    """The sum of the times that `waits` counts."""
+    runs: int = 0
+    """How many dispatchers have ended. Only a dispatcher changes a queue."""
     dead: Counter[str] = field(default_factory=Counter)
     """Messages that have failed for good, by cause."""
 
@@ -37,6 +41,7 @@ class QueueCounters:
         self.delivered += messages
         if not lease.failures:
             self.waits[bisect_left(WAITS_MS, waited_ms)] += messages
+            self.waited_ms += messages * max(0, waited_ms)
 
     def count_deaths(self, deaths: Iterable[Death]) -> None:
         """Count messages whose final failure has been stored."""

@@ -612,6 +612,7 @@ class Dispatchers:
             log = str(dispatcher.partition.name)
             event(_log, logging.ERROR, "delivery_failed", log=log, error=repr(error), trace=error)
         finally:
+            dispatcher.counters.runs += 1
             groups = self.unleased_from.setdefault(dispatcher.leader, {})
             groups[dispatcher.key[0]] = dispatcher.unleased_from, dispatcher.is_quiet
             if self._running.get(dispatcher.key) is dispatcher:

@@ -102,7 +102,7 @@ class QueueGauges:
                 if (offset := described.oldest_offset) is not None:
                     since = oldest.get((group, partition))
                     if since is None or since[0] != offset:
-                        since = offset, _record_time_ms(partition, offset, now_ms)
+                        since = offset, record_time_ms(partition, offset, now_ms)
                     self._oldest[group, partition] = since
                     counts["oldest_ms"] = max(counts["oldest_ms"], now_ms - since[1])
 
@@ -113,7 +113,8 @@ def _labels(topic: str, group: str, partition: Partition) -> Mapping[str, str]:
     return {"topic": topic, "group": group, "priority": priority, "partition": number}
 
 
-def _record_time_ms(partition: Partition, offset: int, now_ms: int) -> int:
+def record_time_ms(partition: Partition, offset: int, now_ms: int) -> int:
+    """Return the timestamp of a message, or the present time if it cannot be read."""
     try:
         return now_ms - round(1000 * lag_at(partition, offset).seconds(now_ms))
     except MillpondError:  # this broker has just lost the leadership, or the message

@@ -47,6 +47,7 @@ from millpond_broker.queues.batches import DUE_BYTES, DUE_MAX, SentBatches
 from millpond_broker.queues.coordinator import Queues
 from millpond_broker.queues.dead_letters import DeadLetters
 from millpond_broker.queues.dispatcher import Dispatcher, Dispatchers
+from millpond_broker.queues.figures import QueueCensus
 from millpond_broker.queues.metrics import QueueGauges
 from millpond_broker.queues.rates import Rates
 from millpond_broker.queues.receipt_calls import ReceiptCall
@@ -140,6 +141,7 @@ class WorkQueues:
         """Reads and restores queues for backups."""
         self.backlogs = Backlogs(metadata, partitions, self._dispatchers, clock)
         """The progress of the queues in this broker's partitions."""
+        self.census: Final = QueueCensus(partitions, self._dispatchers, clock)
         self._gauges = QueueGauges(self.backlogs, partitions, self._dispatchers)
 
     def _count_partitions(self, topic_id: bytes) -> int:

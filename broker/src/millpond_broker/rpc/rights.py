@@ -108,6 +108,8 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "AccessService/ListUsers": _ADMINISTRATOR,
         "AccessService/DeleteUser": _ADMINISTRATOR,
         "AccessService/CheckLogins": MethodRights(note="about others: write to the topic `mqtt.sessions`"),
+        "ActivityService/Measure": MethodRights(note=_FILTERED_NOTE),
+        "ActivityService/ReadHistory": MethodRights(note=_FILTERED_NOTE),
         "GroupService/Join": MethodRights((_group(_READ, "join.group"), _topic(_READ, "join.topics"))),
         "GroupService/CommitInTransaction": MethodRights((_group(_READ),)),
         "GroupService/CommitUnsubscribed": MethodRights((_group(_READ), _topic(_READ, "offsets.topic_id"))),

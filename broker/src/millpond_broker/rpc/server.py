@@ -11,6 +11,7 @@ from grpc_reflection.v1alpha import reflection
 
 from millpond.v1 import (
     access_pb2,
+    activity_pb2,
     admin_pb2,
     backup_pb2,
     fetch_pb2,
@@ -28,6 +29,7 @@ from millpond.v1 import (
 from millpond_broker.broker import Broker
 from millpond_broker.listening import bind
 from millpond_broker.rpc.access import AccessService
+from millpond_broker.rpc.activity import ActivityService
 from millpond_broker.rpc.admin import AdminService
 from millpond_broker.rpc.backup import BackupService
 from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX
@@ -124,6 +126,7 @@ def services(
         "OffsetService": (offsets_pb2, OffsetService(broker).handlers()),
         "AdminService": (admin_pb2, AdminService(broker).handlers()),
         "AccessService": (access_pb2, AccessService(broker).handlers()),
+        "ActivityService": (activity_pb2, ActivityService(broker).handlers()),
         "BackupService": (backup_pb2, BackupService(broker).handlers()),
         "GroupService": (groups_pb2, GroupService(broker).handlers()),
         "KeyService": (keys_pb2, KeyService(broker, direct).handlers()),

@@ -506,12 +506,16 @@ class Schedules:
         await coordinator.wait_for_committed_transactions()
         return coordinator.host.waiting(offset)
 
-    def gauges(self) -> Iterator[Gauge]:
-        """Yield metrics by topic, of the messages that this broker coordinates."""
+    def counts(self) -> dict[bytes, Counter[str]]:
+        """Count the messages that this broker coordinates, by topic id."""
         found: dict[bytes, Counter[str]] = {topic_id: Counter() for topic_id in self._posted}
         for coordinator in self._coordinators.serving():
             coordinator.count(found, self._clock.now_ms())
-        for topic_id, counts in found.items():
+        return found
+
+    def gauges(self) -> Iterator[Gauge]:
+        """Yield metrics by topic, of the messages that this broker coordinates."""
+        for topic_id, counts in self.counts().items():
             topic = self._metadata.image.topics.get(topic_id)
             if topic is None:
                 del self._posted[topic_id]

@@ -117,6 +117,7 @@ class _PendingBatch:
         "received_ms",
         "session",
         "size_bytes",
+        "topic",
     )
 
     def __init__(self, session: ProduceSession, batch_id: int, size_bytes: int, received_at: float) -> None:
@@ -129,6 +130,7 @@ class _PendingBatch:
         self.append_time: int | None = None
         self.appended_at = received_at
         self.partition: Key = (b"", 0)
+        self.topic = ""
 
     def result(self, error: MillpondError | None) -> Result:
         log_start = self.log_start if error is None else None
@@ -250,7 +252,7 @@ class ProduceSession:
             return
         waiting.partition, waiting.appended_at = partition.key, self._clock.monotonic()
         waiting.base_offset, waiting.append_time = appended.base_offset, appended.append_time
-        waiting.log_start = appended.log_start
+        waiting.log_start, waiting.topic = appended.log_start, partition.name.topic
         waiting.received_ms = appended.at_ms - int(1000 * (waiting.appended_at - received_at))
         waiting.next_offset = appended.base_offset + (0 if appended.is_duplicate else appended.records)
         if appended.settled:
@@ -290,6 +292,7 @@ class ProduceSession:
         self._metrics.produce_seconds.observe(seconds)
         if error is not None or waiting.next_offset == waiting.base_offset:
             return  # a duplicate was written earlier
+        self._metrics.acknowledged(waiting.topic, seconds)
         self._metrics.recent.add(
             WrittenBatch(
                 waiting.partition,

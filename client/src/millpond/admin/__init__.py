@@ -25,6 +25,7 @@ from millpond._transport.admin.status import Trouble
 from millpond._transport.admin.topics import CompactedPartition
 from millpond._transport.connection import Connection
 from millpond.admin.access import AccessAdmin
+from millpond.admin.activity import ActivityAdmin
 from millpond.admin.groups import GroupAdmin
 from millpond.admin.queue_contents import QueueContents
 from millpond.admin.queues import QueueAdmin
@@ -156,6 +157,7 @@ class Admin(
     AccessAdmin,
     RightsAdmin,
     MessageTraces,
+    ActivityAdmin,
     GroupAdmin,
     QueueContents,
     QueueAdmin,
@@ -422,14 +424,18 @@ class Admin(
         brokers, controller = await calls.brokers(self._connection, self._connection.deadline(timeout))
         return [_broker_description(broker, controller) for broker in brokers]
 
-    async def status(self, *, brief: bool = False, timeout: Duration | None = None) -> ClusterStatus:
+    async def status(
+        self, *, brief: bool = False, topics: bool = True, timeout: Duration | None = None
+    ) -> ClusterStatus:
         """Describe the brokers and topics, how old that information is, and which brokers answer.
 
         Every broker is asked, and has two seconds to answer. With `brief`, topics are left out, and the other
-        brokers are not asked if the first to answer is in contact with the controller. Raises
-        ClusterUnavailable if no broker answers.
+        brokers are not asked if the first to answer is in contact with the controller. `topics=False`
+        leaves out only the topics. Raises ClusterUnavailable if no broker answers.
         """
-        found = await surveys.survey(self._connection, self._connection.deadline(timeout), brief=brief)
+        found = await surveys.survey(
+            self._connection, self._connection.deadline(timeout), brief=brief, topics=topics
+        )
         controller = found.controller if found.current else None
         brokers = [_broker_description(broker, controller) for broker in found.brokers]
         if not found.current:

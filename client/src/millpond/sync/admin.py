@@ -50,6 +50,8 @@ class Admin:
     remove_voter = _as_blocking(asyncio_admin.Admin.remove_voter)
     brokers = _as_blocking(asyncio_admin.Admin.brokers)
     status = _as_blocking(asyncio_admin.Admin.status)
+    measure = _as_blocking(asyncio_admin.Admin.measure)
+    history = _as_blocking(asyncio_admin.Admin.history)
     list_offsets = _as_blocking(asyncio_admin.Admin.list_offsets)
     list_groups = _as_blocking(asyncio_admin.Admin.list_groups)
     describe_group = _as_blocking(asyncio_admin.Admin.describe_group)

@@ -70,14 +70,16 @@ class _NoMetadata(NamedTuple):
     runs: bool
 
 
-async def survey(connection: Connection, deadline: Deadline, *, brief: bool = False) -> Survey:
+async def survey(
+    connection: Connection, deadline: Deadline, *, brief: bool = False, topics: bool = True
+) -> Survey:
     """Return the cluster's metadata, and which brokers answer. Raises ClusterUnavailable if no broker
     answers.
 
     With `brief`, topics are left out, and the other brokers are not asked if the first to answer is in
     contact with the controller.
     """
-    question = NOTHING if brief else DescribeRequest()
+    question = NOTHING if brief or not topics else DescribeRequest()
     told = await newest(connection, question, deadline)
     answers: Mapping[int, ClusterMetadata | _NoMetadata] = {}
     if not brief or told.metadata.out_of_touch or told.behind:

@@ -1,0 +1,98 @@
+"""The last hour of a broker's figures, by topic and group, in a bounded amount of memory.
+
+Each series is a ring with one number for each step of time. A series that was 0 for the whole hour takes none.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
+
+from millpond.wire.activity import STEP_MS, STEPS
+
+SERIES_MAX: Final = 20_000
+"""Each takes a kilobyte. A busy topic has five, and a busy queue six."""
+LEVELS: Final = ("backlog", "dead", "lag")
+"""The names of the series that are levels. All others are rates, and are recorded as growing totals."""
+
+_ZEROS: Final = array("f", bytes(4 * STEPS))
+
+
+class Series(NamedTuple):
+    """What is measured. The group is empty for the traffic of a topic."""
+
+    topic: str
+    group: str
+    name: str
+
+
+class History:
+    """Records samples, and sums series."""
+
+    def __init__(self, now_ms: int, series_max: int = SERIES_MAX) -> None:
+        self._series_max = series_max
+        self._rings: dict[Series, array[float]] = {}
+        self._steps = [-1] * STEPS
+        """The step that each place of the rings stands for."""
+        self._seconds = [0.0] * STEPS
+        """The time that the samples of each place cover."""
+        self._totals: Mapping[Series, float] = {}
+        self._sampled_ms = now_ms
+        self._dropped_in = -STEPS
+        """The latest step in which a series found no room."""
+
+    def record(self, now_ms: int, sample: Mapping[Series, float]) -> None:
+        """Add a sample to the current step. A total that has become smaller has begun again at 0."""
+        step = now_ms // STEP_MS
+        at = step % STEPS
+        if self._steps[at] != step:
+            self._steps[at], self._seconds[at] = step, 0.0
+            for ring in self._rings.values():
+                ring[at] = 0
+            zeros = _ZEROS.tobytes()
+            self._rings = {key: ring for key, ring in self._rings.items() if ring.tobytes() != zeros}
+        self._seconds[at] += max(1, now_ms - self._sampled_ms) / 1000
+        for key, ring in self._rings.items():
+            if key.name in LEVELS:
+                ring[at] = 0
+        for key, value in sample.items():
+            before = 0 if key.name in LEVELS else self._totals.get(key, 0)
+            if amount := value - before if value >= before else value:
+                self._add(key, step, amount)
+        self._totals, self._sampled_ms = sample, now_ms
+
+    def _add(self, key: Series, step: int, amount: float) -> None:
+        if key not in self._rings:
+            if len(self._rings) >= self._series_max:
+                self._dropped_in = step
+                return
+            self._rings[key] = _ZEROS[:]
+        self._rings[key][step % STEPS] += amount
+
+    def is_complete(self, now_ms: int) -> bool:
+        """Whether every series of the last hour has found room."""
+        return now_ms // STEP_MS - self._dropped_in >= STEPS
+
+    def steps(self, now_ms: int, count: int = STEPS) -> list[int]:
+        """Return those of the last `count` steps that have samples, oldest first."""
+        last = now_ms // STEP_MS
+        return [step for step in range(last - count + 1, last + 1) if self._steps[step % STEPS] == step]
+
+    def sums(self, steps: list[int], is_wanted: Callable[[Series], bool]) -> dict[str, list[float]]:
+        """Return the sum of the wanted series in these steps, by name. Rates are per second."""
+        by_name: dict[str, list[array[float]]] = {}
+        for key, ring in self._rings.items():
+            if is_wanted(key):
+                by_name.setdefault(key.name, []).append(ring)
+        places, found = [step % STEPS for step in steps], {}
+        for name, rings in by_name.items():
+            sums = list(map(sum, zip(*rings, strict=True)))
+            found[name] = [sums[at] if name in LEVELS else sums[at] / self._seconds[at] for at in places]
+        return found
+
+    def rate(self, key: Series, steps: list[int]) -> float:
+        """Return the mean rate of one series in these steps."""
+        if (ring := self._rings.get(key)) is None or not steps:
+            return 0.0
+        return sum(ring[step % STEPS] for step in steps) / sum(self._seconds[step % STEPS] for step in steps)

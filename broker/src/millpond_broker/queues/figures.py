@@ -1,0 +1,143 @@
+"""Counts the messages of all queues in the partitions that this broker leads, for overviews."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from millpond.wire.companions import DEAD_LETTERS
+from millpond.wire.errors import MillpondError
+from millpond_broker.core.activity.history import Series
+from millpond_broker.core.metadata.image import MetadataImage, TopicImage
+from millpond_broker.core.queues.administration import Description, describe
+from millpond_broker.core.queues.settings import is_dead_letter_topic, queue_topic
+from millpond_broker.queues.dispatcher import Dispatchers
+from millpond_broker.queues.metrics import Name, record_time_ms
+from millpond_broker.replication.lag import hidden_offset_counter
+from millpond_broker.replication.partition import Partition
+from millpond_broker.replication.replica_manager import ReplicaManager
+from millpond_broker.system import Clock
+
+READ_SECONDS: Final = 1.0
+"""How long a coordinator may take to tell a queue's state. After that, this pass asks no other."""
+
+
+@dataclass(slots=True)
+class QueueFigures:
+    """One broker's share of a queue. `dead` is negative if it leads only the dead letters."""
+
+    ready: int = 0
+    leased: int = 0
+    waiting: int = 0
+    dead: int = 0
+    workers: int = 0
+    oldest_ms: int = 0
+    full: int = 0
+    reasons: Counter[str] = field(default_factory=Counter)
+
+
+class _Described(NamedTuple):
+    """A queue in one partition. Without a dispatcher, it stays true while `stamp` stays the same."""
+
+    stamp: tuple[object, ...]
+    description: Description
+    oldest_at_ms: int | None
+
+
+class QueueCensus:
+    """Counts all queues. Those without workers are read from their coordinators only after a change."""
+
+    def __init__(self, partitions: ReplicaManager, dispatchers: Dispatchers, clock: Clock) -> None:
+        self._partitions = partitions
+        self._dispatchers = dispatchers
+        self._clock = clock
+        self._known: dict[tuple[str, bytes, int], _Described] = {}
+
+    async def count(
+        self, image: MetadataImage, is_wanted: Callable[[str, str], bool]
+    ) -> tuple[dict[Name, QueueFigures], bool]:
+        """Return the figures of the wanted queues by topic and group, and whether all could be read."""
+        found: dict[Name, QueueFigures] = {}
+        places, is_complete, may_ask = set(), True, True
+        for partition in list(self._partitions):
+            if partition.leader is None or (main := _main_topic(image, partition.topic_id)) is None:
+                continue
+            for group in main.queues:
+                places.add((group, *partition.key))
+                if not is_wanted(main.name, group):
+                    continue
+                try:
+                    described = await self._describe(group, partition, main, may_ask=may_ask)
+                except (MillpondError, TimeoutError) as error:
+                    is_complete, may_ask = False, may_ask and not isinstance(error, TimeoutError)
+                    continue
+                figures = found.setdefault((main.name, group), QueueFigures())
+                if described is not None:
+                    self._add(figures, described, is_dead_letter_topic(image, partition.topic_id))
+                if len(places) % 100 == 0:
+                    await asyncio.sleep(0)
+        self._known = {place: known for place, known in self._known.items() if place in places}
+        return found, is_complete
+
+    async def _describe(
+        self, group: str, partition: Partition, main: TopicImage, *, may_ask: bool
+    ) -> _Described | None:
+        """Describe a queue in a partition. None: nothing was ever written, and no worker is there."""
+        place, bounds = (group, *partition.key), partition.stable_bounds()
+        table, known = self._dispatchers.running(*place), self._known.get(place)
+        counters = self._dispatchers.counters.get(place)
+        stamp: tuple[object, ...] = ()
+        if table is None:
+            if not bounds.high_watermark:
+                return None
+            # The ids of the queues' mappings differ after a queue was deleted and made again.
+            stamp = partition.leader, bounds, counters and counters.runs, id(main.queues), main.queues
+            if known is not None and known.stamp == stamp and not known.description.waiting:
+                return known
+            if not may_ask:
+                raise TimeoutError
+            async with asyncio.timeout(READ_SECONDS):
+                table = await self._dispatchers.view(*place)
+        now_ms = self._clock.now_ms()
+        description = describe(table, now_ms, count_hidden=hidden_offset_counter(partition))
+        if known is not None and known.description.oldest_offset == description.oldest_offset:
+            oldest_at_ms = known.oldest_at_ms
+        else:
+            offset = description.oldest_offset
+            oldest_at_ms = None if offset is None else record_time_ms(partition, offset, now_ms)
+        self._known[place] = described = _Described(stamp, description, oldest_at_ms)
+        return described
+
+    def _add(self, figures: QueueFigures, described: _Described, has_letters: bool) -> None:
+        its = described.description
+        figures.ready += its.ready
+        figures.leased += its.leased
+        figures.waiting += its.waiting
+        # Dead letters that were redriven are counted as what they are now.
+        figures.dead += -(its.finished + its.ready + its.leased + its.waiting) if has_letters else its.dead
+        figures.workers = max(figures.workers, len(its.workers))
+        figures.full += its.is_full
+        figures.reasons.update(its.reasons)
+        if described.oldest_at_ms is not None:
+            figures.oldest_ms = max(figures.oldest_ms, self._clock.now_ms() - described.oldest_at_ms)
+
+    def totals(self, image: MetadataImage) -> Iterator[tuple[Series, float]]:
+        """Yield what each partition adds to the totals of its queue, since this broker started."""
+        for (group, topic_id, _), counted in self._dispatchers.counters.items():
+            if (main := _main_topic(image, topic_id)) is None:
+                continue
+            yield Series(main.name, group, "failed"), counted.redelivered + counted.dead.total()
+            if not is_dead_letter_topic(image, topic_id):  # a redrive settles all letters before it
+                yield Series(main.name, group, "settled"), counted.settled
+                yield Series(main.name, group, "waits"), sum(counted.waits)
+                yield Series(main.name, group, "wait_ms"), counted.waited_ms
+
+
+def _main_topic(image: MetadataImage, topic_id: bytes) -> TopicImage | None:
+    """Return the topic whose queues have messages in this one: itself, or the owner of a companion."""
+    if is_dead_letter_topic(image, topic_id):
+        topic_id = image.topic_ids[image.topics[topic_id].name.removesuffix(DEAD_LETTERS)]
+    return queue_topic(image, topic_id, "")

@@ -1,0 +1,120 @@
+"""The gRPC handlers of ActivityService: this broker's figures, as far as the caller may see them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import cache
+from typing import Any, Final
+
+import grpc
+
+from millpond.v1 import activity_pb2 as pb
+from millpond.wire.companions import PRIORITIES, companion
+from millpond_broker.broker import Broker
+from millpond_broker.core.activity.history import Series
+from millpond_broker.observe.metrics import OTHER_TOPICS
+from millpond_broker.rpc.calls import unary
+from millpond_broker.rpc.gate import sees_cluster, sees_group, sees_topic
+from millpond_broker.rpc.names import INTERNAL
+from millpond_broker.serving.activity import RECENT_STEPS
+
+REASONS_MAX: Final = 3
+REASON_CHARACTERS_MAX: Final = 200
+"""With these, the answer for thousands of queues stays small."""
+
+
+class ActivityService:
+    """Measures topics, queues and groups, and reads the last hour."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+
+    def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
+        """Return the gRPC handlers by method name."""
+        return {
+            "Measure": unary(pb.MeasureRequest, self._measure),
+            "ReadHistory": unary(pb.ReadHistoryRequest, self._read_history),
+        }
+
+    async def _measure(self, request: pb.MeasureRequest) -> pb.MeasureResponse:
+        response = pb.MeasureResponse(
+            of_topics=self._topics() if request.with_topics else (),
+            of_groups=self._groups() if request.with_groups else (),
+            size_bytes=self._broker.activity().size_bytes() if sees_cluster() else None,
+            disk_free_bytes=self._broker.disk_free_bytes if sees_cluster() else None,
+        )
+        if request.with_queues:
+            sees = cache(lambda topic, group: sees_topic(topic) and sees_group(group))
+            queues, is_complete = await self._broker.queues().census.count(self._broker.metadata(), sees)
+            response.incomplete = not is_complete
+            for (topic, group), its in queues.items():
+                added = response.of_queues.add(
+                    topic=topic,
+                    group=group,
+                    ready=its.ready,
+                    leased=its.leased,
+                    waiting=its.waiting,
+                    dead=its.dead,
+                    workers=its.workers,
+                    oldest_ms=its.oldest_ms,
+                    full=its.full,
+                )
+                for reason, count in its.reasons.most_common(REASONS_MAX):
+                    added.reasons[reason[:REASON_CHARACTERS_MAX]] += count
+        return response
+
+    def _topics(self) -> Iterator[pb.TopicFigures]:
+        activity = self._broker.activity()
+        recent = activity.history.steps(activity.now_ms(), RECENT_STEPS)
+        for topic, counts in activity.topics().items():
+            if _is_shown(topic):
+                yield pb.TopicFigures(
+                    topic=topic,
+                    messages=counts["messages"],
+                    size_bytes=counts["size_bytes"],
+                    records_in=activity.history.rate(Series(topic, "", "records_in"), recent),
+                    scheduled=counts["pending"],
+                    set_aside=counts["set_aside"],
+                    late_ms=counts["late_ms"],
+                )
+
+    def _groups(self) -> Iterator[pb.GroupFigures]:
+        now_ms = self._broker.activity().now_ms()
+        for group, stuck, of_all in self._broker.groups().lag.lags():
+            if sees_group(group):
+                lags = [(topic, lag) for topic, lag in of_all if sees_topic(topic)]
+                yield pb.GroupFigures(
+                    group=group,
+                    topics=sorted({topic for topic, _ in lags}),
+                    stuck=stuck,
+                    lag_records=sum(lag.records for _, lag in lags),
+                    lag_ms=round(1000 * max((lag.seconds(now_ms) for _, lag in lags), default=0)),
+                )
+
+    async def _read_history(self, request: pb.ReadHistoryRequest) -> pb.ReadHistoryResponse:
+        activity = self._broker.activity()
+        await activity.sample()
+        topics = {companion(request.topic, priority) for priority in PRIORITIES} if request.topic else None
+        is_shown = cache(_is_shown)
+
+        def is_wanted(key: Series) -> bool:
+            if topics is not None and key.topic not in topics:
+                return False
+            if not key.group:  # the traffic of a topic belongs to its queues, but not to a group as such
+                return (topics is not None or not request.group) and is_shown(key.topic)
+            return request.group in ("", key.group) and is_shown(key.topic) and sees_group(key.group)
+
+        history, now_ms, counted = activity.history, activity.now_ms(), self._broker.metrics.topics
+        has_traffic = request.topic in counted if request.topic else bool(request.group) or sees_cluster()
+        steps = history.steps(now_ms)
+        return pb.ReadHistoryResponse(
+            steps=steps,
+            series={name: pb.Series(values=its) for name, its in history.sums(steps, is_wanted).items()},
+            incomplete=not history.is_complete(now_ms) or (OTHER_TOPICS in counted and not has_traffic),
+        )
+
+
+def _is_shown(topic: str) -> bool:
+    if topic == OTHER_TOPICS:
+        return sees_cluster()
+    return not topic.startswith(INTERNAL) and sees_topic(topic)

@@ -1,0 +1,99 @@
+"""Samples what goes on at this broker into its history, and measures its topics."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, defaultdict
+from collections.abc import Callable
+from typing import Final
+
+from millpond.wire.activity import STEP_MS
+from millpond_broker.core.activity.history import History, Series
+from millpond_broker.core.metadata.image import MetadataImage
+from millpond_broker.groups.lag import LagMonitor
+from millpond_broker.observe.metrics import BrokerMetrics
+from millpond_broker.queues.figures import QueueCensus
+from millpond_broker.replication.replica_manager import ReplicaManager
+from millpond_broker.schedules.coordinator import Schedules
+from millpond_broker.system import Clock
+
+SAMPLE_SECONDS_MIN: Final = 1.0
+"""The least time between two samples, however many callers ask."""
+LEAD_MS: Final = 1500
+"""How long before the end of each step it is sampled."""
+RECENT_STEPS: Final = 3
+"""The steps over which a current rate is taken."""
+
+
+class Activity:
+    """The figures and the history of one broker."""
+
+    def __init__(
+        self,
+        image: Callable[[], MetadataImage],
+        partitions: ReplicaManager,
+        clock: Clock,
+        *,
+        metrics: BrokerMetrics,
+        queues: QueueCensus,
+        groups: LagMonitor,
+        schedules: Schedules,
+    ) -> None:
+        self._image = image
+        self._partitions = partitions
+        self._clock = clock
+        self._metrics = metrics
+        self._queues = queues
+        self._groups = groups
+        self._schedules = schedules
+        self.now_ms: Final = clock.now_ms
+        self.history: Final = History(clock.now_ms())
+        self._sampled_at: float | None = None
+        self._sampling = asyncio.Lock()
+
+    def seconds_to_next_sample(self) -> float:
+        """Return the time until the end of a step is near."""
+        return (STEP_MS - (self._clock.now_ms() + LEAD_MS) % STEP_MS) / 1000
+
+    async def sample(self) -> None:
+        """Add the present figures to the history, unless that was done a moment ago."""
+        async with self._sampling:
+            if (
+                self._sampled_at is not None
+                and self._clock.monotonic() - self._sampled_at < SAMPLE_SECONDS_MIN
+            ):
+                return
+            sample: defaultdict[Series, float] = defaultdict(float)
+            queues, _ = await self._queues.count(self._image(), lambda _topic, _group: True)
+            for name, its in queues.items():
+                sample[Series(*name, "backlog")] = its.ready + its.leased + its.waiting
+                sample[Series(*name, "dead")] = its.dead
+            for key, amount in self._queues.totals(self._image()):
+                sample[key] += amount
+            for group, _, lags in self._groups.lags():
+                for topic, lag in lags:
+                    sample[Series(topic, group, "lag")] += lag.records
+            self._metrics.forget_deleted(self._image().topic_ids)
+            for topic, traffic in self._metrics.topics.items():
+                for counter in ("records_in", "bytes_in", "bytes_out", "writes"):
+                    sample[Series(topic, "", counter)] = getattr(traffic, counter)
+                sample[Series(topic, "", "write_ms")] = 1000 * traffic.write_seconds
+            self.history.record(self._clock.now_ms(), sample)
+            self._sampled_at = self._clock.monotonic()
+
+    def topics(self) -> dict[str, Counter[str]]:
+        """Return the sizes of the partitions led here, and the counts of scheduled messages, by topic."""
+        topics = self._image().topics
+        found = {
+            topics[key].name: counts for key, counts in self._schedules.counts().items() if key in topics
+        }
+        for partition in self._partitions:
+            if partition.leader is not None and (log := partition.log) is not None and log.log_end:
+                counts = found.setdefault(partition.name.topic, Counter())
+                counts["messages"] += max(0, partition.high_watermark - log.log_start)
+                counts["size_bytes"] += log.size_bytes
+        return found
+
+    def size_bytes(self) -> int:
+        """Return the size of all replicas on this broker."""
+        return sum(partition.log.size_bytes for partition in self._partitions if partition.log is not None)

@@ -1,0 +1,52 @@
+"""Calls that ask every running broker for its share of the cluster's figures."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from millpond._core.retry import Deadline
+from millpond._transport.connection import Connection
+from millpond.v1 import activity_pb2 as pb
+from millpond.wire.errors import MillpondError, Unauthenticated
+
+ACTIVITY: Final = pb.DESCRIPTOR.services_by_name["ActivityService"]
+BROKER_SECONDS: Final = 4.0
+"""How long one broker may hold up the answers of the others."""
+
+
+async def measure(
+    connection: Connection, deadline: Deadline, *, topics: bool, queues: bool, groups: bool
+) -> tuple[dict[int, pb.MeasureResponse], bool]:
+    """Return the present figures by broker, and whether they are complete."""
+    request = pb.MeasureRequest(with_topics=topics, with_queues=queues, with_groups=groups)
+    return await _ask_all(connection, "Measure", request, deadline)
+
+
+async def read_history(
+    connection: Connection, topic: str, group: str, deadline: Deadline
+) -> tuple[dict[int, pb.ReadHistoryResponse], bool]:
+    """Return the last hour by broker, and whether it is complete."""
+    return await _ask_all(
+        connection, "ReadHistory", pb.ReadHistoryRequest(topic=topic, group=group), deadline
+    )
+
+
+async def _ask_all(
+    connection: Connection, method: str, request: Any, deadline: Deadline
+) -> tuple[dict[int, Any], bool]:
+    """Brokers that do not answer, or are too old, are left out: figures matter most during an outage."""
+    brokers = [broker for broker in connection.view.brokers.values() if broker.state != "fenced"]
+    seconds = min(BROKER_SECONDS, connection.left_s(deadline))
+    answers = await asyncio.gather(
+        *(connection.link(broker.address).call(ACTIVITY, method, request, seconds) for broker in brokers),
+        return_exceptions=True,
+    )
+    connection.check()
+    found = {}
+    for broker, answer in zip(brokers, answers, strict=True):
+        if not isinstance(answer, BaseException):
+            found[broker.id] = answer
+        elif isinstance(answer, Unauthenticated) or not isinstance(answer, MillpondError):
+            raise answer
+    return found, 0 < len(found) == len(brokers) and not any(each.incomplete for each in found.values())

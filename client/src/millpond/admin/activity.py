@@ -1,0 +1,270 @@
+"""The methods of `client.admin` for overviews: the figures of everything at once, and of the last hour."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from millpond._core.cluster_view import TopicView
+from millpond._core.durations import Duration
+from millpond._core.queue_lanes import owner_of
+from millpond._transport.admin import activity as calls
+from millpond._transport.admin.metadata import catch_up
+from millpond.admin.groups import GroupAdmin, GroupListing
+from millpond.admin.queues import QueueAdmin, QueueListing
+from millpond.wire.activity import STEP_MS, STEPS
+from millpond.wire.errors import MillpondError
+
+_SUMMED: Final = ("records_in", "bytes_in", "bytes_out", "settled", "failed", "backlog", "dead", "lag")
+_MEANS: Final = {"write_ms": "writes", "wait_ms": "waits"}
+"""Series that are means, each with the series that counts what it is a mean of."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TopicFigures:
+    """A topic. `owner` is the topic itself, or the one that it is a companion of. `messages` counts offsets,
+    `size_bytes` is without replicas, and `records_in` is per second. `offline` and `under_replicated` count
+    partitions. Of the `scheduled` messages, the topic refuses those `set_aside`, and the first has been due for
+    `late_seconds`.
+    """
+
+    name: str
+    owner: str
+    partitions: int
+    replicas: int
+    cleanup_policy: str
+    messages: int
+    size_bytes: int
+    records_in: float
+    offline: int
+    under_replicated: int
+    scheduled: int
+    set_aside: int
+    late_seconds: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class QueueFigures:
+    """A queue, with the counts of `QueueDescription`. `reason` is that of most failures so far."""
+
+    topic: str
+    group: str
+    ready: int
+    leased: int
+    waiting: int
+    dead: int
+    workers: int
+    paused: bool
+    oldest_seconds: float
+    full: int
+    reason: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class GroupFigures:
+    """A consumer group. `stuck` counts members. The lag is some seconds old, and None before the first
+    measurement.
+    """
+
+    group: str
+    state: str
+    members: int
+    stuck: int
+    topics: tuple[str, ...]
+    lag_records: int | None
+    lag_seconds: float | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class BrokerFigures:
+    """The partitions that a broker leads and holds. Its sizes need the right to read the cluster."""
+
+    leaders: int
+    replicas: int
+    size_bytes: int | None
+    disk_free_bytes: int | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Figures:
+    """The figures of what the caller may see. Unless they are `complete`, a broker's share is missing."""
+
+    topics: tuple[TopicFigures, ...]
+    queues: tuple[QueueFigures, ...]
+    groups: tuple[GroupFigures, ...]
+    brokers: Mapping[int, BrokerFigures]
+    complete: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class History:
+    """The last hour: each series has a value for each of `times` (ms since 1970), or None for no data.
+
+    `records_in`, `bytes_in`, `bytes_out`, and the `settled` messages and `failed` attempts of queues are per
+    second. `backlog` counts the unsettled messages of queues, `dead` their dead letters, and `lag` the records
+    that groups have not committed. `write_ms` is the mean time until a batch is acknowledged, and `wait_ms`
+    that from a send until the first delivery to a worker.
+    """
+
+    step_seconds: int
+    times: list[int]
+    series: dict[str, list[float | None]]
+    complete: bool
+
+
+class ActivityAdmin(GroupAdmin, QueueAdmin):
+    """Measures the whole cluster, with one call to each broker."""
+
+    async def measure(
+        self,
+        *,
+        topics: bool = True,
+        queues: bool = True,
+        groups: bool = True,
+        timeout: Duration | None = None,
+    ) -> Figures:
+        """Return the present figures of all topics, queues, consumer groups and brokers. Leave out parts that
+        you do not need. A broker that does not answer within four seconds is left out.
+        """
+        connection = self._connection
+        deadline = connection.deadline(timeout)
+        await catch_up(connection, deadline)
+        listed = await self.list_queues(timeout=connection.left_s(deadline)) if queues else []
+        answers, is_complete = await calls.measure(
+            connection, deadline, topics=topics, queues=queues, groups=groups
+        )
+        of_topics, of_queues, of_groups = defaultdict(list), defaultdict(list), {}
+        for answer in answers.values():
+            for topic in answer.of_topics:
+                of_topics[topic.topic].append(topic)
+            for queue in answer.of_queues:
+                of_queues[queue.topic, queue.group].append(queue)
+            of_groups |= {group.group: group for group in answer.of_groups}
+        known, consumers = connection.view.topics, []
+        try:
+            if groups:
+                consumers = await self.list_groups(
+                    timeout=min(calls.BROKER_SECONDS, connection.left_s(deadline))
+                )
+        except MillpondError as error:  # a coordinator is away
+            if not (error.retriable or isinstance(error, TimeoutError)):
+                raise
+            is_complete = False
+        names = sorted(name for name in known if not name.startswith("__")) if topics else ()
+        return Figures(
+            topics=tuple(
+                _topic_figures(known[name], owner_of(name, known), of_topics[name]) for name in names
+            ),
+            queues=tuple(_queue_figures(each, of_queues[each.topic, each.group]) for each in listed),
+            groups=tuple(_group_figures(each, of_groups.get(each.group)) for each in consumers),
+            brokers=_broker_figures(list(connection.view.brokers), known, answers),
+            complete=is_complete,
+        )
+
+    async def history(
+        self, topic: str | None = None, group: str | None = None, *, timeout: Duration | None = None
+    ) -> History:
+        """Return the last hour of all that the caller may see, or of one topic, queue or consumer group.
+
+        Brokers keep it in memory, so the share of a broker is missing from before its last start.
+        """
+        deadline = self._connection.deadline(timeout)
+        await catch_up(self._connection, deadline)
+        answers, is_complete = await calls.read_history(self._connection, topic or "", group or "", deadline)
+        sums: dict[int, defaultdict[str, float]] = {}
+        for answer in answers.values():
+            of_steps = [sums.setdefault(step, defaultdict(float)) for step in answer.steps]
+            for name, series in answer.series.items():
+                for of_step, value in zip(of_steps, series.values, strict=True):
+                    of_step[name] += value
+        # A step that only some brokers have begun would look like a dip.
+        last = min((answer.steps[-1] for answer in answers.values() if answer.steps), default=None)
+        steps = range(0) if last is None else range(last - STEPS + 1, last + 1)
+        return History(
+            step_seconds=STEP_MS // 1000,
+            times=[step * STEP_MS for step in steps],
+            series={name: [_value(name, sums.get(step)) for step in steps] for name in (*_SUMMED, *_MEANS)},
+            complete=is_complete,
+        )
+
+
+def _value(name: str, sums: Mapping[str, float] | None) -> float | None:
+    if sums is None:
+        return None
+    if name not in _MEANS:
+        return round(max(0.0, sums[name]), 3)
+    return round(sums[name] / count, 3) if (count := sums[_MEANS[name]]) else None
+
+
+def _topic_figures(topic: TopicView, owner: str, shares: Sequence[Any]) -> TopicFigures:
+    led = [each for each in topic.partitions if each.leader is not None]
+    return TopicFigures(
+        name=topic.name,
+        owner=owner,
+        partitions=len(topic.partitions),
+        replicas=topic.replicas,
+        cleanup_policy=topic.config.get("cleanup_policy", "delete"),
+        messages=sum(each.messages for each in shares),
+        size_bytes=sum(each.size_bytes for each in shares),
+        records_in=round(sum(each.records_in for each in shares), 3),
+        offline=len(topic.partitions) - len(led),
+        under_replicated=sum(not {*each.isr, *each.adding}.issuperset(each.replicas) for each in led),
+        scheduled=sum(each.scheduled for each in shares),
+        set_aside=sum(each.set_aside for each in shares),
+        late_seconds=max((each.late_ms for each in shares), default=0) / 1000,
+    )
+
+
+def _queue_figures(queue: QueueListing, shares: Sequence[Any]) -> QueueFigures:
+    reasons: Counter[str] = Counter()
+    for each in shares:
+        reasons.update(each.reasons)
+    return QueueFigures(
+        topic=queue.topic,
+        group=queue.group,
+        ready=sum(each.ready for each in shares),
+        leased=sum(each.leased for each in shares),
+        waiting=sum(each.waiting for each in shares),
+        dead=max(0, sum(each.dead for each in shares)),
+        workers=max((each.workers for each in shares), default=0),
+        paused=queue.settings.paused,
+        oldest_seconds=max((each.oldest_ms for each in shares), default=0) / 1000,
+        full=sum(each.full for each in shares),
+        reason=next((text for text, _ in reasons.most_common() if text != "other"), ""),
+    )
+
+
+def _group_figures(group: GroupListing, measured: Any) -> GroupFigures:
+    return GroupFigures(
+        group=group.group,
+        state=group.state,
+        members=group.members,
+        stuck=0 if measured is None else measured.stuck,
+        topics=() if measured is None else tuple(measured.topics),
+        lag_records=None if measured is None else measured.lag_records,
+        lag_seconds=None if measured is None else measured.lag_ms / 1000,
+    )
+
+
+def _broker_figures(
+    brokers: Sequence[int], topics: Mapping[str, TopicView], answers: Mapping[int, Any]
+) -> dict[int, BrokerFigures]:
+    partitions = [each for topic in topics.values() for each in topic.partitions]
+    leaders = Counter(each.leader for each in partitions)
+    replicas = Counter(broker for each in partitions for broker in each.replicas)
+
+    def told(broker: int, name: str) -> int | None:
+        answer = answers.get(broker)
+        return getattr(answer, name) if answer is not None and answer.HasField(name) else None
+
+    return {
+        broker: BrokerFigures(
+            leaders=leaders[broker],
+            replicas=replicas[broker],
+            size_bytes=told(broker, "size_bytes"),
+            disk_free_bytes=told(broker, "disk_free_bytes"),
+        )
+        for broker in brokers
+    }

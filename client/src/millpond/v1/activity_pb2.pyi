@@ -1,0 +1,127 @@
+from google.protobuf.internal import containers as _containers
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class MeasureRequest(_message.Message):
+    __slots__ = ("with_topics", "with_queues", "with_groups")
+    WITH_TOPICS_FIELD_NUMBER: _ClassVar[int]
+    WITH_QUEUES_FIELD_NUMBER: _ClassVar[int]
+    WITH_GROUPS_FIELD_NUMBER: _ClassVar[int]
+    with_topics: bool
+    with_queues: bool
+    with_groups: bool
+    def __init__(self, with_topics: bool = ..., with_queues: bool = ..., with_groups: bool = ...) -> None: ...
+
+class MeasureResponse(_message.Message):
+    __slots__ = ("of_topics", "of_queues", "of_groups", "incomplete", "size_bytes", "disk_free_bytes")
+    OF_TOPICS_FIELD_NUMBER: _ClassVar[int]
+    OF_QUEUES_FIELD_NUMBER: _ClassVar[int]
+    OF_GROUPS_FIELD_NUMBER: _ClassVar[int]
+    INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
+    SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    DISK_FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    of_topics: _containers.RepeatedCompositeFieldContainer[TopicFigures]
+    of_queues: _containers.RepeatedCompositeFieldContainer[QueueFigures]
+    of_groups: _containers.RepeatedCompositeFieldContainer[GroupFigures]
+    incomplete: bool
+    size_bytes: int
+    disk_free_bytes: int
+    def __init__(self, of_topics: _Optional[_Iterable[_Union[TopicFigures, _Mapping]]] = ..., of_queues: _Optional[_Iterable[_Union[QueueFigures, _Mapping]]] = ..., of_groups: _Optional[_Iterable[_Union[GroupFigures, _Mapping]]] = ..., incomplete: bool = ..., size_bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ...) -> None: ...
+
+class TopicFigures(_message.Message):
+    __slots__ = ("topic", "messages", "size_bytes", "records_in", "scheduled", "set_aside", "late_ms")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    RECORDS_IN_FIELD_NUMBER: _ClassVar[int]
+    SCHEDULED_FIELD_NUMBER: _ClassVar[int]
+    SET_ASIDE_FIELD_NUMBER: _ClassVar[int]
+    LATE_MS_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    messages: int
+    size_bytes: int
+    records_in: float
+    scheduled: int
+    set_aside: int
+    late_ms: int
+    def __init__(self, topic: _Optional[str] = ..., messages: _Optional[int] = ..., size_bytes: _Optional[int] = ..., records_in: _Optional[float] = ..., scheduled: _Optional[int] = ..., set_aside: _Optional[int] = ..., late_ms: _Optional[int] = ...) -> None: ...
+
+class QueueFigures(_message.Message):
+    __slots__ = ("topic", "group", "ready", "leased", "waiting", "dead", "workers", "oldest_ms", "full", "reasons")
+    class ReasonsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    READY_FIELD_NUMBER: _ClassVar[int]
+    LEASED_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FIELD_NUMBER: _ClassVar[int]
+    DEAD_FIELD_NUMBER: _ClassVar[int]
+    WORKERS_FIELD_NUMBER: _ClassVar[int]
+    OLDEST_MS_FIELD_NUMBER: _ClassVar[int]
+    FULL_FIELD_NUMBER: _ClassVar[int]
+    REASONS_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    group: str
+    ready: int
+    leased: int
+    waiting: int
+    dead: int
+    workers: int
+    oldest_ms: int
+    full: int
+    reasons: _containers.ScalarMap[str, int]
+    def __init__(self, topic: _Optional[str] = ..., group: _Optional[str] = ..., ready: _Optional[int] = ..., leased: _Optional[int] = ..., waiting: _Optional[int] = ..., dead: _Optional[int] = ..., workers: _Optional[int] = ..., oldest_ms: _Optional[int] = ..., full: _Optional[int] = ..., reasons: _Optional[_Mapping[str, int]] = ...) -> None: ...
+
+class GroupFigures(_message.Message):
+    __slots__ = ("group", "topics", "stuck", "lag_records", "lag_ms")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    TOPICS_FIELD_NUMBER: _ClassVar[int]
+    STUCK_FIELD_NUMBER: _ClassVar[int]
+    LAG_RECORDS_FIELD_NUMBER: _ClassVar[int]
+    LAG_MS_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    topics: _containers.RepeatedScalarFieldContainer[str]
+    stuck: int
+    lag_records: int
+    lag_ms: int
+    def __init__(self, group: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., stuck: _Optional[int] = ..., lag_records: _Optional[int] = ..., lag_ms: _Optional[int] = ...) -> None: ...
+
+class ReadHistoryRequest(_message.Message):
+    __slots__ = ("topic", "group")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    group: str
+    def __init__(self, topic: _Optional[str] = ..., group: _Optional[str] = ...) -> None: ...
+
+class ReadHistoryResponse(_message.Message):
+    __slots__ = ("steps", "series", "incomplete")
+    class SeriesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: Series
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[_Union[Series, _Mapping]] = ...) -> None: ...
+    STEPS_FIELD_NUMBER: _ClassVar[int]
+    SERIES_FIELD_NUMBER: _ClassVar[int]
+    INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
+    steps: _containers.RepeatedScalarFieldContainer[int]
+    series: _containers.MessageMap[str, Series]
+    incomplete: bool
+    def __init__(self, steps: _Optional[_Iterable[int]] = ..., series: _Optional[_Mapping[str, Series]] = ..., incomplete: bool = ...) -> None: ...
+
+class Series(_message.Message):
+    __slots__ = ("values",)
+    VALUES_FIELD_NUMBER: _ClassVar[int]
+    values: _containers.RepeatedScalarFieldContainer[float]
+    def __init__(self, values: _Optional[_Iterable[float]] = ...) -> None: ...
