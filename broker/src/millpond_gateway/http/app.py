@@ -34,10 +34,12 @@ from millpond_gateway.http.routes import (
     access,
     consuming,
     groups,
+    overview,
     producing,
     queues,
     scheduled,
     streaming,
+    summaries,
     tasks,
     topics,
     tracing,
@@ -57,6 +59,8 @@ OPERATIONS: Final = (
     *topics.OPERATIONS,
     *tracing.OPERATIONS,
     *access.OPERATIONS,
+    *overview.OPERATIONS,
+    *summaries.OPERATIONS,
 )
 STATIC: Final = Path(__file__).parent / "static"
 PAGE_HEADERS: Final = {

@@ -18,6 +18,7 @@ from millpond._core.tasks.jobs import Enqueued
 from millpond._core.tasks.status import STATES, JobError, JobInfo, Progress, State
 from millpond.tasks.admin import TaskAdmin, list_apps
 from millpond.tasks.app import App
+from millpond.tasks.backends.names import app_in, app_of_queue
 from millpond.tasks.context import Current, Fail, Snooze, current
 from millpond.tasks.job import Batch, Job
 from millpond.tasks.task import Bound, Prepared, Task
@@ -47,6 +48,8 @@ __all__ = [
     "TaskInfo",
     "UnknownJob",
     "UnknownTask",
+    "app_in",
+    "app_of_queue",
     "current",
     "list_apps",
 ]

@@ -15,6 +15,7 @@ LANE: Final = "queue-"
 _APP: Final = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,49}"
 _STATE: Final = re.compile(rf"tasks\.({_APP})\.state")
 _LANE: Final = re.compile(rf"{LANE}([A-Za-z0-9_-]+(?:\.task-[A-Za-z0-9_-]+)?)")
+_QUEUE: Final = re.compile(rf"tasks\.({_APP})\.{_LANE.pattern}")
 
 
 def check_app_name(name: str) -> None:
@@ -31,6 +32,12 @@ def prefix_of(app: str) -> str:
 def app_in(topic: str) -> str | None:
     """Return the app whose statuses are in this topic, if any."""
     found = _STATE.fullmatch(topic)
+    return None if found is None else found[1]
+
+
+def app_of_queue(topic: str) -> str | None:
+    """Return the app that has a queue on this topic, if any."""
+    found = _QUEUE.fullmatch(topic)
     return None if found is None else found[1]
 
 

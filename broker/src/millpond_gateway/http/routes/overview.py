@@ -1,0 +1,126 @@
+"""Routes about the cluster as a whole: what needs attention, the last hour, and the brokers."""
+
+from __future__ import annotations
+
+from typing import get_args
+
+import msgspec
+
+from millpond.admin.activity import History
+from millpond_gateway.http.attention import Finding, Kind, findings
+from millpond_gateway.http.gateway import Gateway
+from millpond_gateway.http.operations import Call, Operation, TopicName
+from millpond_gateway.http.pages import Listing, Next, Total, listing_of
+
+
+class Findings(msgspec.Struct, kw_only=True):
+    """What needs attention, the worst first."""
+
+    items: list[Finding]
+    total: Total
+    next: Next = None
+
+
+class HistoryOf(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """A topic, a consumer group, or with both a queue. By default, all that the caller may see."""
+
+    topic: TopicName | None = None
+    group: str | None = None
+
+
+class BrokerTrouble(msgspec.Struct, kw_only=True):
+    """A problem that a broker reports. `partitions` is 0 if it concerns the whole broker."""
+
+    kind: str
+    text: str
+    partitions: int
+
+
+class BrokerSummary(msgspec.Struct, kw_only=True):
+    """A broker, and how many partitions it leads and holds. `why` says why it does not answer or serve. The
+    sizes are null without the right to read the cluster.
+    """
+
+    id: int
+    address: str
+    rack: str
+    state: str
+    controller: bool
+    voter: bool
+    leaving: bool
+    version: str
+    leaders: int
+    replicas: int
+    size_bytes: int | None
+    disk_free_bytes: int | None
+    why: str
+    troubles: list[BrokerTrouble]
+
+
+class BrokerSummaries(msgspec.Struct, kw_only=True):
+    """Brokers by id. If they are not `current`, no controller answers."""
+
+    brokers: list[BrokerSummary]
+    current: bool
+    total: Total
+    next: Next = None
+
+
+async def attention(gateway: Gateway, call: Call) -> Findings:
+    """List what needs attention, such as dead letters, queues without workers and troubles of brokers."""
+    admin = await gateway.admin()
+    found = findings(await admin.status(topics=False), await admin.measure())
+    kinds = get_args(Kind)
+    items, after, total = listing_of(
+        found,
+        call.query,
+        lambda it: (it.severity, kinds.index(it.kind), it.topic or "", it.group or "", it.text),
+        tuple[str, int, str, str, str],
+    )
+    return Findings(items=items, total=total, next=after)
+
+
+async def history(gateway: Gateway, call: Call) -> History:
+    """Return the rates, backlog and latencies of the last hour."""
+    return await (await gateway.admin()).history(call.query.topic, call.query.group)
+
+
+async def list_brokers(gateway: Gateway, call: Call) -> BrokerSummaries:
+    """List the brokers, with their partitions, disks and troubles."""
+    admin = await gateway.admin()
+    status = await admin.status(topics=False)
+    figures = (await admin.measure(topics=False, queues=False, groups=False)).brokers
+    page, after, total = listing_of(
+        status.brokers,
+        call.query,
+        lambda it: (it.id, str(it.id), it.address, it.rack),
+        tuple[int, str, str, str],
+    )
+    brokers = [
+        BrokerSummary(
+            id=each.id,
+            address=each.address,
+            rack=each.rack,
+            state="unreachable" if each.id in status.silent and each.state == "running" else each.state,
+            controller=each.controller,
+            voter=each.voter,
+            leaving=each.leaving,
+            version=each.version,
+            leaders=its.leaders,
+            replicas=its.replicas,
+            size_bytes=its.size_bytes,
+            disk_free_bytes=its.disk_free_bytes,
+            why=status.silent.get(each.id) or status.not_ready.get(each.id, ""),
+            troubles=[BrokerTrouble(**trouble._asdict()) for trouble in status.troubles.get(each.id, ())],
+        )
+        for each in page
+        if (its := figures.get(each.id)) is not None  # otherwise it was forgotten meanwhile
+    ]
+    return BrokerSummaries(brokers=brokers, current=status.current, total=total, next=after)
+
+
+OPERATIONS = (
+    Operation(method="GET", path="/v1/attention", run=attention, query=Listing, answer=Findings),
+    Operation(method="GET", path="/v1/history", run=history, query=HistoryOf, answer=History),
+    Operation(method="GET", path="/v1/brokers", run=list_brokers, query=Listing, answer=BrokerSummaries),
+)

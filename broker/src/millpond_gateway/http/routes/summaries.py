@@ -1,0 +1,219 @@
+"""Routes that list topics, queues, apps, groups and subjects, each with its figures."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from contextlib import suppress
+from typing import Annotated, Literal
+
+import msgspec
+
+from millpond.admin.activity import GroupFigures, QueueFigures, TopicFigures
+from millpond.errors import UnknownSchema
+from millpond.tasks import app_in, app_of_queue
+from millpond_gateway.http.gateway import Gateway
+from millpond_gateway.http.operations import Call, Operation, TopicName
+from millpond_gateway.http.pages import Listing, Next, Total, listing_of
+from millpond_gateway.http.routes.consuming import BUILT_IN_TOPICS
+
+Complete = Annotated[bool, msgspec.Meta(description="False if the share of a broker is missing.")]
+
+
+class TopicListing(Listing, kw_only=True, forbid_unknown_fields=True):
+    """Which topics. `all` includes companions, such as those of dead letters, and the gateways' own."""
+
+    all: bool = False
+    sort: Literal["name", "size"] = "name"
+
+
+class TopicSummaries(msgspec.Struct, kw_only=True):
+    """Topics by name, or the largest first."""
+
+    topics: list[TopicFigures]
+    complete: Complete
+    total: Total
+    next: Next = None
+
+
+class QueueListing(Listing, kw_only=True, forbid_unknown_fields=True):
+    """Which queues: of one topic, of one app, or without those of `tasks`."""
+
+    topic: TopicName | None = None
+    app: str | None = None
+    tasks: bool = True
+
+
+class QueueSummary(msgspec.Struct, kw_only=True):
+    """A queue and its counts. `app` is set if it holds the jobs of one."""
+
+    topic: str
+    group: str
+    app: str | None
+    ready: int
+    leased: int
+    waiting: int
+    dead: int
+    workers: int
+    paused: bool
+    oldest_seconds: float
+
+
+class QueueSummaries(msgspec.Struct, kw_only=True):
+    """Queues by topic and group."""
+
+    queues: list[QueueSummary]
+    complete: Complete
+    total: Total
+    next: Next = None
+
+
+class AppSummary(msgspec.Struct, kw_only=True):
+    """An app, with the messages of all its queues. `workers` are those of the queue that has most."""
+
+    app: str
+    queues: int
+    ready: int
+    leased: int
+    waiting: int
+    dead: int
+    scheduled: int
+    workers: int
+
+
+class AppSummaries(msgspec.Struct, kw_only=True):
+    """Apps by name."""
+
+    apps: list[AppSummary]
+    complete: Complete
+    total: Total
+    next: Next = None
+
+
+class GroupListing(Listing, kw_only=True, forbid_unknown_fields=True):
+    """Which consumer groups: all, or those that read a topic."""
+
+    topic: TopicName | None = None
+
+
+class GroupSummaries(msgspec.Struct, kw_only=True):
+    """Consumer groups by name."""
+
+    groups: list[GroupFigures]
+    complete: Complete
+    total: Total
+    next: Next = None
+
+
+class SubjectSummary(msgspec.Struct, kw_only=True):
+    """A subject of the schema registry: the kind and number of its newest version, and how many it has."""
+
+    subject: str
+    kind: str
+    version: int
+    versions: int
+
+
+class SubjectSummaries(msgspec.Struct, kw_only=True):
+    """Subjects by name."""
+
+    subjects: list[SubjectSummary]
+    total: Total
+    next: Next = None
+
+
+async def summarize_topics(gateway: Gateway, call: Call) -> TopicSummaries:
+    """List topics with their sizes, rates and the health of their partitions."""
+    wanted: TopicListing = call.query
+    figures = await (await gateway.admin()).measure(queues=False, groups=False)
+    found = [
+        it for it in figures.topics if wanted.all or (it.owner == it.name and it.name not in BUILT_IN_TOPICS)
+    ]
+    topics, after, total = listing_of(
+        found, wanted, lambda it: (-it.size_bytes if wanted.sort == "size" else 0, it.name), tuple[int, str]
+    )
+    return TopicSummaries(topics=topics, complete=figures.complete, total=total, next=after)
+
+
+async def summarize_queues(gateway: Gateway, call: Call) -> QueueSummaries:
+    """List queues with their counts."""
+    wanted: QueueListing = call.query
+    figures = await (await gateway.admin()).measure(topics=False, groups=False)
+    found = [
+        (queue, app)
+        for queue in figures.queues
+        for app in (app_of_queue(queue.topic),)
+        if wanted.topic in (None, queue.topic) and wanted.app in (None, app) and (wanted.tasks or app is None)
+    ]
+    page, after, total = listing_of(found, wanted, lambda it: (it[0].topic, it[0].group), tuple[str, str])
+    queues = [msgspec.convert(vars(queue) | {"app": app}, QueueSummary) for queue, app in page]
+    return QueueSummaries(queues=queues, complete=figures.complete, total=total, next=after)
+
+
+async def summarize_apps(gateway: Gateway, call: Call) -> AppSummaries:
+    """List the apps of tasks with the counts of their queues. No result of a job is read."""
+    figures = await (await gateway.admin()).measure(groups=False)
+    queues: defaultdict[str | None, list[QueueFigures]] = defaultdict(list)
+    for queue in figures.queues:
+        if queue.group == queue.topic:
+            queues[app_of_queue(queue.topic)].append(queue)
+    scheduled: Counter[str | None] = Counter()
+    for topic in figures.topics:
+        scheduled[app_of_queue(topic.name)] += topic.scheduled
+    names = [app for topic in figures.topics if (app := app_in(topic.name)) is not None]
+    page, after, total = listing_of(names, call.query, str, str)
+    apps = [
+        AppSummary(
+            app=app,
+            queues=len(queues[app]),
+            ready=sum(each.ready for each in queues[app]),
+            leased=sum(each.leased for each in queues[app]),
+            waiting=sum(each.waiting for each in queues[app]),
+            dead=sum(each.dead for each in queues[app]),
+            scheduled=scheduled[app],
+            workers=max((each.workers for each in queues[app]), default=0),
+        )
+        for app in page
+    ]
+    return AppSummaries(apps=apps, complete=figures.complete, total=total, next=after)
+
+
+async def summarize_groups(gateway: Gateway, call: Call) -> GroupSummaries:
+    """List consumer groups with their lag in records and seconds."""
+    wanted: GroupListing = call.query
+    figures = await (await gateway.admin()).measure(topics=False, queues=False)
+    found = [each for each in figures.groups if wanted.topic in (None, *each.topics)]
+    groups, after, total = listing_of(found, wanted, lambda each: each.group, str)
+    return GroupSummaries(groups=groups, complete=figures.complete, total=total, next=after)
+
+
+async def summarize_subjects(gateway: Gateway, call: Call) -> SubjectSummaries:
+    """List the subjects of the schema registry."""
+    admin = await gateway.admin()
+    versions = Counter(each.subject for each in await admin.list_schemas())
+    page, after, total = listing_of(versions, call.query, str, str)
+    subjects = []
+    for subject in page:
+        with suppress(UnknownSchema):  # it was deleted meanwhile
+            newest = await admin.get_schema(subject)
+            assert newest.schema is not None, "only listings leave it out"
+            subjects.append(
+                SubjectSummary(
+                    subject=subject,
+                    kind=newest.schema.kind,
+                    version=newest.version,
+                    versions=versions[subject],
+                )
+            )
+    return SubjectSummaries(subjects=subjects, total=total, next=after)
+
+
+OPERATIONS = tuple(
+    Operation(method="GET", path=f"/v1/summaries/{name}", run=run, query=query, answer=answer)
+    for name, run, query, answer in (
+        ("topics", summarize_topics, TopicListing, TopicSummaries),
+        ("queues", summarize_queues, QueueListing, QueueSummaries),
+        ("apps", summarize_apps, Listing, AppSummaries),
+        ("groups", summarize_groups, GroupListing, GroupSummaries),
+        ("subjects", summarize_subjects, Listing, SubjectSummaries),
+    )
+)

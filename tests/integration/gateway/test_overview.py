@@ -1,0 +1,152 @@
+"""Overviews say what goes on and what is wrong, and show each caller only what it may see."""
+
+from __future__ import annotations
+
+import pytest
+
+import millpond.sync
+from millpond.testing import LocalCluster
+from tests.support.gateway import Gateway, running
+from tests.support.waiting import block_until
+
+
+def with_dead_letters(gateway: Gateway, topic: str, reasons: list[str], *, more: int = 0, **headers: str):
+    """Fill the queue `g` of a topic with a dead letter for each reason, and `more` ready messages."""
+    gateway.ok("POST", "/v1/topics", {"name": topic, "partitions": 2}, **headers)
+    gateway.ok("POST", "/v1/queues", {"topic": topic, "group": "g"}, **headers)
+    gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": each} for each in reasons], **headers)
+    left = len(reasons)
+    while left:
+        wanted = {"group": "g", "max": left, "wait": 10}
+        got = gateway.ok("POST", f"/v1/queues/{topic}/receive", wanted, **headers)["messages"]
+        rejected = [{"receipt": it["receipt"], "outcome": "reject", "reason": it["value"]} for it in got]
+        gateway.ok("POST", "/v1/queues/settle", rejected, **headers)
+        left -= len(got)
+    letters = f"/v1/queues/{topic}/messages?state=dead&limit=1000"
+    block_until(lambda: len(gateway.ok("GET", letters, **headers)["messages"]) == len(reasons))
+    if more:
+        gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": "later"}] * more, **headers)
+
+
+def test_dead_letters_without_a_worker_need_attention_until_they_are_purged(gateway, name):
+    with_dead_letters(gateway, name, ["KeyError: 'a'\nmore"] * 3, more=2)
+    dead, unattended = gateway.ok("GET", f"/v1/attention?search={name}")["items"]
+    assert (dead["kind"], dead["count"], dead["topic"], dead["group"]) == ("dead_letters", 3, name, "g")
+    assert dead["cause"].endswith("KeyError: 'a'")
+    assert (unattended["kind"], unattended["count"]) == ("no_workers", 2)
+    gateway.ok("POST", f"/v1/queues/{name}/redrive?limit=1")
+    (queue,) = gateway.ok("GET", f"/v1/summaries/queues?topic={name}")["queues"]
+    assert (queue["ready"], queue["dead"], queue["app"]) == (3, 2, None)
+    gateway.ok("POST", f"/v1/queues/{name}/purge")
+    gateway.ok("POST", f"/v1/queues/{name}/purge?state=dead")
+    assert gateway.ok("GET", f"/v1/attention?search={name}")["items"] == []
+
+
+def test_the_last_hour_has_rates_backlog_and_latency(gateway, name):
+    with_dead_letters(gateway, name, ["no"], more=4)
+
+    def series():
+        found = gateway.ok("GET", f"/v1/history?topic={name}&group=g")
+        assert (len(found["times"]), found["complete"]) == (240, True)
+        return found["series"]["backlog"][-1] == 4 and found["series"]
+
+    found = block_until(series)
+    assert found["dead"][-1] == 1
+    assert all(any(found[each]) for each in ("records_in", "bytes_in", "failed", "write_ms")), found
+    assert not any(gateway.ok("GET", f"/v1/history?topic={name}-other")["series"]["records_in"])
+
+
+def test_topics_are_listed_with_their_sizes_in_pages(gateway, name):
+    for number in range(3):
+        gateway.ok("POST", "/v1/topics", {"name": f"{name}-{number}", "partitions": 2})
+    gateway.ok("POST", f"/v1/topics/{name}-1/messages", [{"value": "x" * 100}] * 5)
+    path = f"/v1/summaries/topics?search={name.upper()}&sort=size&limit=2"
+    first = gateway.ok("GET", path)
+    rest = gateway.ok("GET", f"{path}&after={first['next']}")
+    assert [each["name"][-1] for each in first["topics"] + rest["topics"]] == ["1", "0", "2"]
+    assert (first["total"], rest["next"], first["topics"][0]["messages"]) == (3, None, 5)
+    described = gateway.ok("GET", f"/v1/topics/{name}-1")
+    assert sum(each["size_bytes"] for each in described["partitions"]) >= first["topics"][0]["size_bytes"] > 0
+    settings = gateway.ok("GET", "/v1/topic-settings")["settings"]
+    assert {each["name"]: each["default"] for each in settings} == described["config"]
+    assert all(each["description"] for each in settings)
+    (broker,) = gateway.ok("GET", "/v1/brokers")["brokers"]
+    assert broker["leaders"] == broker["replicas"] >= 6
+    assert broker["size_bytes"] > 0
+
+
+def test_a_group_shows_its_lag_and_what_a_reset_would_change(gateway, cluster, name):
+    topic = gateway.topic()
+    gateway.ok("POST", f"/v1/topics/{topic}/messages?timestamp=1600000000000", [{"value": "x"}] * 5)
+    with millpond.sync.connect(cluster.bootstrap) as client, client.consumer(topic, group=name) as consumer:
+        consumer.commit(next(iter(consumer)))
+    reset = {"topic": topic, "shift": 3, "dry_run": True}
+    (change,) = gateway.ok("POST", f"/v1/groups/{name}/offsets", reset)["changes"]
+    assert change == {"partition": 0, "before": 1, "after": 4, "lag_before": 4, "lag_after": 1}
+    assert gateway.call("POST", f"/v1/groups/{name}/offsets", reset | {"to": "end"}).status == 400
+    path = f"/v1/summaries/groups?topic={topic}"
+    block_until(lambda: [each["lag_records"] for each in gateway.ok("GET", path)["groups"]] == [4])
+    (finding,) = gateway.ok("GET", f"/v1/attention?search={name}")["items"]
+    assert (finding["kind"], finding["cause"]) == ("group_lagging", "It has no members.")
+
+
+def test_subjects_are_listed_with_their_newest_version(gateway, name):
+    for schema in ('"int"', '"long"'):
+        gateway.ok("POST", f"/schemas/subjects/{name}/versions", {"schema": schema})
+    found = gateway.ok("GET", f"/v1/summaries/subjects?search={name}")["subjects"]
+    assert found == [{"subject": name, "kind": "AVRO", "version": 2, "versions": 2}]
+
+
+@pytest.fixture(scope="module")
+def guarded():
+    """A gateway of a secured cluster, and the headers of its administrator, a tenant and a stranger."""
+    with (
+        LocalCluster(config={"security.required": True}) as cluster,
+        running(cluster.bootstrap) as gateway,
+        millpond.sync.connect(cluster.bootstrap, token=cluster.admin_token) as client,
+    ):
+        client.admin.add_members("tenant:acme", "anna")
+        for resource in ("topic:acme.*", "group:*", "topic:secret"):
+            client.admin.add_rule("anna", "administer", resource)
+        tokens = [cluster.admin_token, *map(client.admin.create_token, ("anna", "bert"))]
+        yield gateway, *({"Authorization": f"Bearer {token}"} for token in tokens)
+
+
+def test_callers_see_the_figures_of_their_own_topics_under_their_own_names(guarded):
+    gateway, admin, anna, bert = guarded
+    with_dead_letters(gateway, "secret", ["hidden"] * 2, **admin)
+    with_dead_letters(gateway, "jobs", ["hers"], **anna)
+    for caller, dead in ((admin, {"acme.jobs": 1, "secret": 2}), (anna, {"jobs": 1}), (bert, {})):
+        found = gateway.ok("GET", "/v1/attention", **caller)["items"]
+        assert {it["topic"]: it["count"] for it in found if it["kind"] == "dead_letters"} == dead
+        assert [it["name"] for it in gateway.ok("GET", "/v1/summaries/topics", **caller)["topics"]] == [*dead]
+        total = sum(dead.values())
+        block_until(lambda: gateway.ok("GET", "/v1/history", **caller)["series"]["dead"][-1] == total)  # noqa: B023 - called at once
+    for caller in (anna, bert):
+        assert not any(gateway.ok("GET", "/v1/history?topic=secret", **caller)["series"]["records_in"])
+        assert gateway.ok("GET", "/v1/brokers", **caller)["brokers"][0]["size_bytes"] is None
+    assert any(gateway.ok("GET", "/v1/history?topic=jobs", **anna)["series"]["records_in"])
+
+
+def test_callers_learn_their_own_rights_and_only_administrators_those_of_others(guarded):
+    gateway, admin, anna, bert = guarded
+
+    def rights(caller):
+        return [" ".join(each.values()) for each in gateway.ok("GET", "/v1/me", **caller)["rules"]]
+
+    assert gateway.call("GET", "/v1/me").status == 401
+    assert rights(admin) == ["administer cluster"]
+    assert rights(anna) == ["administer group:*", "administer topic:*"]
+    rule = {"subject": "bert", "operation": "read", "resource": "topic:x*"}
+    assert gateway.call("POST", "/v1/access/rules", rule, **bert).status == 403
+    gateway.ok("POST", "/v1/access/rules", rule, **admin)
+    assert rights(bert) == ["read topic:x*"]
+    assert gateway.ok("GET", "/v1/access/rules?search=bert", **admin)["rules"] == [rule]
+    assert gateway.ok("GET", "/v1/access/test?principal=bert&resource=topic:xy", **admin)["rule"] == rule
+    gateway.ok("DELETE", "/v1/access/rules", rule, **admin)
+    assert rights(bert) == []
+    members = gateway.ok("GET", "/v1/access/members", **admin)["members"]
+    assert members == [{"party": "tenant:acme", "principal": "anna"}]
+    assert gateway.ok("GET", "/v1/access/tokens?search=bert", **admin)["total"] == 1
+    for each in ("rules", "members", "tokens", "users"):
+        assert gateway.call("GET", f"/v1/access/{each}", **anna).status == 403
