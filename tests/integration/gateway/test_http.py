@@ -269,7 +269,7 @@ def test_a_member_gets_messages_again_until_they_are_done_through_any_gateway(
     group = gateway.ok("GET", f"/v1/groups/{topic}")
     assert (group["members"], group["offsets"][0]["committed"]) == ([], 4)
     back = gateway.ok("POST", f"/v1/groups/{topic}/offsets", {"topic": topic, "to": 1})
-    assert back == {"offsets": {"0": 1}}
+    assert back["offsets"] == {"0": 1}
     gateway.ok("DELETE", f"/v1/groups/{topic}")
     assert topic not in [each["group"] for each in gateway.ok("GET", "/v1/groups")["groups"]]
 

@@ -106,7 +106,7 @@ def guarded():
         millpond.sync.connect(cluster.bootstrap, token=cluster.admin_token) as client,
     ):
         client.admin.add_members("tenant:acme", "anna")
-        for resource in ("topic:acme.*", "group:*", "topic:secret"):
+        for resource in ("topic:acme.*", "group:*"):
             client.admin.add_rule("anna", "administer", resource)
         tokens = [cluster.admin_token, *map(client.admin.create_token, ("anna", "bert"))]
         yield gateway, *({"Authorization": f"Bearer {token}"} for token in tokens)

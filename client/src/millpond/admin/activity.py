@@ -26,8 +26,8 @@ _MEANS: Final = {"write_ms": "writes", "wait_ms": "waits"}
 class TopicFigures:
     """A topic. `owner` is the topic itself, or the one that it is a companion of. `messages` counts offsets,
     `size_bytes` is without replicas, and `records_in` is per second. `offline` and `under_replicated` count
-    partitions. Of the `scheduled` messages, the topic refuses those `set_aside`, and the first has been due for
-    `late_seconds`.
+    partitions. Of the `scheduled` messages, the topic refuses those `set_aside`, and the first has been due
+    for `late_seconds`.
     """
 
     name: str
@@ -103,9 +103,9 @@ class History:
     """The last hour: each series has a value for each of `times` (ms since 1970), or None for no data.
 
     `records_in`, `bytes_in`, `bytes_out`, and the `settled` messages and `failed` attempts of queues are per
-    second. `backlog` counts the unsettled messages of queues, `dead` their dead letters, and `lag` the records
-    that groups have not committed. `write_ms` is the mean time until a batch is acknowledged, and `wait_ms`
-    that from a send until the first delivery to a worker.
+    second. `backlog` counts the unsettled messages of queues, `dead` their dead letters, and `lag` the
+    records that groups have not committed. `write_ms` is the mean time until a batch is acknowledged, and
+    `wait_ms` that from a send until the first delivery to a worker.
     """
 
     step_seconds: int
@@ -135,7 +135,7 @@ class ActivityAdmin(GroupAdmin, QueueAdmin):
         answers, is_complete = await calls.measure(
             connection, deadline, topics=topics, queues=queues, groups=groups
         )
-        of_topics, of_queues, of_groups = defaultdict(list), defaultdict(list), {}
+        of_topics, of_queues, of_groups = defaultdict(list), defaultdict(list), dict[str, Any]()
         for answer in answers.values():
             for topic in answer.of_topics:
                 of_topics[topic.topic].append(topic)

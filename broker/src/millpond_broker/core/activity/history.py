@@ -1,6 +1,7 @@
 """The last hour of a broker's figures, by topic and group, in a bounded amount of memory.
 
-Each series is a ring with one number for each step of time. A series that was 0 for the whole hour takes none.
+Each series is a ring with one number for each step of time. A series that was 0 for the whole hour takes
+none.
 """
 
 from __future__ import annotations
