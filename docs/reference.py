@@ -166,6 +166,8 @@ PAGES: Final = (
             Part("admin.groups.GroupAdmin", ADMIN, title="Consumer groups"),
             Part("admin.queues.QueueAdmin", ADMIN, title="Work queues"),
             Part("admin.queue_contents.QueueContents", ADMIN, title="Messages of work queues", own=True),
+            Part("admin.scans.ScanAdmin", ADMIN, title="Scans in steps", own=True),
+            Part("_core.scans.Scan"),
             Part("schedules.ScheduleAdmin", ADMIN, title="Scheduled messages"),
             Part("admin.trace.MessageTraces", ADMIN, title="Where a message is", own=True),
             Part("admin.traces.TraceSearch", ADMIN, title="Recorded traces"),

@@ -31,6 +31,7 @@ from millpond.admin.queue_contents import QueueContents
 from millpond.admin.queues import QueueAdmin
 from millpond.admin.rebalance import RebalanceAdmin
 from millpond.admin.rights import RightsAdmin
+from millpond.admin.scans import ScanAdmin
 from millpond.admin.schemas import SchemaAdmin
 from millpond.admin.trace import MessageTraces
 from millpond.admin.traces import TraceSearch
@@ -159,6 +160,7 @@ class Admin(
     MessageTraces,
     ActivityAdmin,
     GroupAdmin,
+    ScanAdmin,
     QueueContents,
     QueueAdmin,
     ScheduleAdmin,

@@ -1,0 +1,277 @@
+"""The methods of `client.admin` that go through topics and queues of any size, in bounded steps."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
+from datetime import datetime
+from typing import Final, Literal, NamedTuple, TypeVar
+
+from millpond._core.durations import Duration, in_seconds
+from millpond._core.queue_lanes import dead_letter, dead_letters, lanes, place_of
+from millpond._core.retry import Deadline
+from millpond._core.scans import Cursor as Cursor  # noqa: PLC0414 - its public place
+from millpond._core.scans import Scan as Scan  # noqa: PLC0414 - its public place
+from millpond._core.scans import Span, foreign_cursor, in_turn, merged, spans_of
+from millpond._core.scans import cursor_of as cursor_of  # noqa: PLC0414 - its public place
+from millpond._transport.admin import work as calls
+from millpond._transport.admin.metadata import catch_up
+from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
+from millpond.admin.queue_contents import PAGE, STATES, QueueContents, QueueMessage, State, Stored
+from millpond.consumer import Consumer
+from millpond.wire.errors import InvalidConfig
+from millpond.wire.ranges import ranges_of
+from millpond.wire.record import TopicPartition
+
+T = TypeVar("T")
+
+STEP_MESSAGES: Final = 5000
+STEP_BYTES: Final = 8 << 20
+STEP_SECONDS: Final = 0.5
+"""The partitions share these bounds of a step, but each one yields at least one message."""
+BUFFER_BYTES: Final = 1 << 20
+AT_ONCE: Final = 16
+"""How many partitions are read at the same time."""
+
+
+class ScanAdmin(QueueContents):
+    """Reads messages in steps. `each` is the most that a step takes from one partition."""
+
+    async def scan_records(
+        self, after: Cursor, *, backward: bool = False, each: int = 100, timeout: Duration | None = None
+    ) -> Scan[Stored]:
+        """Read the next records of some partitions, merged by time; with `backward`, the newest first.
+
+        `cursor_of` makes the first cursor from the offsets to read.
+        """
+        spans, deadline = spans_of(after), self._connection.deadline(timeout)
+
+        async def read(key: TopicPartition, span: Span, count: int) -> tuple[list[Stored], Span]:
+            start, end = span
+            while True:
+                first, last = (max(start, end - count), end) if backward else (start, min(end, start + count))
+                records, reached = await self._read_span(key, (first, last), None, len(spans), deadline)
+                if not backward:
+                    return records, (reached, end)
+                if reached == last:
+                    return records, (start, first)
+                count = max(1, min(count // 2, reached - first))  # the newest did not fit
+
+        return merged(spans, await _of_each(spans, each, read), lambda record: record, backward=backward)
+
+    async def scan_queue(
+        self,
+        topic: str,
+        group: str,
+        *,
+        state: State | None = None,
+        since: int | datetime | None = None,
+        id: str | None = None,  # noqa: A002 - as messages call it
+        after: Cursor | None = None,
+        each: int = 100,
+        timeout: Duration | None = None,
+    ) -> Scan[QueueMessage]:
+        """Read the next messages of a queue in one state, or in all in turn. Dead letters come newest first,
+        others oldest first. What is written after a state's first step is left out, so every scan ends.
+
+        `id` narrows the scan to where that message can be, which may include other dead letters. The id of a
+        dead letter's own record, such as `emails.dlq-0-3`, narrows it to that record. Raises UnknownTopic and
+        UnknownGroup.
+        """
+        if state is not None and state not in STATES:
+            raise InvalidConfig(key="state", reason=f"{state!r} is not one of {', '.join(STATES)}")
+        wanted = self._make_filter(group, since, None, id, limit=None, timeout=in_seconds(timeout))
+        if after is None:
+            await catch_up(self._connection, wanted.deadline)  # the first dead letter creates a topic
+        await self._require_queue(topic, group, wanted.deadline)
+        known = self._connection.view.topics
+        letters = self._partitions_of(dead_letters(topic, known))
+        others = self._partitions_of(lanes(topic, known))
+
+        async def scan(part: str, cursor: Cursor | None) -> Scan[QueueMessage]:
+            its = next(each for each in STATES if each == part)
+            keys = letters if its == "dead" else [*others, *letters]  # redriven letters have any state
+            if cursor is None:
+                starts = await self._start_offsets(keys, wanted)
+                spans = _narrowed(await self._spans_from(starts, wanted.deadline), letters, id)
+            elif not (spans := spans_of(cursor)).keys() <= set(keys):
+                raise foreign_cursor()
+
+            async def read(key: TopicPartition, span: Span, count: int) -> tuple[list[QueueMessage], Span]:
+                reading = _Reading(group, key, its, key in letters, len(spans), wanted.deadline)
+                return await self._read_queue(reading, span, count)
+
+            pieces = await _of_each(spans, each, read)
+            return merged(spans, pieces, lambda message: message.record, backward=its == "dead")
+
+        return await in_turn(STATES if state is None else (state,), after, scan)
+
+    async def change_messages(
+        self,
+        group: str,
+        records: Iterable[Stored],
+        action: Literal["redrive", "purge"],
+        *,
+        timeout: Duration | None = None,
+    ) -> int:
+        """Redrive or purge the messages whose `record` a scan has found. Returns how many were changed."""
+        if action not in ("redrive", "purge"):
+            raise InvalidConfig(key="action", reason=f"{action!r} is neither 'redrive' nor 'purge'")
+        offsets: dict[TopicPartition, set[int]] = {}
+        for record in records:
+            offsets.setdefault(TopicPartition(record.topic, record.partition), set()).add(record.offset)
+        ranges = {key: ranges_of(of_it) for key, of_it in offsets.items()}
+        deadline = self._connection.deadline(timeout)
+        return await calls.change(self._connection, group, ranges, deadline, reopen=action == "redrive")
+
+    async def _spans_from(
+        self, starts: Mapping[TopicPartition, int], deadline: Deadline
+    ) -> dict[TopicPartition, Span]:
+        known = self._connection.view.topics
+        questions = [OffsetQuestion(known[key.topic], key.partition, uncommitted=True) for key in starts]
+        logs = await list_offsets(self._connection, questions, deadline)
+        return {
+            key: (max(start, logs[key].log_start), logs[key].high_watermark) for key, start in starts.items()
+        }
+
+    async def _read_queue(self, reading: _Reading, span: Span, count: int) -> tuple[list[QueueMessage], Span]:
+        """Read the first messages of a span, or the last dead letters. Also return what is left of it."""
+        start, end = span
+        if reading.state != "dead":
+            messages, reached = await self._read_listed(reading, span, count)
+            return messages, (reached, end)
+        oldest = await self._list(reading, start, 1)  # the offsets before it need no steps
+        start = oldest[0].offset if oldest else end
+        while start < end:
+            first = max(start, end - count)
+            messages, reached = await self._read_listed(reading, (first, end), count + 1)
+            if reached == end:
+                return messages, (start, first)
+            count = max(1, min(count // 2, reached - first))  # the newest did not fit
+        return [], (end, end)
+
+    async def _list(self, reading: _Reading, start: int, limit: int) -> list[calls.Listed]:
+        return await calls.list_page(
+            self._connection,
+            reading.group,
+            reading.key,
+            state=reading.state,
+            start=start,
+            limit=min(limit, PAGE),
+            reason="",
+            deadline=reading.deadline,
+        )
+
+    async def _read_listed(self, reading: _Reading, span: Span, count: int) -> tuple[list[QueueMessage], int]:
+        """Return the first messages of a span that are in the state, and the offset at which to go on."""
+        (start, end), key, state = span, reading.key, reading.state
+        page = await self._list(reading, start, count)
+        if not (listed := {each.offset: each for each in page if each.offset < end}):
+            return [], end
+        stop = max(listed) + 1
+        records, reached = await self._read_span(
+            key, (min(listed), stop), listed, reading.partitions, reading.deadline
+        )
+        messages, prefix = [], self._connection.view.full_name("")
+        for record in records:
+            _, attempts, reason, due, worker = listed[record.offset]
+            if not reading.has_letters:
+                name = f"{key.topic}-{key.partition}-{record.offset}"
+            elif (letter := dead_letter(record, prefix)) is None or letter.group != reading.group:
+                continue  # all groups share the dead-letter topic
+            else:
+                name = letter.id
+                if state == "dead":
+                    attempts, reason = letter.attempts, letter.reason
+            messages.append(
+                QueueMessage(
+                    id=name,
+                    state=state,
+                    attempts=attempts,
+                    reason=reason,
+                    due=due or None,
+                    worker=worker,
+                    record=record,
+                )
+            )
+        return messages, end if reached == stop and len(listed) < count else reached
+
+    async def _read_span(
+        self,
+        key: TopicPartition,
+        span: Span,
+        only: Container[int] | None,
+        partitions: int,
+        deadline: Deadline,
+    ) -> tuple[list[Stored], int]:
+        """Read the records of a span, or `only` some, within one partition's share of a step. Also return the
+        offset that was reached.
+        """
+        start, end = span
+        found: list[Stored] = []
+        room, until = STEP_BYTES // partitions, time.monotonic() + STEP_SECONDS
+        async with Consumer[bytes | None, bytes | None](
+            self._connection,
+            key.topic,
+            partitions=(key.partition,),
+            start=start,
+            stop="end",
+            buffer_bytes=BUFFER_BYTES,
+            trouble_timeout=max(0.001, self._connection.left_s(deadline)),
+        ) as consumer:
+            async for record in consumer:
+                if record.offset < end and (only is None or record.offset in only):
+                    found.append(record)
+                    room -= len(record.value or b"") + len(record.key or b"")
+                    room -= sum(len(value) for _, value in record.headers.multi_items())
+                elif record.offset < end and time.monotonic() > until:  # a long gap
+                    return found, record.offset
+                if record.offset + 1 >= end:
+                    break
+                if room <= 0:
+                    return found, record.offset + 1
+        return found, end
+
+
+class _Reading(NamedTuple):
+    """What a step reads in one of several `partitions` of a queue."""
+
+    group: str
+    key: TopicPartition
+    state: State
+    has_letters: bool
+    partitions: int
+    deadline: Deadline
+
+
+def _narrowed(
+    spans: Mapping[TopicPartition, Span], letters: Container[TopicPartition], message_id: str | None
+) -> dict[TopicPartition, Span]:
+    """Return the spans that are not empty, and in which the message with this id can be."""
+    if message_id is not None and (place := place_of(message_id)) is not None:
+        key, offset = place
+        start, end = spans.get(key, (0, 0))
+        of_letters = {} if key in letters else {it: span for it, span in spans.items() if it in letters}
+        spans = {key: (max(start, offset), min(end, offset + 1)), **of_letters}
+    return {key: (start, end) for key, (start, end) in spans.items() if start < end}
+
+
+async def _of_each(
+    spans: Mapping[TopicPartition, Span], each: int, read: Callable[[TopicPartition, Span, int], Awaitable[T]]
+) -> list[T]:
+    """Read a piece of each partition, some at a time."""
+    if each < 1:
+        raise InvalidConfig(key="each", reason=f"must be at least 1, not {each}")
+    count, turns = min(each, max(1, STEP_MESSAGES // max(1, len(spans)))), asyncio.Semaphore(AT_ONCE)
+
+    async def read_in_turn(key: TopicPartition) -> T:
+        async with turns:
+            return await read(key, spans[key], count)
+
+    try:
+        async with asyncio.TaskGroup() as group:
+            reads = [group.create_task(read_in_turn(key)) for key in spans]
+    except ExceptionGroup as failed:
+        raise failed.exceptions[0] from None
+    return [task.result() for task in reads]
