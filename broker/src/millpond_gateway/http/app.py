@@ -32,10 +32,12 @@ from millpond_gateway.http.operations import Call, Operation, TopicName
 from millpond_gateway.http.requests import convert_parameters, parse_request
 from millpond_gateway.http.routes import (
     access,
+    browsing,
     consuming,
     groups,
     overview,
     producing,
+    queue_search,
     queues,
     scheduled,
     streaming,
@@ -54,6 +56,8 @@ OPERATIONS: Final = (
     *groups.OPERATIONS,
     *work.OPERATIONS,  # before the queues, one of which may be called `settle`
     *queues.OPERATIONS,
+    *queue_search.OPERATIONS,
+    *browsing.OPERATIONS,
     *scheduled.OPERATIONS,
     *tasks.OPERATIONS,
     *topics.OPERATIONS,

@@ -1,0 +1,149 @@
+"""The route that reads and searches all partitions of a topic, back in time, forward, or live."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from typing import Annotated, Final, Literal, NamedTuple
+
+import msgspec
+
+from millpond import TopicPartition
+from millpond.admin import Admin
+from millpond.admin.scans import Cursor, Scan, cursor_of
+from millpond.errors import InvalidRequest
+from millpond_gateway.http.gateway import Gateway
+from millpond_gateway.http.operations import Call, Offset, Operation, Partition, Time, Wait, milliseconds_of
+from millpond_gateway.http.pages import Next, Rows, decode_cursor, encode_opaque
+from millpond_gateway.http.readers import AnyRecord
+from millpond_gateway.http.steps import Needle, Walk, has_text
+from millpond_gateway.http.values import Message, message_of
+
+POLL_SECONDS: Final = 0.25
+"""How often a request that waits asks for the ends of the logs."""
+
+
+class Browse(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """Where to begin, and what to look for. `newest`, the default, goes back in time; all else forward."""
+
+    start: Literal["newest", "oldest", "end"] | None = None
+    timestamp: Time | None = None
+    offset: Offset | None = None
+    partition: Partition | None = None
+    key: Annotated[str | None, msgspec.Meta(description="The whole key.")] = None
+    header: Annotated[str | None, msgspec.Meta(description="NAME, or NAME=VALUE.")] = None
+    text: Annotated[Needle, msgspec.Meta(description="In key, headers or value, in any case.")] = ""
+    limit: Rows = 50
+    after: Annotated[str | None, msgspec.Meta(description="The `next` or `tail` of an answer.")] = None
+    wait: Wait = 0
+
+
+class Browsed(msgspec.Struct, kw_only=True):
+    """Messages that match. Since its first request, the search has passed `scanned` of `total` offsets."""
+
+    messages: list[Message]
+    scanned: int
+    total: int
+    tail: Annotated[str, msgspec.Meta(description="As `after`, this asks for what is written later.")]
+    next: Next = None
+
+
+class _Place(NamedTuple):
+    """Where a search is. Without spans `left`, it goes on with what was written after `ends`."""
+
+    ends: dict[Partition, Offset]
+    left: dict[Partition, tuple[Offset, Offset]] | None = None
+    is_backward: bool = False
+    total: int = 0
+
+
+def _count(spans: dict[int, tuple[int, int]]) -> int:
+    return sum(max(0, end - start) for start, end in spans.values())
+
+
+async def _offsets(admin: Admin, call: Call, at: int | Literal["beginning", "end"]) -> dict[int, int]:
+    partitions = None if call.query.partition is None else [call.query.partition]
+    found = await admin.list_offsets(call.path.topic, at=at, partitions=partitions)
+    return {key.partition: offset for key, offset in found.items()}
+
+
+async def _first_place(admin: Admin, call: Call) -> _Place:
+    wanted: Browse = call.query
+    given = [name for name in ("start", "timestamp", "offset") if getattr(wanted, name) is not None]
+    if len(given) > 1:
+        raise InvalidRequest(reason=f"parameters {given[0]!r} and {given[1]!r} exclude each other")
+    ends = await _offsets(admin, call, "end")
+    if wanted.start == "end":
+        return _Place(ends)
+    time = milliseconds_of(wanted.timestamp, "timestamp")
+    starts = await _offsets(admin, call, "beginning" if time is None else time)
+    spans = {number: (max(starts[number], wanted.offset or 0), end) for number, end in ends.items()}
+    return _Place(ends, spans, wanted.start == "newest" or not given, _count(spans))
+
+
+async def _later_place(gateway: Gateway, call: Call, before: dict[int, int]) -> _Place:
+    """Return what was written after these offsets, and wait for something if the caller wants that."""
+    admin, loop = await gateway.admin(), asyncio.get_running_loop()
+    until = loop.time() + call.query.wait
+    while (ends := await _offsets(admin, call, "end")) == before and loop.time() < until:
+        if gateway.cluster.stopping.is_set() or await call.request.is_disconnected():
+            break
+        await asyncio.sleep(POLL_SECONDS)
+    # An end that has gone back belongs to a topic that was made again.
+    spans = {number: (at if (at := before.get(number, 0)) <= end else 0, end) for number, end in ends.items()}
+    return _Place(ends, spans, total=_count(spans))
+
+
+def _matches(wanted: Browse, record: AnyRecord, decoded: bytes | None) -> bool:
+    if wanted.key is not None and record.key != wanted.key.encode():
+        return False
+    headers = record.headers.multi_items()
+    if wanted.header is not None:
+        name, has_value, value = wanted.header.partition("=")
+        if not any(its[0] == name and (not has_value or its[1] == value.encode()) for its in headers):
+            return False
+    return has_text(
+        wanted.text, record.key, decoded or record.value, *(it for pair in headers for it in pair)
+    )
+
+
+async def browse(gateway: Gateway, call: Call) -> Browsed:
+    """Read or search the messages of all partitions, in steps of about a second.
+
+    Repeat the request with `next` as `after` until that is null. An answer may have no messages before that.
+    """
+    wanted: Browse = call.query
+    admin, converter, topic = await gateway.admin(), await gateway.converter(), call.path.topic
+
+    async def scan(cursor: Cursor | None, each: int) -> Scan[AnyRecord]:
+        if cursor is None:
+            return Scan([], lambda _: None)
+        return await admin.scan_records(cursor, backward=place.is_backward, each=each)
+
+    async def rows_of(records: list[AnyRecord]) -> Iterator[Message | None]:
+        pairs = zip(records, await converter.to_json([record.value for record in records]), strict=True)
+        return (message_of(*pair) if _matches(wanted, *pair) else None for pair in pairs)
+
+    with gateway.readers.count_reader():
+        place = (
+            await _first_place(admin, call) if wanted.after is None else decode_cursor(wanted.after, _Place)
+        )
+        if is_live := place.left is None:
+            place = await _later_place(gateway, call, place.ends)
+        spans = {TopicPartition(topic, number): span for number, span in (place.left or {}).items()}
+        walk = Walk(scan, cursor_of(spans))
+        messages = await walk.page(wanted.limit, rows_of)
+    left = walk.cursor.spans[topic] if walk.cursor is not None and walk.cursor.spans else {}
+    tail = place.ends | {number: start for number, (start, _) in left.items() if is_live}
+    return Browsed(
+        messages=messages,
+        scanned=place.total - _count(left),
+        total=place.total,
+        tail=encode_opaque(_Place(tail)),
+        next=encode_opaque(place._replace(left=left)) if left else None,
+    )
+
+
+OPERATIONS = (
+    Operation(method="GET", path="/v1/topics/{topic}/messages", run=browse, query=Browse, answer=Browsed),
+)

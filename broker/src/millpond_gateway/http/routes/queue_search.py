@@ -1,0 +1,185 @@
+"""Routes that search the messages of a queue, group their failures, and retry or purge what they find."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Annotated, Literal
+
+import msgspec
+
+from millpond.admin.queue_contents import QueueMessage
+from millpond.errors import InvalidRequest
+from millpond_gateway.http.failures import FailureGroups, FailureId, Tally, kind_of_reason
+from millpond_gateway.http.gateway import Gateway
+from millpond_gateway.http.operations import Call, Operation, Time, milliseconds_of
+from millpond_gateway.http.pages import After, Next, Rows
+from millpond_gateway.http.routes.queues import OfGroup, QueuedMessage, State, resolve_queue
+from millpond_gateway.http.steps import Affected, Needle, Scanned, Walk, has_text
+from millpond_gateway.http.values import message_of
+
+
+class MessageFilter(OfGroup, kw_only=True, forbid_unknown_fields=True):
+    """Which messages of a queue. Without a `state`: the dead letters, or with an `id` all states."""
+
+    state: State | None = None
+    failure: FailureId = None
+    text: Annotated[Needle, msgspec.Meta(description="In id, key, value or reason, in any case.")] = ""
+    id: Annotated[str | None, msgspec.Meta(description="The `id` of a message, or its `ref`.")] = None
+    since: Time | None = None
+    after: After = None
+
+
+class MessageSearch(MessageFilter, kw_only=True, forbid_unknown_fields=True):
+    """Which messages, and how many at most."""
+
+    limit: Rows = 50
+
+
+class MessageBulk(MessageFilter, kw_only=True, forbid_unknown_fields=True):
+    """Which messages, and what to do with them. With `dry_run` they are only counted."""
+
+    action: Literal["retry", "purge"] | None = None
+    dry_run: bool = False
+
+
+class FoundMessage(QueuedMessage, kw_only=True):
+    """A message in a queue. `ref` names its record, and finds a dead letter quicker than its `id` does."""
+
+    ref: str
+    failure: Annotated[str | None, msgspec.Meta(description="The group of its latest failure.")]
+
+
+class FoundMessages(msgspec.Struct, kw_only=True):
+    """Messages that match: dead letters newest first, others oldest first. There may be none before the end."""
+
+    messages: list[FoundMessage]
+    scanned: Scanned
+    next: Next = None
+
+
+def _ref_of(message: QueueMessage) -> str:
+    return f"{message.record.topic}-{message.record.partition}-{message.record.offset}"
+
+
+def _failure_of(message: QueueMessage) -> str | None:
+    has_failed = message.attempts or message.reason or message.state == "dead"
+    return kind_of_reason(message.reason)[0].id if has_failed else None
+
+
+def _matches(wanted: MessageFilter, message: QueueMessage, decoded: bytes | None) -> bool:
+    if wanted.id is not None and wanted.id not in (message.id, _ref_of(message)):
+        return False
+    if wanted.failure is not None and wanted.failure != _failure_of(message):
+        return False
+    return has_text(
+        wanted.text, message.id, message.reason, message.record.key, decoded or message.record.value
+    )
+
+
+async def _matching(
+    gateway: Gateway, wanted: MessageFilter, messages: list[QueueMessage]
+) -> list[QueueMessage]:
+    values = [message.record.value if wanted.text else None for message in messages]
+    pairs = zip(messages, await (await gateway.converter()).to_json(values), strict=True)
+    return [message for message, decoded in pairs if _matches(wanted, message, decoded)]
+
+
+async def _walk(gateway: Gateway, call: Call, default: State | None) -> tuple[Walk[QueueMessage], str]:
+    """Return the scan that a request asks for, and the queue's group."""
+    admin, topic, group = await resolve_queue(gateway, call)
+    wanted: MessageFilter = call.query
+    state, since = wanted.state or default, milliseconds_of(wanted.since, "since")
+    walk = Walk(
+        lambda cursor, each: admin.scan_queue(
+            topic, group, state=state, since=since, id=wanted.id, after=cursor, each=each
+        ),
+        wanted.after,
+    )
+    return walk, group
+
+
+async def search_queue(gateway: Gateway, call: Call) -> FoundMessages:
+    """Search the messages of a queue without taking them, in steps of about a second."""
+    wanted: MessageSearch = call.query
+    converter = await gateway.converter()
+
+    def row_of(message: QueueMessage, decoded: bytes | None) -> FoundMessage:
+        return FoundMessage(
+            id=message.id,
+            state=message.state,
+            attempts=message.attempts,
+            reason=message.reason,
+            due=message.due,
+            worker=message.worker,
+            message=message_of(message.record, decoded),
+            ref=_ref_of(message),
+            failure=_failure_of(message),
+        )
+
+    async def rows_of(messages: list[QueueMessage]) -> Iterator[FoundMessage | None]:
+        pairs = zip(messages, await converter.to_json([it.record.value for it in messages]), strict=True)
+        return (row_of(*pair) if _matches(wanted, *pair) else None for pair in pairs)
+
+    with gateway.readers.count_reader():
+        walk, _ = await _walk(gateway, call, "dead" if wanted.id is None else None)
+        messages = await walk.page(wanted.limit if wanted.id is None else 1, rows_of)
+    is_found = wanted.id is not None and messages
+    return FoundMessages(messages=messages, scanned=walk.scanned, next=None if is_found else walk.next)
+
+
+async def queue_failures(gateway: Gateway, call: Call) -> FailureGroups:
+    """Group the failures of a queue's messages by exception and place, in steps of about a second."""
+    tally = Tally()
+    with gateway.readers.count_reader():
+        walk, _ = await _walk(gateway, call, "dead")
+        async for messages in walk.all():
+            for each in await _matching(gateway, call.query, messages):
+                if _failure_of(each) is not None:
+                    tally.add(*kind_of_reason(each.reason), each.record.timestamp, _ref_of(each))
+    return FailureGroups(failures=tally.groups(), scanned=walk.scanned, next=walk.next)
+
+
+async def change_queue(gateway: Gateway, call: Call) -> Affected:
+    """Retry or purge the messages that match, or count them, in steps of about a second."""
+    wanted: MessageBulk = call.query
+    if wanted.action is None:
+        raise InvalidRequest(reason="parameter 'action' is missing")
+    if wanted.action == "retry" and wanted.state not in (None, "dead"):
+        raise InvalidRequest(reason="only dead letters are retried")
+    admin, count = await gateway.admin(), 0
+    is_whole = (wanted.failure, wanted.text, wanted.id, wanted.since, wanted.after) == (
+        None,
+        "",
+        None,
+        None,
+        None,
+    )
+    with gateway.readers.count_reader():
+        is_in_any_state = wanted.id is not None and wanted.action == "purge"
+        walk, group = await _walk(gateway, call, None if is_in_any_state else "dead")
+        if wanted.dry_run and is_whole:
+            counts = await admin.describe_queue(call.path.topic, group)
+            return Affected(count=getattr(counts, wanted.state or "dead"), scanned=0)
+        async for messages in walk.all():
+            records = [each.record for each in await _matching(gateway, wanted, messages)]
+            if wanted.dry_run:
+                count += len(records)
+            else:
+                count += await admin.change_messages(
+                    group, records, "purge" if wanted.action == "purge" else "redrive"
+                )
+            if records and wanted.id is not None:
+                return Affected(count=count, scanned=walk.scanned)
+    return Affected(count=count, scanned=walk.scanned, next=walk.next)
+
+
+_QUEUE = "/v1/queues/{topic}"
+OPERATIONS = (
+    Operation(
+        method="GET", path=f"{_QUEUE}/search", run=search_queue, query=MessageSearch, answer=FoundMessages
+    ),
+    Operation(
+        method="GET", path=f"{_QUEUE}/failures", run=queue_failures, query=MessageFilter, answer=FailureGroups
+    ),
+    Operation(method="POST", path=f"{_QUEUE}/bulk", run=change_queue, query=MessageBulk, answer=Affected),
+)

@@ -1,0 +1,94 @@
+"""Long work in steps: each request scans for a moment, and answers with a cursor for the next."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import aclosing
+from typing import Annotated, Final, Generic, TypeVar
+
+import msgspec
+
+from millpond.admin.scans import Cursor, Scan
+from millpond_gateway.http.errors import encode
+from millpond_gateway.http.pages import Next, decode_cursor, encode_opaque
+from millpond_gateway.http.readers import PIECE_BYTES_MAX
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+WORK_SECONDS: Final = 0.5
+"""After this long, a request begins no further step."""
+EACH_MAX: Final = 5000
+
+Scanned = Annotated[int, msgspec.Meta(description="How many messages this request has looked at.")]
+Needle = Annotated[str, msgspec.Meta(max_length=1000)]
+
+
+class Affected(msgspec.Struct, kw_only=True):
+    """How many this request has changed, or would change. Repeat it until `next` is null, and add up."""
+
+    count: int
+    scanned: Scanned
+    next: Next = None
+
+
+class Walk(Generic[T]):
+    """One request's part of a scan. `cursor` is where the next request goes on, or None at the end."""
+
+    def __init__(
+        self, scan: Callable[[Cursor | None, int], Awaitable[Scan[T]]], after: Cursor | str | None
+    ) -> None:
+        """`scan` takes a step from a cursor, with at most so many items of each partition. Raises
+        InvalidRequest for a text that is no cursor.
+        """
+        self._scan = scan
+        self.cursor = decode_cursor(after, Cursor) if isinstance(after, str) else after
+        self.scanned = 0
+
+    @property
+    def next(self) -> str | None:
+        """The cursor, as an answer has it."""
+        return None if self.cursor is None else encode_opaque(self.cursor)
+
+    async def _steps(self, each: int, each_max: int) -> AsyncGenerator[Scan[T], None]:
+        """Yield steps of a growing size, until the scan or the time is over."""
+        loop = asyncio.get_running_loop()
+        until = loop.time() + WORK_SECONDS
+        while True:
+            step = await self._scan(self.cursor, each)
+            self.cursor, self.scanned = step.rest(len(step.items)), self.scanned + len(step.items)
+            yield step
+            if self.cursor is None or loop.time() >= until:
+                return
+            each = min(8 * each, each_max)
+
+    async def all(self, each: int = EACH_MAX) -> AsyncIterator[list[T]]:
+        """Yield the items of each step."""
+        async for step in self._steps(each, each):
+            yield step.items
+
+    async def page(self, limit: int, rows_of: Callable[[list[T]], Awaitable[Iterable[R | None]]]) -> list[R]:
+        """Return up to `limit` rows. `rows_of` gives a row for each item, or None to skip the item."""
+        rows, size_bytes = list[R](), 0
+        async with aclosing(self._steps(limit, EACH_MAX)) as steps:
+            async for step in steps:
+                for taken, row in enumerate(await rows_of(step.items), 1):
+                    if row is not None:
+                        rows.append(row)
+                        size_bytes += len(encode(row))
+                        if len(rows) == limit or size_bytes >= PIECE_BYTES_MAX:
+                            self.cursor = step.rest(taken)
+                            self.scanned -= len(step.items) - taken
+                            return rows
+        return rows
+
+
+def has_text(text: str, *parts: bytes | str | None) -> bool:
+    """Whether one of the parts contains a text, in any case."""
+    text = text.casefold()
+    return not text or any(
+        text in (part if isinstance(part, str) else part.decode(errors="replace")).casefold()
+        for part in parts
+        if part
+    )
