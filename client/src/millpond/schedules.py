@@ -12,7 +12,9 @@ from millpond._core.as_dict import AsDict
 from millpond._core.durations import Duration
 from millpond._core.queue_messages import ScheduledMessage as ScheduledMessage  # noqa: PLC0414 - its public place
 from millpond._core.retry import Deadline
+from millpond._core.scans import Cursor, Scan
 from millpond._core.schedule_times import when_of
+from millpond._transport.admin.metadata import catch_up
 from millpond._transport.connection import Connection
 from millpond._transport.producer import scheduling
 from millpond._transport.producer.expiry import expiring_at
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
     from millpond.producer import Producer
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+SCAN_MAX: Final = 1000
 VALUES_LEVEL: Final = 10
 """The feature level from which all brokers can list values."""
 
@@ -67,6 +70,38 @@ class ScheduleAdmin:
             self._connection, view.topic_id, limit, deadline, values=values
         )
         return [_scheduled_message(topic, message) for message in found]
+
+    async def scan_scheduled(
+        self,
+        topic: str | None = None,
+        *,
+        after: Cursor | None = None,
+        each: int = 100,
+        values: bool = False,
+        timeout: Duration | None = None,
+    ) -> Scan[ScheduledMessage]:
+        """Read the next scheduled messages of a topic, or of all that the caller may read, by due time.
+
+        A step takes up to `each` from each broker, and at most 1,000. Raises UnsupportedFormat until all
+        brokers have been upgraded.
+        """
+        connection, position = self._connection, () if after is None else after.position
+        deadline = connection.deadline(timeout)
+        if after is None:
+            await catch_up(connection, deadline)  # the first scheduled message creates a topic
+        topic_id = b"" if topic is None else (await connection.topic(topic, deadline)).topic_id
+        found, has_more = await scheduling.scan(
+            connection, topic_id, position, min(each, SCAN_MAX), deadline, values=values
+        )
+        names = {view.topic_id: name for name, view in connection.view.topics.items()}
+        known = [it for it in found if it.topic_id in names]
+
+        def rest(taken: int) -> Cursor | None:
+            if taken < len(known):
+                return Cursor(position=tuple(known[taken - 1].position) if taken else position)
+            return Cursor(position=tuple(found[-1].position)) if has_more else None
+
+        return Scan([_scheduled_message(names[it.topic_id], it.message) for it in known], rest)
 
     async def find_scheduled(
         self,

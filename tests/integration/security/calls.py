@@ -211,6 +211,7 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     ),
     "ScheduleService/Find": lambda made: schedules_pb2.FindScheduledRequest(topic_id=made.topic_id, id="x"),
     "ScheduleService/List": lambda made: schedules_pb2.ListScheduledRequest(topic_id=made.topic_id, limit=1),
+    "ScheduleService/Scan": lambda made: schedules_pb2.ScanScheduledRequest(topic_id=made.topic_id, limit=1),
     "SchemaService/Register": lambda _: schemas_pb2.RegisterSchemaRequest(subject=SUBJECT, schema=SCHEMA),
     "SchemaService/Find": lambda _: schemas_pb2.FindSchemaRequest(subject=SUBJECT, schema=SCHEMA),
     "SchemaService/Check": lambda _: schemas_pb2.CheckSchemaRequest(subject=SUBJECT, schema=SCHEMA),

@@ -145,6 +145,11 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "ScheduleService/Cancel": MethodRights((_topic(_WRITE, "topic_id"),), note=_OWNER_NOTE),
         "ScheduleService/Find": MethodRights((_topic(_READ, "topic_id"),)),
         "ScheduleService/List": MethodRights((_topic(_READ, "topic_id"),)),
+        "ScheduleService/Scan": MethodRights(
+            (_topic(_READ, "topic_id"),),
+            unless=(lambda request: not request.topic_id, ()),
+            note="without a topic: shows those that the caller may read",
+        ),
         "SchemaService/Register": MethodRights(
             (_topic(_WRITE, "subject"), _topic(_DESCRIBE, "schema.references.subject")), note=_SUBJECT_NOTE
         ),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import cache
 from typing import Any, Final
 
 import grpc
@@ -10,6 +11,7 @@ import grpc
 from millpond.v1 import schedules_pb2 as pb
 from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.errors import InvalidRecord, InvalidRequest, MillpondError
+from millpond_broker.access.authorizer import permission_for_topic
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.rules import CLUSTER, Operation
 from millpond_broker.core.schedules.messages import NORMAL
@@ -41,6 +43,7 @@ class ScheduleService:
             "Cancel": unary(pb.CancelScheduledRequest, self._cancel),
             "Find": unary(pb.FindScheduledRequest, self._find),
             "List": unary(pb.ListScheduledRequest, self._list),
+            "Scan": unary(pb.ScanScheduledRequest, self._scan),
         }
 
     async def _schedule_in_transaction(self, request: pb.ScheduleRequest) -> pb.ScheduleResponse:
@@ -100,6 +103,30 @@ class ScheduleService:
             raise InvalidRequest(reason=f"these messages have over {LISTED_BYTES_MAX} bytes; ask for fewer")
         messages = [_scheduled_message(each, has_value=request.values) for each in found]
         return pb.ListScheduledResponse(messages=messages)
+
+    async def _scan(self, request: pb.ScanScheduledRequest) -> pb.ScanScheduledResponse:
+        image, its = self._broker.metadata(), gate()
+
+        @cache
+        def is_wanted(topic_id: bytes) -> bool:
+            if request.topic_id not in (b"", topic_id) or (topic := image.topics.get(topic_id)) is None:
+                return False
+            return (
+                its is None or its.caller.decide(*permission_for_topic(image, Operation.READ, topic)).allowed
+            )
+
+        found, has_more = await self._broker.schedules().scan(
+            tuple(request.after) or None, is_wanted, request.limit
+        )
+        messages = [
+            pb.ScannedMessage(
+                topic_id=each.message.topic_id,
+                position=position,
+                message=_scheduled_message(each, has_value=request.values),
+            )
+            for position, each in found.items()
+        ]
+        return pb.ScanScheduledResponse(messages=messages, has_more=has_more)
 
     async def _find(self, request: pb.FindScheduledRequest) -> pb.FindScheduledResponse:
         found = await self._broker.schedules().find(request.partition, request.topic_id, request.id)

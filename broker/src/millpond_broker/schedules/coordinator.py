@@ -32,7 +32,7 @@ from millpond_broker.core.metadata.commands import (
     STAGED_SCHEDULES_LEVEL,
 )
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
-from millpond_broker.core.schedules.agenda import Entry, due_ms_of
+from millpond_broker.core.schedules.agenda import Entry, due_ms_of, instant, target_of
 from millpond_broker.core.schedules.cron import next_run
 from millpond_broker.core.schedules.events import CODEC, Cancelling
 from millpond_broker.core.schedules.machine import Post, Release, Remove, Schedule, ScheduleMachine
@@ -61,6 +61,13 @@ whole batch.
 
 LIST_MAX: Final = 10_000
 """The maximum number of messages in one listing."""
+
+SCAN_MAX: Final = 1000
+SCAN_BYTES_MAX: Final = 8 << 20
+"""The most messages, and bytes of them, that one step of a scan reads."""
+
+Position = tuple[int, ...]
+"""Orders all scheduled messages: due time, partition of `__scheduled`, target and number."""
 
 CLOCKS_DIFFER_MS: Final = 3_600_000
 """The tolerated difference between clocks. A schedule is corrected if its next run is later than even a clock
@@ -394,16 +401,39 @@ class ScheduleCoordinator:
         await self._apply_committed_batches()
         self.host.check_serving()
         found = []
-        targets = self._machine.targets_of(topic_id)
-        for entry in self._machine.pending.entries_for_targets(targets, limit):
-            offset = self._machine.pending.find(entry.when, entry.number)
-            if offset is None or entry.number >= self.host.leader.high_watermark:
-                continue  # posted or cancelled meanwhile, or its first copy is not durable yet
-            message = decode_message(self.host.records([offset])[offset])
-            made = MadeId(self._number, entry.number, message.due_ms)
-            found.append(Listed(message.id or str(made), message, self._dispatcher.reason(entry, message)))
-            await asyncio.sleep(0)
+        for entry in self._machine.pending.entries_for_targets(self._machine.targets_of(topic_id), limit):
+            if (listed := self.listed(entry)) is not None:
+                found.append(listed)
+                await asyncio.sleep(0)
         return found
+
+    def listed(self, entry: Entry) -> Listed | None:
+        """Read a message. None: it was posted or cancelled meanwhile, or its first copy is not durable yet."""
+        self.host.check_serving()
+        offset = self._machine.pending.find(entry.when, entry.number)
+        if offset is None or entry.number >= self.host.leader.high_watermark:
+            return None
+        message = decode_message(self.host.records([offset])[offset])
+        made = MadeId(self._number, entry.number, message.due_ms)
+        return Listed(message.id or str(made), message, self._dispatcher.reason(entry, message))
+
+    async def entries_after(
+        self, after: Position | None, is_wanted: Callable[[bytes], bool], limit: int
+    ) -> dict[Position, Entry]:
+        """Return the first messages after a position, of the topics whose ids are wanted."""
+        await self._apply_committed_batches()
+        self.host.check_serving()
+        due_ms, partition, target, number = after or (0, -1, 0, 0)
+        if partition == self._number:
+            start = instant(due_ms, target), number + 1
+        else:
+            start = instant(due_ms + (self._number < partition), 0), 0
+        pending, targets = self._machine.pending, self._machine.targets
+        wanted = {each for each in pending.counts if is_wanted(targets[each].topic_id)}
+        return {
+            (due_ms_of(entry.when), self._number, target_of(entry.when), entry.number): entry
+            for entry in pending.entries_from(*start, wanted, limit)
+        }
 
     def count(self, counts: dict[bytes, Counter[str]], now_ms: int) -> None:
         """Add to `counts`, by topic id, how many messages wait and how long the first one has been due."""
@@ -497,6 +527,32 @@ class Schedules:
         for coordinator in self._coordinators.here():
             found += await coordinator.list(topic_id, limit)
         return sorted(found, key=lambda each: (each.message.due_ms, each.id))[:limit]
+
+    async def scan(
+        self, after: Position | None, is_wanted: Callable[[bytes], bool], limit: int
+    ) -> tuple[dict[Position, Listed], bool]:
+        """Return this broker's next messages for the wanted topics, and whether it has more."""
+        if not 1 <= limit <= SCAN_MAX or (after is not None and len(after) != 4):
+            raise InvalidRequest(
+                reason=f"a scan needs a limit from 1 to {SCAN_MAX}, and a position that it gave"
+            )
+        found: dict[Position, Listed] = {}
+        room = SCAN_BYTES_MAX
+        while True:  # until a message is found, since a position is all that tells where to go on
+            entries = {
+                position: (coordinator, entry)
+                for coordinator in self._coordinators.here()
+                for position, entry in (await coordinator.entries_after(after, is_wanted, limit + 1)).items()
+            }
+            for position in sorted(entries)[: limit + 1]:
+                if len(found) == limit or room <= 0:
+                    return found, True
+                coordinator, entry = entries[after := position]
+                if (listed := coordinator.listed(entry)) is not None:
+                    found[position], room = listed, room - listed.message.size_bytes
+                await asyncio.sleep(0)
+            if len(entries) <= limit:
+                return found, False
 
     async def waiting(self, partition: int, offset: int | None) -> tuple[dict[int, Message], int | None]:
         """Return one page of a partition's unposted messages by number, and the next page's offset (None

@@ -55,6 +55,7 @@ class Admin:
     scan_records = _as_blocking(asyncio_admin.Admin.scan_records)
     scan_queue = _as_blocking(asyncio_admin.Admin.scan_queue)
     change_messages = _as_blocking(asyncio_admin.Admin.change_messages)
+    scan_scheduled = _as_blocking(asyncio_admin.Admin.scan_scheduled)
     list_offsets = _as_blocking(asyncio_admin.Admin.list_offsets)
     list_groups = _as_blocking(asyncio_admin.Admin.list_groups)
     describe_group = _as_blocking(asyncio_admin.Admin.describe_group)

@@ -143,6 +143,36 @@ class ListScheduledResponse(_message.Message):
     messages: _containers.RepeatedCompositeFieldContainer[ScheduledMessage]
     def __init__(self, messages: _Optional[_Iterable[_Union[ScheduledMessage, _Mapping]]] = ...) -> None: ...
 
+class ScanScheduledRequest(_message.Message):
+    __slots__ = ("topic_id", "after", "limit", "values")
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    VALUES_FIELD_NUMBER: _ClassVar[int]
+    topic_id: bytes
+    after: _containers.RepeatedScalarFieldContainer[int]
+    limit: int
+    values: bool
+    def __init__(self, topic_id: _Optional[bytes] = ..., after: _Optional[_Iterable[int]] = ..., limit: _Optional[int] = ..., values: bool = ...) -> None: ...
+
+class ScanScheduledResponse(_message.Message):
+    __slots__ = ("messages", "has_more")
+    MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    HAS_MORE_FIELD_NUMBER: _ClassVar[int]
+    messages: _containers.RepeatedCompositeFieldContainer[ScannedMessage]
+    has_more: bool
+    def __init__(self, messages: _Optional[_Iterable[_Union[ScannedMessage, _Mapping]]] = ..., has_more: bool = ...) -> None: ...
+
+class ScannedMessage(_message.Message):
+    __slots__ = ("topic_id", "position", "message")
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    topic_id: bytes
+    position: _containers.RepeatedScalarFieldContainer[int]
+    message: ScheduledMessage
+    def __init__(self, topic_id: _Optional[bytes] = ..., position: _Optional[_Iterable[int]] = ..., message: _Optional[_Union[ScheduledMessage, _Mapping]] = ...) -> None: ...
+
 class ScheduledMessage(_message.Message):
     __slots__ = ("id", "due_ms", "key", "size_bytes", "cron", "priority", "reason", "value", "headers")
     ID_FIELD_NUMBER: _ClassVar[int]

@@ -6,6 +6,7 @@ the offset at which it was first written. Its bytes stay in the log; the index h
 
 from __future__ import annotations
 
+import heapq
 from array import array
 from bisect import bisect_left, bisect_right
 from collections import Counter
@@ -206,6 +207,16 @@ class Agenda:
         )
         return list(islice(matches, count))
 
+    def entries_from(self, when: int, number: int, targets: Container[int]) -> Iterator[Entry]:
+        """Yield the messages for these targets from a place on. The index must not change meanwhile."""
+        index = bisect_right(self._starts, (when, number)) - 1
+        start = self._leaves[index].position(when, number)
+        for leaf in self._leaves[index:]:
+            for at, its in enumerate(leaf.whens[start:], start):
+                if target_of(its) in targets:
+                    yield leaf.entry(at)
+            start = 0
+
     def take(self, count: int, before: int) -> _Leaf | None:
         """Remove and return up to `count` of the first messages whose instants are below `before`.
 
@@ -387,6 +398,13 @@ class Pending:
         if len(found) < count:
             found += self.later.matching(targets, count - len(found))
         return found
+
+    def entries_from(self, when: int, number: int, targets: Collection[int], count: int) -> list[Entry]:
+        """Return up to `count` messages for any of these targets, in order, from a place on."""
+        count = min(count, sum(self.counts[target] for target in targets))
+        due = [its[target] for its in (self._due, self._aside) for target in its if target in targets]
+        runs = (agenda.entries_from(when, number, targets) for agenda in (*due, self.later))
+        return list(islice(heapq.merge(*runs), count))
 
     # --- messages that are not taken ------------------------------------------------------------------
 

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from datetime import datetime
-from typing import Annotated, Final, NamedTuple
+from collections.abc import Iterator
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
+from millpond.schedules import ScheduledMessage
+from millpond.tasks import app_of_queue
 from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.gateway import Gateway
-from millpond_gateway.http.operations import Call, Count, Operation
-from millpond_gateway.http.pages import After, Next, decode_cursor, encode_opaque
+from millpond_gateway.http.operations import Call, Count, Operation, TopicName, to_milliseconds
+from millpond_gateway.http.pages import After, Listing, Next, decode_cursor, encode_opaque
+from millpond_gateway.http.steps import Walk, has_text
 from millpond_gateway.http.values import Text, json_of
 
 LIST_MAX: Final = 10_000
@@ -52,6 +55,35 @@ class Scheduled(msgspec.Struct, kw_only=True):
     next: Next = None
 
 
+class UpcomingListing(Listing, kw_only=True, forbid_unknown_fields=True):
+    """Which scheduled messages. The search looks at topic, id and key. `repeating` ones have a `cron`."""
+
+    topic: TopicName | None = None
+    repeating: bool | None = None
+
+
+class Upcoming(Waiting, kw_only=True):
+    """A scheduled message of any topic. `app` is set if it is a job, or the schedule of a task."""
+
+    topic: str
+    app: str | None
+
+
+class UpcomingContent(Upcoming, kw_only=True):
+    """A scheduled message with its value and headers."""
+
+    value: Any
+    headers: dict[str, Any]
+
+
+class UpcomingMessages(msgspec.Struct, kw_only=True):
+    """Scheduled messages by their next time. `total` is null with `search` or `repeating`."""
+
+    scheduled: list[Upcoming]
+    total: int | None
+    next: Next = None
+
+
 async def list_scheduled(gateway: Gateway, call: Call) -> Scheduled:
     """List the messages that wait for a topic."""
     admin = (await gateway.cluster.client()).admin
@@ -59,7 +91,7 @@ async def list_scheduled(gateway: Gateway, call: Call) -> Scheduled:
     last = _Cursor(0, "", 0) if wanted.after is None else decode_cursor(wanted.after, _Cursor)
     limit = min(last.seen + wanted.limit, LIST_MAX)
     found = [
-        (_to_milliseconds(each.at), each) for each in await admin.list_scheduled(call.path.topic, limit=limit)
+        (to_milliseconds(each.at), each) for each in await admin.list_scheduled(call.path.topic, limit=limit)
     ]
     page = [(at, each) for at, each in found if (at, each.id) > last[:2]][: wanted.limit]
     after = None
@@ -84,23 +116,73 @@ async def list_scheduled(gateway: Gateway, call: Call) -> Scheduled:
     )
 
 
-def _to_milliseconds(at: datetime) -> int:
-    return round(1000 * at.timestamp())
+def _fields_of(message: ScheduledMessage) -> dict[str, Any]:
+    return message.as_dict() | {
+        "at": to_milliseconds(message.at),
+        "key": json_of(message.key),
+        "app": app_of_queue(message.topic),
+    }
+
+
+async def search_scheduled(gateway: Gateway, call: Call) -> UpcomingMessages:
+    """List the scheduled messages and crons of all topics by their next time, in steps of about a second."""
+    admin = await gateway.admin()
+    wanted: UpcomingListing = call.query
+
+    async def rows_of(messages: list[ScheduledMessage]) -> Iterator[Upcoming | None]:
+        return (
+            Upcoming(**_fields_of(it))
+            if wanted.repeating in (None, bool(it.cron)) and has_text(wanted.search, it.topic, it.id, it.key)
+            else None
+            for it in messages
+        )
+
+    with gateway.readers.count_reader():
+        walk = Walk(
+            lambda cursor, each: admin.scan_scheduled(wanted.topic, after=cursor, each=each), wanted.after
+        )
+        rows = await walk.page(wanted.limit, rows_of)
+    total = None
+    if not wanted.search and wanted.repeating is None:
+        figures = await admin.measure(queues=False, groups=False)
+        total = sum(each.scheduled for each in figures.topics if wanted.topic in (None, each.name))
+    return UpcomingMessages(scheduled=rows, total=total, next=walk.next)
+
+
+async def show_scheduled(gateway: Gateway, call: Call) -> UpcomingContent:
+    """Show a message that waits, with its value and headers."""
+    if (found := await (await gateway.admin()).find_scheduled(call.path.topic, call.path.id)) is None:
+        raise _not_waiting(call.path.id)
+    (decoded,) = await (await gateway.converter()).to_json([found.value])
+    return UpcomingContent(
+        **_fields_of(found),
+        value=json_of(found.value) if decoded is None else msgspec.Raw(decoded),
+        headers={name: json_of(value) for name, value in found.headers.items()},
+    )
+
+
+def _not_waiting(name: str) -> Refusal:
+    what = f"no message with the id {name!r} is waiting; it may have been sent already"
+    return Refusal(404, "UNKNOWN_MESSAGE", what)
 
 
 async def cancel(gateway: Gateway, call: Call) -> None:
     """Take back a message that waits."""
     producer = await gateway.cluster.producer()
     if not await producer.cancel(call.path.topic, call.path.id):
-        raise Refusal(
-            404,
-            "UNKNOWN_MESSAGE",
-            f"no message with the id {call.path.id!r} is waiting; it may have been sent already",
-        )
+        raise _not_waiting(call.path.id)
 
 
 _SCHEDULED = "/v1/topics/{topic}/scheduled"
 OPERATIONS = (
+    Operation(
+        method="GET",
+        path="/v1/scheduled",
+        run=search_scheduled,
+        query=UpcomingListing,
+        answer=UpcomingMessages,
+    ),
+    Operation(method="GET", path=f"{_SCHEDULED}/{{id}}", run=show_scheduled, answer=UpcomingContent),
     Operation(method="GET", path=_SCHEDULED, run=list_scheduled, query=List, answer=Scheduled),
     Operation(method="DELETE", path=f"{_SCHEDULED}/{{id}}", run=cancel, status=204),
 )

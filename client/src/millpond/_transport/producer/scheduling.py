@@ -284,12 +284,38 @@ async def list_scheduled(
 ) -> list[pb.ScheduledMessage]:
     """List the messages that are due first, from all coordinators, waiting for failovers."""
     request = pb.ListScheduledRequest(topic_id=topic_id, limit=limit, values=values)
+    answers = await _ask_coordinators(connection, "List", request, deadline)
+    found = [message for answer in answers for message in answer.messages]
+    return sorted(found, key=lambda message: (message.due_ms, message.id))[:limit]
+
+
+async def scan(
+    connection: Connection,
+    topic_id: bytes,
+    after: tuple[int, ...],
+    limit: int,
+    deadline: Deadline,
+    *,
+    values: bool,
+) -> tuple[list[pb.ScannedMessage], bool]:
+    """Return the next messages after a position, from all coordinators, and whether there are more."""
+    request = pb.ScanScheduledRequest(topic_id=topic_id, after=after, limit=limit, values=values)
+    answers = await _ask_coordinators(connection, "Scan", request, deadline)
+    found = sorted((it for answer in answers for it in answer.messages), key=lambda it: tuple(it.position))
+    if ends := [tuple(answer.messages[-1].position) for answer in answers if answer.has_more]:
+        found = [each for each in found if tuple(each.position) <= min(ends)]  # later ones may be missing
+    return found, bool(ends)
+
+
+async def _ask_coordinators(
+    connection: Connection, method: str, request: Any, deadline: Deadline
+) -> list[Any]:
     retry = Retry(connection, deadline)
     while SCHEDULED_TOPIC in connection.view.topics:
         try:
             brokers = sorted({coordinator_of(connection, number) for number in range(PARTITIONS)})
             answers = await asyncio.gather(
-                *(retry.call(broker, SCHEDULES, "List", request) for broker in brokers),
+                *(retry.call(broker, SCHEDULES, method, request) for broker in brokers),
                 return_exceptions=True,
             )
             for answer in answers:
@@ -298,6 +324,5 @@ async def list_scheduled(
         except MillpondError as error:
             await retry.pause(error)
         else:
-            found = [message for answer in answers for message in answer.messages]  # type: ignore[union-attr]  # errors were raised
-            return sorted(found, key=lambda message: (message.due_ms, message.id))[:limit]
+            return answers
     return []
