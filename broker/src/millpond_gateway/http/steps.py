@@ -45,41 +45,46 @@ class Walk(Generic[T]):
         self._scan = scan
         self.cursor = decode_cursor(after, Cursor) if isinstance(after, str) else after
         self.scanned = 0
+        self._step: Scan[T] = Scan([], lambda _: None)
 
     @property
     def next(self) -> str | None:
         """The cursor, as an answer has it."""
         return None if self.cursor is None else encode_opaque(self.cursor)
 
-    async def _steps(self, each: int, each_max: int) -> AsyncGenerator[Scan[T], None]:
+    async def _steps(self, each: int) -> AsyncGenerator[Scan[T], None]:
         """Yield steps of a growing size, until the scan or the time is over."""
         loop = asyncio.get_running_loop()
         until = loop.time() + WORK_SECONDS
         while True:
-            step = await self._scan(self.cursor, each)
+            step = self._step = await self._scan(self.cursor, each)
             self.cursor, self.scanned = step.rest(len(step.items)), self.scanned + len(step.items)
             yield step
             if self.cursor is None or loop.time() >= until:
                 return
-            each = min(8 * each, each_max)
+            each = min(8 * each, EACH_MAX)
 
-    async def all(self, each: int = EACH_MAX) -> AsyncIterator[list[T]]:
+    def go_on_after(self, taken: int) -> None:
+        """Leave all but the first items of the current step to the next."""
+        self.cursor = self._step.rest(taken)
+        self.scanned -= len(self._step.items) - taken
+
+    async def all(self) -> AsyncIterator[list[T]]:
         """Yield the items of each step."""
-        async for step in self._steps(each, each):
+        async for step in self._steps(EACH_MAX):
             yield step.items
 
     async def page(self, limit: int, rows_of: Callable[[list[T]], Awaitable[Iterable[R | None]]]) -> list[R]:
         """Return up to `limit` rows. `rows_of` gives a row for each item, or None to skip the item."""
         rows, size_bytes = list[R](), 0
-        async with aclosing(self._steps(limit, EACH_MAX)) as steps:
+        async with aclosing(self._steps(limit)) as steps:
             async for step in steps:
                 for taken, row in enumerate(await rows_of(step.items), 1):
                     if row is not None:
                         rows.append(row)
                         size_bytes += len(encode(row))
                         if len(rows) == limit or size_bytes >= PIECE_BYTES_MAX:
-                            self.cursor = step.rest(taken)
-                            self.scanned -= len(step.items) - taken
+                            self.go_on_after(taken)
                             return rows
         return rows
 

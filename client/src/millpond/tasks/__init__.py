@@ -21,6 +21,7 @@ from millpond.tasks.app import App
 from millpond.tasks.backends.names import app_in, app_of_queue
 from millpond.tasks.context import Current, Fail, Snooze, current
 from millpond.tasks.job import Batch, Job
+from millpond.tasks.scans import ScannedJob
 from millpond.tasks.task import Bound, Prepared, Task
 from millpond.wire.errors import InvalidArguments, JobFailed, UnknownJob, UnknownTask
 
@@ -41,6 +42,7 @@ __all__ = [
     "Parameter",
     "Prepared",
     "Progress",
+    "ScannedJob",
     "Snooze",
     "State",
     "Task",

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from millpond._core.durations import Duration
+from millpond._core.scans import Cursor, Scan
 from millpond._core.tasks.call import Options, TaskInfo, call_of, checked_arguments
 from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._core.tasks.listing import count_jobs, list_jobs
 from millpond._core.tasks.releases import declared_tasks, task_named
 from millpond._core.tasks.status import JobInfo, State
 from millpond.tasks.backends.names import app_in, check_app_name
+from millpond.tasks.scans import Action, JobScans, ScannedJob
 from millpond.tasks.session import Session
 from millpond.wire.companions import Priority
 
@@ -111,6 +113,32 @@ class TaskAdmin(JobCalls):
         check_app_name(app)
         self._port = ClusterPort(client, app, producer=producer)
         super().__init__(Jobs(self._port))
+        self._scans = JobScans(client, app, self._jobs)
+
+    async def scan(
+        self,
+        *,
+        state: State | None = None,
+        queue: str | None = None,
+        after: Cursor | None = None,
+        each: int = 100,
+    ) -> Scan[ScannedJob | None]:
+        """Read the next jobs, however many there are, with up to `each` from one partition.
+
+        Unfinished jobs come oldest first, ended ones newest first. A failed job is found while it has its
+        dead letter. None stands for a record that was read and is not such a job.
+        """
+        return await self._scans.scan(state, queue, after, each)
+
+    async def locate(self, id: str) -> ScannedJob:  # noqa: A002 - as above
+        """Return one job as a scan would, with its message if that is kept. Raises UnknownJob."""
+        return await self._scans.locate(id)
+
+    async def change(self, jobs: Sequence[ScannedJob], action: Action) -> int:
+        """Retry or cancel these jobs, or `purge` the dead letters of failed ones. Jobs in a state to which
+        the action does not apply are skipped. Returns how many were changed.
+        """
+        return await self._scans.change(jobs, action)
 
     async def close(self) -> None:
         """Close the producer, if one was opened."""

@@ -11,6 +11,7 @@ import msgspec
 from millpond.errors import InvalidRequest, MillpondError
 from millpond.tasks import JobInfo, State, TaskAdmin, list_apps
 from millpond_gateway.http.errors import encode
+from millpond_gateway.http.failures import Kind, kind_of
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import (
     Call,
@@ -130,6 +131,8 @@ class Job(msgspec.Struct, kw_only=True):
     finished_at: int | None
     worker: str
     batch: str | None
+    failure: Annotated[str | None, msgspec.Meta(description="The group of its latest failure.")]
+    place: Annotated[str, msgspec.Meta(description="Where that was raised.")]
 
 
 class ListJobs(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -186,7 +189,7 @@ class JobPath(AppPath):
     job: str
 
 
-async def _tasks_of(gateway: Gateway, call: Call) -> TaskAdmin:
+async def tasks_of(gateway: Gateway, call: Call) -> TaskAdmin:
     """Return the calls for the request's app. They use the shared producer, and need no closing."""
     cluster = gateway.cluster
     return TaskAdmin(await cluster.client(), call.path.app, producer=await cluster.producer())
@@ -200,7 +203,7 @@ async def apps(gateway: Gateway, call: Call) -> Apps:
 
 async def list_tasks(gateway: Gateway, call: Call) -> Tasks:
     """List the tasks that the workers of an app have declared."""
-    declared = await (await _tasks_of(gateway, call)).tasks()
+    declared = await (await tasks_of(gateway, call)).tasks()
     page, after = page_of(declared, call.query, lambda task: task.name, str)
     return Tasks(tasks=msgspec.convert(page, list[DeclaredTask], from_attributes=True), next=after)
 
@@ -212,7 +215,7 @@ async def enqueue(gateway: Gateway, call: Call) -> EnqueuedJob:
     new: NewJob = call.body
     if None not in (new.id, call.key) and new.id != call.key:
         raise InvalidRequest(reason="id and Idempotency-Key both name the job, and must not differ")
-    tasks = await _tasks_of(gateway, call)
+    tasks = await tasks_of(gateway, call)
     try:
         job = await tasks.enqueue(
             new.task,
@@ -235,7 +238,7 @@ async def enqueue(gateway: Gateway, call: Call) -> EnqueuedJob:
 async def list_jobs(gateway: Gateway, call: Call) -> Jobs:
     """List the jobs of an app, the newest first."""
     wanted: ListJobs = call.query
-    found = await (await _tasks_of(gateway, call)).jobs(
+    found = await (await tasks_of(gateway, call)).jobs(
         task=wanted.task,
         state=wanted.state,
         queue=wanted.queue,
@@ -244,7 +247,7 @@ async def list_jobs(gateway: Gateway, call: Call) -> Jobs:
     )
     jobs, size_bytes = list[Job](), 0
     for info in found:
-        jobs.append(_job_of(info))
+        jobs.append(job_of(info))
         if (size_bytes := size_bytes + len(encode(jobs[-1]))) > PAGE_BYTES_MAX:
             break
     has_more = len(jobs) < len(found) or len(found) == wanted.limit
@@ -253,38 +256,46 @@ async def list_jobs(gateway: Gateway, call: Call) -> Jobs:
 
 async def count_jobs(gateway: Gateway, call: Call) -> JobCounts:
     """Count the jobs of an app by state. This reads all kept results."""
-    counts = await (await _tasks_of(gateway, call)).counts(queue=call.query.queue)
+    counts = await (await tasks_of(gateway, call)).counts(queue=call.query.queue)
     return JobCounts(counts={str(state): count for state, count in counts.items()})
 
 
 async def show_job(gateway: Gateway, call: Call) -> Job:
     """Show a job. With `wait`, answer when it has ended, or with its state at the end of that time."""
-    tasks, loop = await _tasks_of(gateway, call), asyncio.get_running_loop()
+    tasks, loop = await tasks_of(gateway, call), asyncio.get_running_loop()
     if not call.query.wait:
-        return _job_of(await tasks.info(call.path.job))
+        return job_of(await tasks.info(call.path.job))
     until = loop.time() + call.query.wait
     while True:
         info = await tasks.wait(call.path.job, max(0.0, min(until - loop.time(), POLL_SECONDS)))
         is_over = info.is_final or loop.time() >= until or gateway.cluster.stopping.is_set()
         if is_over or await call.request.is_disconnected():
-            return _job_of(info)
+            return job_of(info)
 
 
 async def cancel_job(gateway: Gateway, call: Call) -> ChangedJob:
     """Cancel a job. One that has not begun never does; a running one is told to stop."""
-    return ChangedJob(id=call.path.job, state=await (await _tasks_of(gateway, call)).cancel(call.path.job))
+    return ChangedJob(id=call.path.job, state=await (await tasks_of(gateway, call)).cancel(call.path.job))
 
 
 async def retry_job(gateway: Gateway, call: Call) -> ChangedJob:
     """Run a job again that has failed, was cancelled or has expired."""
-    return ChangedJob(id=call.path.job, state=await (await _tasks_of(gateway, call)).retry(call.path.job))
+    return ChangedJob(id=call.path.job, state=await (await tasks_of(gateway, call)).retry(call.path.job))
 
 
 def _milliseconds(at: datetime | None) -> int | None:
     return None if at is None else round(1000 * at.timestamp())
 
 
-def _job_of(info: JobInfo) -> Job:
+def kind_of_job(info: JobInfo) -> Kind | None:
+    """Return the kind of a job's latest failure, if it has had one."""
+    last = info.errors[-1] if info.errors else None
+    return last and kind_of(info.task, last.type, last.message, last.traceback)
+
+
+def job_of(info: JobInfo) -> Job:
+    """Convert a job to its response."""
+    kind = kind_of_job(info)
     errors = [
         FailedAttempt(
             attempt=each.attempt,
@@ -313,6 +324,8 @@ def _job_of(info: JobInfo) -> Job:
         finished_at=_milliseconds(info.finished_at),
         worker=info.worker,
         batch=info.batch,
+        failure=None if kind is None else kind.id,
+        place="" if kind is None else kind.place,
     )
 
 

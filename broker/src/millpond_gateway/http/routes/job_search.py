@@ -1,0 +1,194 @@
+"""Routes that search the jobs of an app, group their failures, and retry, cancel or purge what they find."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from millpond.admin.scans import Cursor, Scan
+from millpond.errors import InvalidRequest
+from millpond.tasks import ScannedJob, State, TaskAdmin
+from millpond_gateway.http.errors import encode
+from millpond_gateway.http.failures import FailureGroups, FailureId, Tally
+from millpond_gateway.http.gateway import Gateway
+from millpond_gateway.http.operations import Call, Operation, to_milliseconds
+from millpond_gateway.http.pages import After, Next, Rows
+from millpond_gateway.http.routes.tasks import AppPath, Job, JobPath, job_of, kind_of_job, tasks_of
+from millpond_gateway.http.steps import Affected, Needle, Scanned, Walk, has_text
+
+READ_EACH: Final = 1000
+"""The most jobs of one partition in a step."""
+CHANGE_MAX: Final = 100
+"""The most jobs that a step changes with calls of their own. Dead letters are changed all at once."""
+APPLIES_TO: Final = {
+    "retry": ("failed", "cancelled", "expired"),
+    "cancel": ("scheduled", "queued", "running", "retrying"),
+    "purge": ("failed",),
+}
+
+
+class JobFilter(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """Which jobs. `task` is a full name, or the part after its last dot."""
+
+    state: State | None = None
+    task: str | None = None
+    queue: str | None = None
+    failure: FailureId = None
+    text: Annotated[Needle, msgspec.Meta(description="In id, task, arguments or error, in any case.")] = ""
+    id: str | None = None
+    after: After = None
+
+
+class JobSearch(JobFilter, kw_only=True, forbid_unknown_fields=True):
+    """Which jobs, and how many at most."""
+
+    limit: Rows = 50
+
+
+class JobBulk(JobFilter, kw_only=True, forbid_unknown_fields=True):
+    """Which jobs, and what to do with them. It needs a `state` or an `id`. With `dry_run` they are only
+    counted.
+    """
+
+    action: Literal["retry", "cancel", "purge"] | None = None
+    dry_run: bool = False
+
+
+class FoundJobs(msgspec.Struct, kw_only=True):
+    """Jobs that match, without their tracebacks. There may be none before the end."""
+
+    jobs: list[Job]
+    scanned: Scanned
+    next: Next = None
+
+
+class JobMessage(msgspec.Struct, kw_only=True):
+    """A job's queue, and the `id` of its message there, for a trace. It is null if there is no message."""
+
+    topic: str
+    group: str
+    id: str | None
+
+
+def _matches(wanted: JobFilter, job: ScannedJob) -> bool:
+    info = job.info
+    if wanted.state not in (None, info.state) or wanted.queue not in (None, info.queue):
+        return False
+    if wanted.task not in (None, info.task, info.task.rpartition(".")[2]):
+        return False
+    if wanted.failure is not None and ((kind := kind_of_job(info)) is None or kind.id != wanted.failure):
+        return False
+    errors = (f"{each.type}: {each.message}" for each in info.errors)
+    return not wanted.text or has_text(wanted.text, info.id, info.task, encode(info.arguments), *errors)
+
+
+def _walk(tasks: TaskAdmin, wanted: JobFilter, state: State | None) -> Walk[ScannedJob | None]:
+    async def scan(cursor: Cursor | None, each: int) -> Scan[ScannedJob | None]:
+        if wanted.id is not None:
+            return Scan([await tasks.locate(wanted.id)], lambda _: None)
+        return await tasks.scan(state=state, queue=wanted.queue, after=cursor, each=min(each, READ_EACH))
+
+    return Walk(scan, wanted.after)
+
+
+async def search_jobs(gateway: Gateway, call: Call) -> FoundJobs:
+    """Search the jobs of an app, in steps of about a second.
+
+    Unfinished jobs come first, the oldest of a state first; then failed and other ended ones, newest first.
+    """
+    wanted: JobSearch = call.query
+
+    async def rows_of(jobs: list[ScannedJob | None]) -> Iterator[Job | None]:
+        return (job_of(job.info) if job is not None and _matches(wanted, job) else None for job in jobs)
+
+    with gateway.readers.count_reader():
+        walk = _walk(await tasks_of(gateway, call), wanted, wanted.state)
+        rows = await walk.page(wanted.limit, rows_of)
+    for row in rows:
+        for error in row.errors:
+            error.traceback = ""
+    return FoundJobs(jobs=rows, scanned=walk.scanned, next=walk.next)
+
+
+async def job_failures(gateway: Gateway, call: Call) -> FailureGroups:
+    """Group failed jobs, or those in another state, by task, exception and place, in steps."""
+    wanted: JobFilter = call.query
+    tally = Tally()
+    with gateway.readers.count_reader():
+        walk = _walk(await tasks_of(gateway, call), wanted, wanted.state or "failed")
+        async for jobs in walk.all():
+            for job in jobs:
+                if job is not None and _matches(wanted, job) and (kind := kind_of_job(job.info)) is not None:
+                    error = job.info.errors[-1]
+                    tally.add(kind, error.message, to_milliseconds(error.at), job.info.id)
+    return FailureGroups(failures=tally.groups(), scanned=walk.scanned, next=walk.next)
+
+
+async def change_jobs(gateway: Gateway, call: Call) -> Affected:
+    """Retry, cancel or purge the jobs that match, or count them, in steps of about a second.
+
+    Purging discards the dead letters of failed jobs. Such a job is no longer listed, but is found by its id.
+    """
+    wanted: JobBulk = call.query
+    if wanted.action is None:
+        raise InvalidRequest(reason="parameter 'action' is missing")
+    states = APPLIES_TO[wanted.action]
+    if wanted.state not in states and (wanted.state is not None or wanted.id is None):
+        raise InvalidRequest(reason=f"to {wanted.action} jobs, 'state' must be {' or '.join(states)}")
+    tasks, count = await tasks_of(gateway, call), 0
+    with gateway.readers.count_reader():
+        walk = _walk(tasks, wanted, wanted.state)
+        is_quick = wanted.dry_run or wanted.state == "failed"
+        async for step in walk.all():
+            jobs = [
+                job for job in step if job is not None and job.info.state in states and _matches(wanted, job)
+            ]
+            if not is_quick and len(jobs) > CHANGE_MAX:
+                jobs = jobs[:CHANGE_MAX]
+                walk.go_on_after(step.index(jobs[-1]) + 1)
+            count += len(jobs) if wanted.dry_run else await tasks.change(jobs, wanted.action)
+    return Affected(count=count, scanned=walk.scanned, next=walk.next)
+
+
+async def job_message(gateway: Gateway, call: Call) -> JobMessage:
+    """Say in which queue a job is, and which message it is there."""
+    job = await (await tasks_of(gateway, call)).locate(call.path.job)
+    return JobMessage(topic=job.topic, group=job.topic, id=job.message_id)
+
+
+_APP = "/v1/apps/{app}"
+OPERATIONS = (
+    Operation(
+        method="GET",
+        path=f"{_APP}/search",
+        run=search_jobs,
+        query=JobSearch,
+        answer=FoundJobs,
+        path_types=AppPath,
+    ),
+    Operation(
+        method="GET",
+        path=f"{_APP}/failures",
+        run=job_failures,
+        query=JobFilter,
+        answer=FailureGroups,
+        path_types=AppPath,
+    ),
+    Operation(
+        method="POST",
+        path=f"{_APP}/bulk",
+        run=change_jobs,
+        query=JobBulk,
+        answer=Affected,
+        path_types=AppPath,
+    ),
+    Operation(
+        method="GET",
+        path=f"{_APP}/jobs/{{job}}/message",
+        run=job_message,
+        answer=JobMessage,
+        path_types=JobPath,
+    ),
+)

@@ -1,0 +1,202 @@
+"""Goes through any number of an app's jobs on a cluster, in bounded steps, and changes what it has found."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+
+from msgspec.structs import replace
+
+from millpond._core.scans import Cursor, Scan, cursor_of, foreign_cursor, in_turn
+from millpond._core.tasks.call import queue_of
+from millpond._core.tasks.jobs import Jobs, call_in, known_of
+from millpond._core.tasks.port import Found
+from millpond._core.tasks.status import JOB, STATES, JobInfo, State, Status, View, concluded, decode_status
+from millpond.tasks.backends.names import LANE, prefix_of
+from millpond.wire.errors import InvalidConfig, InvalidRequest, UnknownGroup, UnknownJob, UnknownTopic
+from millpond.wire.record import Record
+
+if TYPE_CHECKING:
+    from millpond.client import Client
+
+Stored = Record[bytes | None, bytes | None]
+Action = Literal["retry", "cancel", "purge"]
+
+_STATUSES: Final = "statuses"
+_QUEUE_STATES: Final = ("ready", "leased", "waiting", "dead")
+_PLACES: Final[dict[State | None, tuple[str, ...]]] = {
+    None: ("leased", "waiting", "ready", "scheduled", "dead", _STATUSES),
+    "scheduled": ("waiting", "scheduled", _STATUSES),
+    "queued": ("waiting", "ready"),
+    "running": ("leased",),
+    "retrying": ("waiting", "ready"),
+    "done": (_STATUSES,),
+    "failed": ("dead",),
+    "cancelled": (_STATUSES,),
+    "expired": (_STATUSES,),
+}
+"""Where the jobs in a state are. Prefetched jobs count as running, since listings do not tell them apart."""
+
+
+class ScannedJob(NamedTuple):
+    """A job that a scan has found. `topic` is that of its queue, and also the queue's group. `record` and
+    `message_id` are those of its message, if the scan has read that.
+    """
+
+    info: JobInfo
+    topic: str
+    record: Stored | None = None
+    message_id: str | None = None
+
+
+class JobScans:
+    """The scans of `TaskAdmin`. A step has None in place of what is not a job in the wanted state."""
+
+    def __init__(self, client: Client, app: str, jobs: Jobs) -> None:
+        self._admin = client.admin
+        self._prefix = prefix_of(app)
+        self._jobs = jobs
+        self._lanes: list[str] | None = None
+
+    def _topic(self, lane: str) -> str:
+        return self._prefix + LANE + lane
+
+    async def scan(
+        self, state: State | None, queue: str | None, after: Cursor | None, each: int
+    ) -> Scan[ScannedJob | None]:
+        if state not in _PLACES:
+            raise InvalidConfig(key="state", reason=f"{state!r} is not one of {', '.join(STATES)}")
+        if after is None or self._lanes is None:
+            self._lanes = await self._jobs.port.lanes()
+        lanes = [lane for lane in self._lanes if queue in (None, queue_of(lane))]
+        parts = [f"{place} {lane}" for place in _PLACES[state] if place != _STATUSES for lane in lanes]
+
+        async def scan_part(part: str, cursor: Cursor | None) -> Scan[ScannedJob | None]:
+            place, _, lane = part.partition(" ")
+            with suppress(UnknownTopic, UnknownGroup):  # nothing was written yet, or no worker has come
+                if place == _STATUSES:
+                    return await self._scan_statuses(state, queue, cursor, each)
+                return await self._scan_lane(lane, place, state, cursor, each)
+            return Scan([], lambda _: None)
+
+        return await in_turn([*parts, _STATUSES] if _STATUSES in _PLACES[state] else parts, after, scan_part)
+
+    async def _scan_lane(
+        self, lane: str, place: str, state: State | None, cursor: Cursor | None, each: int
+    ) -> Scan[ScannedJob | None]:
+        topic = self._topic(lane)
+        if place == "scheduled":
+            scheduled = await self._admin.scan_scheduled(topic, after=cursor, each=each, values=True)
+            views = await self._views([Found("scheduled", it.value or b"") for it in scheduled.items])
+            return Scan(await self._described(views, state), scheduled.rest)
+        step = await self._admin.scan_queue(
+            topic,
+            topic,
+            state=next(it for it in _QUEUE_STATES if it == place),
+            after=cursor and cursor._replace(part=place),
+            each=each,
+        )
+        found = [
+            Found(it.state, it.record.value or b"", it.attempts, it.reason, it.due, it.worker, has_begun=True)
+            for it in step.items
+        ]
+        jobs = zip(await self._described(await self._views(found), state), step.items, strict=True)
+        return Scan([job and ScannedJob(job.info, topic, it.record, it.id) for job, it in jobs], step.rest)
+
+    async def _views(self, messages: Sequence[Found]) -> list[View | None]:
+        """Join messages with their statuses. None stands for a message that does not count."""
+        port, calls = self._jobs.port, [call_in(found) for found in messages]
+        keys = [JOB + call.id for call in calls if call is not None]
+        stored, now_ms, views = iter(await port.get(keys) if keys else ()), port.now_ms(), list[View | None]()
+        for found, call in zip(messages, calls, strict=True):
+            status = call and (
+                known_of(next(stored)).status or (Status(call) if call.claim is None else None)
+            )
+            if call is None or status is None or status.call.token != call.token:
+                views.append(None)
+            elif status.phase == "failed":  # outside the dead letters, it was redriven
+                views.append(View(status if found.place == "dead" else replace(status, phase="open"), found))
+            else:
+                views.append(
+                    None if status.is_final else View(concluded(status, found, now_ms) or status, found)
+                )
+        return views
+
+    async def _scan_statuses(
+        self, state: State | None, queue: str | None, cursor: Cursor | None, each: int
+    ) -> Scan[ScannedJob | None]:
+        """Read the jobs that have no message, the newest first. Failed ones are found as dead letters."""
+        topic, port = self._prefix + "state", self._jobs.port
+        if cursor is None:
+            starts, ends = (
+                await self._admin.list_offsets(topic),
+                await self._admin.list_offsets(topic, at="end"),
+            )
+            if (cursor := cursor_of({key: (starts[key], end) for key, end in ends.items()})) is None:
+                return Scan([], lambda _: None)
+        if list(cursor.spans or ()) != [topic]:
+            raise foreign_cursor()
+        step = await self._admin.scan_records(cursor, backward=True, each=each)
+        phase = b"" if state is None else f'"phase":"{"held" if state == "scheduled" else state}"'.encode()
+        now_ms, statuses = port.now_ms(), dict[int, Status]()
+        for index, record in enumerate(step.items):
+            if (
+                record.value is not None
+                and (record.key or b"").startswith(JOB.encode())
+                and phase in record.value
+            ):
+                status = decode_status(record.value)
+                is_listed = status.phase in ("held", "done", "cancelled", "expired")
+                if is_listed and queue in (None, status.call.queue) and not status.is_forgotten(now_ms):
+                    statuses[index] = status
+        views: list[View | None] = [None] * len(step.items)
+        current = await port.get([JOB + status.call.id for status in statuses.values()]) if statuses else []
+        for (index, status), stored in zip(statuses.items(), current, strict=True):
+            if stored.version == step.items[index].offset + 1:  # nothing has overwritten it
+                views[index] = View(status)
+        return Scan(await self._described(views, state), step.rest)
+
+    async def _described(self, views: Sequence[View | None], state: State | None) -> list[ScannedJob | None]:
+        wanted = {
+            at: view for at, view in enumerate(views) if view is not None and state in (None, view.state)
+        }
+        jobs: list[ScannedJob | None] = [None] * len(views)
+        for at, info in zip(wanted, await self._jobs.described(list(wanted.values())), strict=True):
+            jobs[at] = ScannedJob(info, self._topic(wanted[at].status.call.lane))
+        return jobs
+
+    async def locate(self, job: str) -> ScannedJob:
+        view = await self._jobs.look(job)
+        (info,), call = await self._jobs.described([view]), view.status.call
+        topic = self._topic(call.lane)
+        with suppress(UnknownTopic):
+            if message := await self._admin.find_message(topic, topic, key=call.message_key.encode()):
+                return ScannedJob(info, topic, message.record, message.id)
+        return ScannedJob(info, topic)
+
+    async def change(self, jobs: Sequence[ScannedJob], action: Action) -> int:
+        if action not in ("retry", "cancel", "purge"):
+            raise InvalidConfig(key="action", reason=f"{action!r} is not retry, cancel or purge")
+        letters: dict[str, list[Stored]] = {}
+        others = []
+        for job in jobs:
+            if action != "cancel" and job.info.state == "failed" and job.record is not None:
+                letters.setdefault(job.topic, []).append(job.record)  # the worker opens the job again
+            elif action != "purge" and job.info.is_final == (action == "retry"):
+                others.append(job)
+        count = 0
+        for topic, records in letters.items():
+            count += await self._admin.change_messages(
+                topic, records, "purge" if action == "purge" else "redrive"
+            )
+        return count + sum(await self._jobs.port.together([self._change_one(job, action) for job in others]))
+
+    async def _change_one(self, job: ScannedJob, action: Action) -> bool:
+        lane = job.topic.removeprefix(self._topic(""))
+        with suppress(UnknownJob, InvalidRequest):  # it is forgotten or done, or another job has its key
+            if action == "cancel":
+                return (await self._jobs.cancel(job.info.id, lane)).state not in ("done", "failed", "expired")
+            await self._jobs.retry(job.info.id, lane)
+            return True
+        return False
