@@ -408,7 +408,7 @@ class ScheduleCoordinator:
         return found
 
     def listed(self, entry: Entry) -> Listed | None:
-        """Read a message. None: it was posted or cancelled meanwhile, or its first copy is not durable yet."""
+        """Read a message. None: it was posted or cancelled meanwhile, or is not durable yet."""
         self.host.check_serving()
         offset = self._machine.pending.find(entry.when, entry.number)
         if offset is None or entry.number >= self.host.leader.high_watermark:

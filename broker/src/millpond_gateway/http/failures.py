@@ -101,7 +101,7 @@ def kind_of(task: str, exception: str, message: str, traceback: str) -> Kind:
 
 
 def _place_in(traceback: str) -> str:
-    """Return the innermost frame outside libraries, or else the innermost, as `shop/tasks.py:42 in resize`."""
+    """Return the innermost frame, if possible outside libraries, as `shop/tasks.py:42 in resize`."""
     if not (frames := _FRAME.findall(traceback)):
         return ""
     path, line, function = next((it for it in reversed(frames) if not _LIBRARY.search(it[0])), frames[-1])

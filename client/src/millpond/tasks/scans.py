@@ -110,9 +110,9 @@ class JobScans:
         keys = [JOB + call.id for call in calls if call is not None]
         stored, now_ms, views = iter(await port.get(keys) if keys else ()), port.now_ms(), list[View | None]()
         for found, call in zip(messages, calls, strict=True):
-            status = call and (
-                known_of(next(stored)).status or (Status(call) if call.claim is None else None)
-            )
+            status = None if call is None else known_of(next(stored)).status
+            if status is None and call is not None and call.claim is None:
+                status = Status(call)
             if call is None or status is None or status.call.token != call.token:
                 views.append(None)
             elif status.phase == "failed":  # outside the dead letters, it was redriven

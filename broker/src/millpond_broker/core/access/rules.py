@@ -207,7 +207,7 @@ class Permissions:
         return Decision(allowed=False, reason=f"no rule allows {self._name} to {operation} {resource}")
 
     def in_own_names(self) -> list[tuple[Operation, Resource]]:
-        """Return what the rules allow. A tenant's principal gets what lies in its tenant, without the prefix."""
+        """Return what the rules allow. In a tenant, that is what lies within it, without the prefix."""
         prefix, found = prefix_of(self.tenant), set[tuple[Operation, Resource]]()
         for rule in self._rules:
             if not prefix or rule.kind is Kind.MQTT or rule.name.startswith(prefix):

@@ -50,7 +50,7 @@ class FoundMessage(QueuedMessage, kw_only=True):
 
 
 class FoundMessages(msgspec.Struct, kw_only=True):
-    """Messages that match: dead letters newest first, others oldest first. There may be none before the end."""
+    """Messages that match: dead letters newest first, others oldest first. A step may find none."""
 
     messages: list[FoundMessage]
     scanned: Scanned

@@ -289,8 +289,10 @@ def _milliseconds(at: datetime | None) -> int | None:
 
 def kind_of_job(info: JobInfo) -> Kind | None:
     """Return the kind of a job's latest failure, if it has had one."""
-    last = info.errors[-1] if info.errors else None
-    return last and kind_of(info.task, last.type, last.message, last.traceback)
+    if not info.errors:
+        return None
+    last = info.errors[-1]
+    return kind_of(info.task, last.type, last.message, last.traceback)
 
 
 def job_of(info: JobInfo) -> Job:
