@@ -56,7 +56,7 @@ GRPCIO_NEWEST := grpcio<2
 STUBS := client/src/millpond/v1 broker/src/millpond_broker/v1
 
 .DELETE_ON_ERROR:
-.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank task-kills soak stalled bench bench-kafka bench-queues bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems wine-check clean
+.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank task-kills soak stalled bench bench-kafka bench-queues bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems console-check console-libraries chromium wine-check clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "%-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -74,7 +74,7 @@ chaos: $(VENV)/.installed-dev ## MINUTES=n of faults on three containers: SEED=n
 	COMPOSE='$(COMPOSE)' $(BIN)/python -m tests.chaos --minutes $(MINUTES) --nemesis $(NEMESIS) \
 		$(if $(SEED),--seed $(SEED)) $(CHAOS_ARGS)
 
-test: check-style ## all that check does, and all tests but the proofs
+test: check-style ## all that check does, and all tests but the proofs and those in a browser
 	@$(MAKE) --no-print-directory --jobs=2 check-types check-tests
 
 proofs: $(VENV)/.installed-dev ## simulated clusters, planted bugs, crashes at every step, real clusters under faults, the manual's programs
@@ -149,7 +149,7 @@ check-architecture: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest --quiet tests/architecture
 
 check-tests: $(VENV)/.installed-dev
-	$(PYTEST) -m 'not simulated and not real' $(PYTEST_ARGS)
+	$(PYTEST) -m 'not simulated and not real and not browser' $(PYTEST_ARGS)
 
 storage-fuzz: $(VENV)/.installed-dev ## EXAMPLES=n runs of the log on the simulated disk
 	@if EXAMPLES=$(EXAMPLES) $(BIN)/python -m pytest --quiet --timeout=0 tests/property/test_log.py; \
@@ -185,6 +185,12 @@ mqtt-check: $(VENV)/.installed-dev .mqtt/mosquitto/.installed ## the MQTT gatewa
 
 django-check: $(VENV)/.installed-databases .tools/postgresql/.installed ## Django and SQLAlchemy on a real PostgreSQL; for Django 6: PYTHON=python3.12 VENV=.venv-3.12
 	POSTGRES_BIN='$(CURDIR)/.tools/postgresql/bin' $(BIN)/python -m pytest --quiet tests/integration/databases $(PYTEST_ARGS)
+
+console-check: $(VENV)/.installed-dev chromium ## the console in a real browser; SHOTS=directory keeps a picture of each view
+	$(BIN)/python -m pytest --quiet tests/integration/console $(PYTEST_ARGS)
+
+console-libraries: ## fetch the console's libraries again, as its vendor/libraries.toml lists them: needs npm
+	'$(PYTHON)' deploy/console/vendor.py
 
 wine-check: $(VENV)/.installed-dev .wine/.installed ## the SDK and the commands in a Python for Windows, against a broker here: needs Wine and micromamba
 	$(WINE) WINDOWS_PYTHON='$(CURDIR)/.wine/python/python.exe' $(BIN)/python -m pytest --quiet tests/integration/systems/test_windows.py $(PYTEST_ARGS)
@@ -385,6 +391,12 @@ WINE := WINEPREFIX='$(CURDIR)/.wine/prefix' WINEDLLOVERRIDES='mscoree,mshtml=' W
 		--only-binary :all: --requirement .wine/requirements.txt colorama pytest
 	$(WINE) wine winecfg -v win10
 	@touch $@
+
+# This machine's own, or else Debian's. That needs too many libraries to be only unpacked, so only root gets it.
+chromium:
+	@command -v chromium || command -v chromium-browser || command -v google-chrome || \
+		{ [ "$$(id -u)" -eq 0 ] && apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq --yes --no-install-recommends chromium fonts-dejavu-core; } || \
+		{ echo "Chromium was not found (Debian: apt install chromium)" >&2; exit 1; }
 
 .mqtt/mosquitto/.installed:
 	@{ command -v mosquitto && command -v mosquitto_pub; } >/dev/null || \

@@ -41,7 +41,12 @@ if "EXAMPLES" not in os.environ:
     assert hasattr(providers, "_get_local_constants")
     providers._get_local_constants = lambda: providers._local_constants
 
-TOGETHER = ("tests/integration/kafka", "tests/integration/gateway", "tests/integration/cli")
+TOGETHER = (
+    "tests/integration/kafka",
+    "tests/integration/console",
+    "tests/integration/gateway",
+    "tests/integration/cli",
+)
 """The files in each of these directories share a broker and gateways, so they go to one worker."""
 FIRST = (
     *TOGETHER,

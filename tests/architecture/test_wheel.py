@@ -79,7 +79,8 @@ def ours(modules: set[str]) -> set[str]:
 def test_the_wheel_holds_all_packages_their_type_markers_and_the_licence(wheel: Path) -> None:
     names = set(zipfile.ZipFile(wheel).namelist())
     assert {"millpond/py.typed", "millpond_broker/py.typed", "millpond/v1/errors_pb2.pyi"} <= names
-    assert "millpond_gateway/http/static/page.js" in names
+    for name in ("main.js", "vendor/preact/preact.umd.js", "vendor/preact/LICENSE"):
+        assert f"millpond_gateway/http/static/{name}" in names
     top = {name.partition("/")[0] for name in names}
     metadata = f"millpond-{millpond.__version__}.dist-info"
     assert top == {"millpond", "millpond_broker", "millpond_gateway", metadata}

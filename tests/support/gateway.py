@@ -39,6 +39,8 @@ class Gateway:
         self.ready: dict[str, str] = json.loads(process.stdout.readline())
         """The address of each protocol."""
         self.address: str = self.ready["http"]
+        self.token: str | None = None
+        """The token that calls show, unless they have an Authorization header of their own."""
 
     def connect(self) -> http.client.HTTPConnection:
         return http.client.HTTPConnection(self.address, timeout=END_SECONDS)
@@ -46,6 +48,8 @@ class Gateway:
     def call(self, method: str, path: str, body: object = None, **headers: str) -> Answer:
         """Send a request: bytes as they are, anything else as JSON."""
         headers = {name.replace("_", "-"): value for name, value in headers.items()}
+        if self.token is not None:
+            headers.setdefault("Authorization", f"Bearer {self.token}")
         if body is not None and not isinstance(body, bytes):
             body = json.dumps(body).encode()
             headers.setdefault("Content-Type", "application/json")

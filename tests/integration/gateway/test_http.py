@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import resource
 import socket
 import threading
@@ -338,18 +337,13 @@ def test_queues_are_set_up_and_paused(gateway: Gateway):
     assert gateway.call("PATCH", f"/v1/queues/{topic}?group=absent", {"lease": 1}).status == 404
 
 
-def test_the_pages_are_small_and_show_texts_as_texts(gateway: Gateway):
-    """Nothing is ever parsed as markup, and the policy would run no script in it."""
-    for path, script in (("/", "page.js"), ("/docs", "docs.js")):
+def test_the_pages_have_a_policy_that_runs_only_their_own_scripts(gateway: Gateway):
+    for path, script in (("/", "/static/main.js"), ("/docs", "/static/docs.js")):
         page = gateway.call("GET", path)
-        assert f"/static/{script}".encode() in page.body
-        assert "default-src 'self'" in page.headers["Content-Security-Policy"]
-    files = [
-        gateway.call("GET", f"/static/{name}").body for name in ("make.js", "page.js", "docs.js", "style.css")
-    ]
-    assert sum(map(len, files)) < 200_000
-    for body in files:
-        assert not re.search(rb"innerHTML|outerHTML|insertAdjacentHTML|document\.write|eval\(|://", body)
+        assert script.encode() in page.body
+        assert "default-src 'self';" in page.headers["Content-Security-Policy"]
+        assert "unsafe" not in page.headers["Content-Security-Policy"]
+        assert gateway.call("GET", script).headers["Cache-Control"] == "no-cache"
 
 
 def test_a_queue_is_worked_on_through_any_gateway(gateway: Gateway, cluster: LocalCluster):

@@ -70,7 +70,9 @@ OPERATIONS: Final = (
 )
 STATIC: Final = Path(__file__).parent / "static"
 PAGE_HEADERS: Final = {
-    "Content-Security-Policy": "default-src 'self'; frame-ancestors 'none'; base-uri 'none'",
+    "Content-Security-Policy": (
+        "default-src 'self'; object-src 'none'; form-action 'none'; frame-ancestors 'none'; base-uri 'none'"
+    ),
     "X-Content-Type-Options": "nosniff",
     "Cache-Control": "no-cache",
 }
@@ -103,6 +105,15 @@ register_url_convertor("text", _AnyTextConvertor())
 register_url_convertor("segment", _SegmentConvertor())
 UNDECODED: Final = ("/v1/groups/", "/v1/apps/")
 """Paths below these are routed before they are decoded: a group's name and a job's id may have slashes."""
+
+
+class _PageFiles(StaticFiles):
+    """Has browsers revalidate each file, so that they never mix the modules of two versions."""
+
+    async def get_response(self, path: str, scope: Scope) -> Response:
+        response = await super().get_response(path, scope)
+        response.headers.update(PAGE_HEADERS)
+        return response
 
 
 class _DirectDispatch:
@@ -169,7 +180,7 @@ def make_app(gateways: Gateways, callers: Callers, bodies: BodyBudget) -> ASGIAp
             Route("/openapi.json", openapi),
             Route("/", page("index.html")),
             Route("/docs", page("docs.html")),
-            Mount("/static", StaticFiles(directory=STATIC)),
+            Mount("/static", _PageFiles(directory=STATIC)),
         ],
         exception_handlers={HTTPException: _no_route_response, Exception: _internal_error_response},
     )

@@ -103,7 +103,7 @@ class Callers:
 
 def add_challenges(response: Response, request: Request) -> None:
     """Say how to authenticate. Some clients send a password only after that, but a browser would open a
-    dialog over the gateway's page, which asks for a token itself.
+    dialog over the console, which asks for a token itself.
     """
     response.headers.append("WWW-Authenticate", "Bearer")
     if header_of(request, b"sec-fetch-mode") is None and header_of(request, b"referer") is None:

@@ -1,5 +1,11 @@
 // Shows /openapi.json, and tries its calls. Every text is set as text, never as markup.
-import { ask, askWhoItIs, call, make } from "./make.js";
+import { api, ask, forgetCredential, keepCredential } from "./frame/api.js";
+
+function make(tag, fields = {}, ...children) {
+  const node = Object.assign(document.createElement(tag), fields);
+  node.append(...children.filter((child) => child !== null));
+  return node;
+}
 
 function kindOf(schema, schemas, depth = 0) {
   if (!schema) return "";
@@ -82,7 +88,7 @@ function operation(method, path, about, schemas) {
 }
 
 async function show() {
-  const description = await call("/openapi.json");
+  const description = await api("GET", "/openapi.json");
   const groups = new Map();
   for (const [path, methods] of Object.entries(description.paths)) {
     for (const [method, about] of Object.entries(methods)) {
@@ -96,4 +102,10 @@ async function show() {
 }
 
 show();
-askWhoItIs(show);
+document.getElementById("identity").onsubmit = (event) => {
+  event.preventDefault();
+  const { token } = event.target.elements;
+  if (token.value) keepCredential("", token.value);
+  else forgetCredential();
+  token.value = "";
+};

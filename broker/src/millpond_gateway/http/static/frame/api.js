@@ -1,0 +1,93 @@
+// Calls of the gateway's public API, with the user's credential.
+
+const AUTHORIZATION = "millpond-authorization"; // kept until the browser's tab is closed
+const CALL_SECONDS_MAX = 60;
+const USERS_DATA = new Set(["value", "decoded", "arguments", "result"]);
+
+// `status` is 0 if the gateway did not answer.
+export class ApiError extends Error {
+  constructor(status, { code, message, ...facts }) {
+    super(message);
+    Object.assign(this, { status, code, facts });
+  }
+}
+
+export const hasCredential = () => sessionStorage.getItem(AUTHORIZATION) !== null;
+export const forgetCredential = () => sessionStorage.removeItem(AUTHORIZATION);
+
+// The gateway takes a token as the password of any name.
+export function keepCredential(name, secret) {
+  const utf8 = new TextEncoder().encode(name ? `${name}:${secret}` : `token:${secret.trim()}`);
+  sessionStorage.setItem(AUTHORIZATION, `Basic ${btoa(String.fromCharCode(...utf8))}`);
+}
+
+// Leaves out null, undefined and "", and repeats the name for each item of an array.
+export function queryText(query = {}) {
+  const pairs = Object.entries(query).flatMap(([name, value]) => [value].flat().map((each) => [name, each]));
+  const text = String(new URLSearchParams(pairs.filter(([, value]) => (value ?? "") !== "")));
+  return text && `?${text}`;
+}
+
+export const url = (texts, ...parts) => String.raw({ raw: texts }, ...parts.map(encodeURIComponent));
+
+// Like fetch, but with the credential.
+export function ask(path, options = {}) {
+  const credential = hasCredential() && { Authorization: sessionStorage.getItem(AUTHORIZATION) };
+  return fetch(path, { ...options, headers: { ...options.headers, ...credential } });
+}
+
+export const isExactNumber = (value) => JSON.isRawJSON?.(value) ?? false;
+
+// Like JSON.parse, but a number that JavaScript would print differently keeps its digits.
+export const parseExactly = (text) =>
+  JSON.parse(text, (_, value, about) =>
+    typeof value === "number" && about && String(value) !== about.source ? JSON.rawJSON(about.source) : value);
+
+// Views compute with the API's own numbers. Only those in users' data stay as they were written.
+function withPlainNumbers(node) {
+  if (isExactNumber(node)) return Number(node.rawJSON);
+  if (node === null || typeof node !== "object") return node;
+  for (const name of Object.keys(node)) if (!USERS_DATA.has(name)) node[name] = withPlainNumbers(node[name]);
+  return node;
+}
+
+function refusalOf(answer, text) {
+  try {
+    const found = JSON.parse(text);
+    const error = found.error ?? found; // the schema registry has a format of its own
+    if (error.message) return new ApiError(answer.status, error);
+  } catch {
+    // It is the page of a proxy.
+  }
+  return new ApiError(answer.status, { message: `The gateway answered with the status ${answer.status}.` });
+}
+
+// Returns the answer's JSON, or null if it has none. Throws ApiError, or the reason of `signal`.
+export async function api(method, path, { query, body, headers, signal, seconds = CALL_SECONDS_MAX } = {}) {
+  let answer, text;
+  try {
+    answer = await ask(path + queryText(query), {
+      method,
+      body: JSON.stringify(body),
+      headers: { ...headers, ...(body !== undefined && { "Content-Type": "application/json" }) },
+      signal: AbortSignal.any([AbortSignal.timeout(1000 * seconds), ...(signal ? [signal] : [])]),
+    });
+    text = await answer.text();
+  } catch {
+    signal?.throwIfAborted();
+    const doubt = method === "GET" ? "" : " The change may or may not have been made.";
+    throw new ApiError(0, { code: "NO_CONNECTION", message: `The gateway does not answer.${doubt}` });
+  }
+  if (!answer.ok) throw refusalOf(answer, text);
+  return text ? withPlainNumbers(parseExactly(text)) : null;
+}
+
+// The answers of a route that does long work in steps.
+export async function* steps(method, path, options = {}) {
+  let after = options.query?.after;
+  do {
+    const step = await api(method, path, { ...options, query: { ...options.query, after } });
+    yield step;
+    after = step.next;
+  } while (after);
+}

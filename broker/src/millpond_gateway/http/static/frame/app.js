@@ -1,0 +1,118 @@
+// The frame around all views: navigation, signing in, and the report of a lost connection.
+import { Field, OpenDialog } from "./actions.js";
+import { address, href } from "./address.js";
+import { api, forgetCredential, hasCredential, keepCredential } from "./api.js";
+import { count, exactTime } from "./format.js";
+import { Icon } from "./icons.js";
+import { h, html, render, useEffect, useErrorBoundary, useLayoutEffect, useRef, useState } from "./libraries.js";
+import { refresh, useData, useLoad } from "./loading.js";
+import { Empty, Notice, Page, Spinner } from "./parts.js";
+import { identity } from "./session.js";
+import { ThemeChoice } from "./theme.js";
+import { Toasts } from "./toasts.js";
+
+const ANSWER_SECONDS_MAX = 10; // a gateway that takes longer to say who the user is counts as lost
+
+function SignIn() {
+  const [refusal, setRefusal] = useState(hasCredential() ? "Your credential is no longer valid." : null);
+  const form = useRef();
+  useLayoutEffect(() => form.current.elements.secret.focus(), []);
+  async function onSubmit(event) {
+    event.preventDefault();
+    const { user, secret } = event.target.elements;
+    keepCredential(user.value.trim(), secret.value);
+    try {
+      await api("GET", "/v1/me");
+      refresh();
+    } catch (error) {
+      forgetCredential();
+      setRefusal(error.status === 401 ? "The cluster does not accept this token or password." : error.message);
+    }
+  }
+  return html`
+    <main class="sign-in">
+      <form class="card" ref=${form} onSubmit=${onSubmit}>
+        <span class="brand">millpond</span>
+        <${Page} title="Sign in" />
+        <${Field} label="Token or password" name="secret" type="password" autocomplete="current-password" required />
+        <${Field} label="User" name="user" autocomplete="username" hint="Leave it empty for a token." />
+        ${refusal && html`<${Notice} tone="bad">${refusal}<//>`}
+        <button class="primary">Sign in</button>
+      </form>
+    </main>`;
+}
+
+function signOut() {
+  forgetCredential();
+  location.reload(); // so that nothing of what this user saw stays in memory
+}
+
+function Sidebar({ sections, me }) {
+  const section = address.use().parts[0] ?? "";
+  const attention = useData(me ? "/v1/attention" : null, { limit: 1 }).data;
+  const troubles = attention?.total > 0 && html`
+    <span class="badge ${attention.items[0].severity === "critical" ? "bad" : "warn"}">${count(attention.total)}<span class="unseen"> to attend to</span></span>`;
+  return html`
+    <header class="sidebar">
+      <button type="button" class="skip" onClick=${() => document.querySelector("main").focus()}>Skip to the content</button>
+      <a class="brand" href="#/">millpond</a>
+      <nav aria-label="Sections">
+        ${sections.map(([name, label]) => html`
+          <a href=${href([name])} aria-current=${name === section ? "page" : null}><${Icon} name=${name} />${label}${name === "" && troubles}</a>`)}
+      </nav>
+      <div class="account">
+        <a href="/docs">HTTP API</a>
+        <${ThemeChoice} />
+        ${hasCredential() && html`<div><span>${me?.name}</span><button type="button" class="small" onClick=${signOut}>Sign out</button></div>`}
+      </div>
+    </header>`;
+}
+
+function View({ routes, parts }) {
+  const [failure, retry] = useErrorBoundary((error) => console.error(error));
+  if (failure) {
+    return html`<${Page} title="This view failed"><${Notice} tone="bad">${String(failure)} <button type="button" class="small" onClick=${retry}>Try again</button><//><//>`;
+  }
+  for (const [pattern, view] of routes) {
+    const names = pattern.split("/").filter(Boolean);
+    if (names.length === parts.length && names.every((name, at) => name.startsWith(":") || name === parts[at])) {
+      return h(view, Object.fromEntries(names.flatMap((name, at) => (name.startsWith(":") ? [[name.slice(1), parts[at]]] : []))));
+    }
+  }
+  return html`<${Page} title="Not found"><${Empty}>The console has no such address.<//><//>`;
+}
+
+async function identify(signal) {
+  const me = await api("GET", "/v1/me", { signal, seconds: ANSWER_SECONDS_MAX });
+  if (JSON.stringify(me) !== JSON.stringify(identity.get())) identity.set(me);
+  return { me, answeredAt: new Date() };
+}
+
+function App({ sections, routes }) {
+  const { path, parts } = address.use();
+  const { data, error, reload } = useLoad(identify, []);
+  const main = useRef();
+  const isLost = Boolean(error) && error.status !== 401;
+  useEffect(() => (isLost ? refresh : undefined), [isLost]); // when the connection is back
+  useLayoutEffect(() => main.current?.focus({ preventScroll: true }), [path, Boolean(data)]);
+  if (error?.status === 401) return html`<${SignIn} />`;
+  if (!data && !error) return html`<main class="sign-in"><${Spinner} /></main>`;
+  return html`
+    <div class="frame">
+      <${Sidebar} sections=${sections} me=${data?.me} />
+      <main ref=${main} tabindex="-1">
+        ${isLost && html`
+          <div class="lost">
+            <${Notice} tone="bad">
+              <span><b>The connection is lost.</b> ${error.message} ${data && `What you see is from ${exactTime(data.answeredAt)}.`}</span>
+              <button type="button" class="small" onClick=${reload}>Try now</button>
+            <//>
+          </div>`}
+        ${data && html`<${View} key=${path} routes=${routes} parts=${parts} />`}
+      </main>
+      <${OpenDialog} />
+      <${Toasts} />
+    </div>`;
+}
+
+export const start = (sections, routes) => render(h(App, { sections, routes }), document.getElementById("console"));

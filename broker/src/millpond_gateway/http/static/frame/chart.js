@@ -1,0 +1,59 @@
+// A chart of values over time. Its legend has the newest values as text, or those under the pointer.
+import { compact } from "./format.js";
+import { html, uPlot, useEffect, useRef, useState } from "./libraries.js";
+import { theme } from "./theme.js";
+
+const HEIGHT = 140;
+const CLOCK = new Intl.DateTimeFormat("en", { hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
+const clock = (seconds) => CLOCK.format(1000 * seconds);
+
+// A canvas cannot use the style sheet, so the colours are read from the elements around it.
+function optionsOf(figure, format, onPoint) {
+  const { color, borderTopColor, fontFamily } = getComputedStyle(figure);
+  const axis = { stroke: color, font: `11px ${fontFamily}`, ticks: { show: false }, grid: { stroke: borderTopColor, width: 1 } };
+  const line = (swatch) => {
+    const stroke = getComputedStyle(swatch).backgroundColor;
+    return { stroke, width: 1.75, fill: stroke.replace("rgb", "rgba").replace(")", ", 0.09)"), points: { show: false } };
+  };
+  return {
+    width: 0,
+    height: HEIGHT,
+    padding: [8, 14, 0, 0],
+    legend: { show: false },
+    cursor: { y: false, drag: { x: false }, sync: { key: "console" } },
+    scales: { y: { range: (_, __, most) => [0, 1.1 * most || 1] } },
+    series: [{}, ...[...figure.querySelectorAll(".swatch")].map(line)],
+    axes: [
+      { ...axis, size: 26, space: 70, grid: { show: false }, values: (_, ticks) => ticks.map(clock) },
+      { ...axis, size: 56, space: 32, values: (_, ticks) => ticks.map((tick) => (tick ? format(tick) : "0")) },
+    ],
+    hooks: { setCursor: [(plot) => onPoint(plot.cursor.idx)] },
+  };
+}
+
+// `times` are in seconds. `series` holds {label, values, tone}; null is a gap.
+export function Chart({ title, times, series, format = compact }) {
+  const [figure, canvas, plot] = [useRef(), useRef(), useRef()];
+  const [point, setPoint] = useState(null);
+  const data = [times, ...series.map((each) => each.values)];
+  useEffect(() => {
+    plot.current = new uPlot({ ...optionsOf(figure.current, format, setPoint), width: canvas.current.clientWidth }, data, canvas.current);
+    const resizing = new ResizeObserver(([{ contentRect }]) => plot.current.setSize({ width: contentRect.width, height: HEIGHT }));
+    resizing.observe(canvas.current);
+    return () => {
+      resizing.disconnect();
+      plot.current.destroy();
+    };
+  }, [theme.use(), series.length]);
+  useEffect(() => plot.current.setData(data), [times]);
+  const peak = ({ label, values }) => `${label} up to ${format(Math.max(0, ...values))}`;
+  return html`
+    <figure class="chart" ref=${figure}>
+      <figcaption>
+        <b>${title}${times[point] && html` <span class="quiet">at ${clock(times[point])}</span>`}</b>
+        ${series.map(({ label, values, tone = "" }) => html`
+          <span><i class="swatch ${tone}"></i>${label} <b>${format(times[point] ? values[point] : values.findLast((each) => each !== null))}</b></span>`)}
+      </figcaption>
+      <div ref=${canvas} role="img" aria-label="${title}: ${series.map(peak).join(", ")}"></div>
+    </figure>`;
+}

@@ -1,0 +1,28 @@
+// Numbers and times as text. What is not known is a dash.
+const orDash = (format) => (number) => (number === null || number === undefined ? "–" : format(number));
+const WHOLE = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
+const SHORT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+const TENTHS = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
+const EXACT = new Intl.DateTimeFormat("sv", { dateStyle: "short", timeStyle: "medium" }); // ISO 8601's order
+
+export const count = orDash(WHOLE.format);
+export const compact = orDash((number) => SHORT.format(number < 1 ? Math.round(100 * number) / 100 : number));
+export const plural = (number, one, many = `${one}s`) => `${count(number)} ${number === 1 ? one : many}`;
+
+const inUnits = (units) => orDash((number) => {
+  const [size, unit] = units.findLast(([least]) => Math.abs(number) >= least) ?? units[0];
+  return `${(Math.abs(number) < 10 * size ? TENTHS : WHOLE).format(number / size)} ${unit}`;
+});
+
+export const bytes = inUnits(["B", "KiB", "MiB", "GiB", "TiB"].map((unit, power) => [1024 ** power, unit]));
+const span = inUnits([[0.001, "ms"], [1, "s"], [60, "min"], [3600, "h"], [86400, "d"]]);
+export const duration = (seconds) => (seconds === 0 ? "0 s" : span(seconds));
+
+export function relativeTime(date) {
+  const seconds = Math.round((date - Date.now()) / 1000);
+  if (Math.abs(seconds) < 2) return "now";
+  return seconds > 0 ? `in ${duration(seconds)}` : `${duration(-seconds)} ago`;
+}
+
+// In the browser's time zone.
+export const exactTime = EXACT.format;

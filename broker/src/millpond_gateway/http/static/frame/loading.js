@@ -1,0 +1,64 @@
+// Data that keeps itself current. A refresh only changes what differs, so focus and scroll position stay.
+import { api } from "./api.js";
+import { html, useEffect, useMemo, useState } from "./libraries.js";
+import { Notice, Spinner } from "./parts.js";
+import { store } from "./store.js";
+
+export const REFRESH_MS = 5000;
+const rounds = store(0);
+
+// Loads all data again at once.
+export const refresh = () => rounds.set(rounds.get() + 1);
+
+const mayPass = (error) => error.status === 0 || error.status === 429 || error.status >= 500;
+
+// Runs `load(signal, show)` now, after each `refresh`, and `every` so many milliseconds after it has ended.
+// `every` may be a function of the data, and 0 means never. `show` displays a part of the first result.
+export function useLoad(load, dependencies, { every = REFRESH_MS } = {}) {
+  const key = useMemo(() => ({}), dependencies);
+  const [state, setState] = useState({});
+  const [retries, setRetries] = useState(0);
+  useEffect(() => {
+    const stop = new AbortController();
+    let timer;
+    const update = (change) => stop.signal.aborted || setState((old) => change(old.key === key ? old : { key, loading: true }));
+    const show = (data) => update((old) => (old.loading ? { key, data, loading: true } : old));
+    const later = (ms) => {
+      if (ms && !stop.signal.aborted) timer = setTimeout(() => (document.hidden ? later(ms) : run()), ms);
+    };
+    async function run() {
+      try {
+        const data = await load(stop.signal, show);
+        update(() => ({ key, data }));
+        later(typeof every === "function" ? every(data) : every);
+      } catch (error) {
+        update((old) => ({ key, error, data: mayPass(error) ? old.data : undefined }));
+        later(mayPass(error) ? REFRESH_MS : 0);
+      }
+    }
+    run();
+    return () => {
+      stop.abort();
+      clearTimeout(timer);
+    };
+  }, [key, retries, rounds.use()]);
+  const { data, error, loading = false } = state.key === key ? state : { loading: true };
+  return { data, error, loading, reload: () => setRetries((before) => before + 1) };
+}
+
+// With null as its path, it asks nothing.
+export const useData = (path, query, options) =>
+  useLoad(async (signal) => path && api("GET", path, { query, signal }), [path, JSON.stringify(query)], options);
+
+// Shows what `children` makes of the data, and why it is missing or old. The frame reports a lost connection.
+export function Loaded({ of: { data, error, reload }, children }) {
+  const hasData = data !== undefined;
+  const lead = { 403: "Not allowed", 404: "Not found" }[error?.status] ?? (hasData ? "Not up to date" : "Not loaded");
+  return html`
+    ${error && !(hasData && error.status === 0) && html`
+      <${Notice} tone=${hasData || error.status === 403 ? "warn" : "bad"}>
+        <span><b>${lead}:</b> ${error.message}</span>
+        <button type="button" class="small" onClick=${reload}>Try again</button>
+      <//>`}
+    ${hasData ? children(data) : !error && html`<${Spinner} />`}`;
+}

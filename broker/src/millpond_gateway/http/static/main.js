@@ -1,0 +1,23 @@
+// The console's table of contents: the entries of the navigation, and the view for each address.
+import { start } from "./frame/app.js";
+import { Brokers } from "./views/brokers.js";
+import { Overview } from "./views/overview.js";
+import { Topic } from "./views/topic.js";
+import { Topics } from "./views/topics.js";
+
+// The first part of an address, which also names its icon, and the label.
+const SECTIONS = [
+  ["", "Overview"],
+  ["topics", "Topics"],
+  ["brokers", "Brokers"],
+];
+
+// A view gets the parts that begin with a colon as its properties.
+const ROUTES = [
+  ["/", Overview],
+  ["/topics", Topics],
+  ["/topics/:topic", Topic],
+  ["/brokers", Brokers],
+];
+
+start(SECTIONS, ROUTES);

@@ -1,0 +1,34 @@
+// Charts of the last hour: of the whole cluster, a topic, a queue or a group.
+import { bytes, Chart, compact, duration, html, Loaded, Notice, useData } from "../frame/index.js";
+
+const milliseconds = (ms) => duration(ms === null || ms === undefined ? null : ms / 1000);
+
+// For each chart its title, its format, and the name, label and tone of each series.
+const CHARTS = {
+  rates: ["Messages a second", compact, [["records_in", "Written"], ["settled", "Settled"], ["failed", "Failed", "bad"]]],
+  behind: ["Backlog", compact, [["backlog", "Queues"], ["lag", "Groups"], ["dead", "Dead", "bad"]]],
+  latency: ["Mean latency", milliseconds, [["write_ms", "Write"], ["wait_ms", "Wait for a worker"]]],
+  traffic: ["Messages a second", compact, [["records_in", "Written"]]],
+  bytes: ["Bytes a second", bytes, [["bytes_in", "In"], ["bytes_out", "Out"]]],
+  work: ["Messages a second", compact, [["settled", "Settled"], ["failed", "Failed", "bad"]]],
+  backlog: ["Backlog", compact, [["backlog", "Unsettled"], ["dead", "Dead", "bad"]]],
+  lag: ["Lag", compact, [["lag", "Records"]]],
+};
+const POINTS_MIN = 20;
+
+export function History({ topic, group, charts }) {
+  return html`
+    <${Loaded} of=${useData("/v1/history", { topic, group })}>${({ times, series, complete }) => {
+      // Brokers that started within the hour have fewer points, which then get the whole width.
+      const firstKnown = times.findIndex((_, at) => Object.values(series).some((values) => values[at] !== null));
+      const first = Math.max(0, Math.min(firstKnown, times.length - POINTS_MIN));
+      const seconds = times.slice(first).map((ms) => ms / 1000);
+      return html`
+        ${complete === false && html`<${Notice} tone="warn">The charts lack the share of a broker that does not answer.<//>`}
+        <div class="charts">
+          ${charts.map((name) => CHARTS[name]).map(([title, format, lines]) => html`
+            <${Chart} title=${title} format=${format} times=${seconds}
+              series=${lines.map(([name, label, tone]) => ({ label, tone, values: series[name].slice(first) }))} />`)}
+        </div>`;
+    }}<//>`;
+}

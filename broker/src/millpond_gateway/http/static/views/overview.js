@@ -1,0 +1,90 @@
+// What needs attention, the last hour in charts, and the queues and groups.
+import { Badge, Card, count, duration, href, html, Icon, Loaded, Page, PagedList, Table, useData, useQuery } from "../frame/index.js";
+import { History } from "./history.js";
+
+const FIRST_ROWS = 5;
+const TABS = { dead_letters: "failures", no_workers: "workers" };
+
+// The address at which the cause of an item can be seen.
+function causeOf({ kind, topic, group, app, broker }) {
+  if (app) return href(["tasks", app], { tab: TABS[kind] });
+  if (topic && group) return href(["queues", topic, group], { tab: TABS[kind] });
+  if (group) return href(["groups", group]);
+  if (kind === "schedule_late") return href(["scheduled"], { "scheduled.q": topic });
+  if (topic) return href(["topics", topic], { tab: "partitions" });
+  return broker !== null || kind === "no_controller" ? href(["brokers"]) : null;
+}
+
+const Severity = ({ item }) => html`<${Badge} tone=${item.severity === "critical" ? "bad" : "warn"}>${item.severity}<//>`;
+const Text = ({ item }) => (causeOf(item) ? html`<a href=${causeOf(item)}>${item.text}</a>` : item.text);
+const keyOf = (item) => JSON.stringify([item.kind, item.topic, item.group, item.broker, item.kind === "broker_trouble" && item.text]);
+
+const ATTENTION = [
+  { label: "Severity", cell: (item) => html`<${Severity} item=${item} />` },
+  { label: "What", cell: (item) => html`<${Text} item=${item} />` },
+  { label: "Cause", wide: true, cell: (item) => item.cause },
+];
+
+function WorstFirst() {
+  return html`
+    <${Loaded} of=${useData("/v1/attention", { limit: FIRST_ROWS })}>${({ items, total }) => total === 0
+      ? html`<p class="all-well"><${Icon} name="good" /> Nothing needs attention.</p>`
+      : html`
+        <ul class="attention">
+          ${items.map((item) => html`
+            <li key=${keyOf(item)}><${Severity} item=${item} /><div><${Text} item=${item} /><small title=${item.cause}>${item.cause}</small></div></li>`)}
+        </ul>
+        ${total > items.length && html`<a href=${href([], { attention: "all" })}>Show all ${count(total)}</a>`}`}
+    <//>`;
+}
+
+const QUEUES = [
+  {
+    label: "Queue",
+    wide: true,
+    cell: ({ topic, group, app }) => html`<a href=${href(["queues", topic, group])}>${topic}</a> ${!app && html`<span class="quiet">${group}</span>`}`,
+  },
+  { label: "Workers", number: true, cell: (queue) => count(queue.workers) },
+  { label: "Backlog", number: true, cell: (queue) => count(queue.ready + queue.leased + queue.waiting) },
+  {
+    label: "Dead",
+    number: true,
+    cell: ({ topic, group, dead }) => (dead ? html`<a class="bad" href=${href(["queues", topic, group], { tab: "dead" })}>${count(dead)}</a>` : count(dead)),
+  },
+];
+
+const GROUPS = [
+  { label: "Group", wide: true, cell: ({ group }) => html`<a href=${href(["groups", group])}>${group}</a>` },
+  { label: "Members", number: true, cell: (group) => count(group.members) },
+  { label: "Lag", number: true, cell: (group) => count(group.lag_records) },
+  { label: "Behind", number: true, cell: (group) => duration(group.lag_seconds) },
+];
+
+function FirstRows({ title, name, columns }) {
+  const result = useData(`/v1/summaries/${name}`, { limit: FIRST_ROWS });
+  const total = result.data?.total;
+  return html`
+    <${Card} title=${title} actions=${total > FIRST_ROWS && html`<a href=${href([name])}>All ${count(total)} ${name}</a>`}>
+      <${Loaded} of=${result}>${(data) => total
+        ? html`<${Table} label=${name} rows=${data[name]} columns=${columns} rowKey=${(row) => `${row.topic}/${row.group}`} />`
+        : html`<p class="quiet">There are no ${name}.</p>`}
+      <//>
+    <//>`;
+}
+
+export function Overview() {
+  const [query] = useQuery();
+  return html`
+    <${Page} title="Overview">
+      <${Card} title="Needs attention">
+        ${query.attention === "all"
+          ? html`<${PagedList} name="problems" path="/v1/attention" items="items" columns=${ATTENTION} rowKey=${keyOf} empty="Nothing needs attention." />`
+          : html`<${WorstFirst} />`}
+      <//>
+      <${History} charts=${["rates", "behind", "latency"]} />
+      <div class="columns">
+        <${FirstRows} title="Queues" name="queues" columns=${QUEUES} />
+        <${FirstRows} title="Consumer groups" name="groups" columns=${GROUPS} />
+      </div>
+    <//>`;
+}

@@ -1,0 +1,47 @@
+// The dialog that writes one message to a topic.
+import { api, Dialog, Field, html, parseExactly, url } from "../frame/index.js";
+
+function jsonOf(text) {
+  try {
+    return parseExactly(text);
+  } catch (error) {
+    throw new Error(`The value is not JSON: ${error.message}`);
+  }
+}
+
+function valueOf(format, text) {
+  if (format === "json") return jsonOf(text);
+  if (format === "base64") return { base64: text.replace(/\s/g, "") };
+  if (format === "tombstone" && text) throw new Error("A tombstone has no value. Clear the value, or choose another format.");
+  return format === "text" ? text : null;
+}
+
+function headersOf(text) {
+  const headers = new Map();
+  for (const line of text.split("\n").filter((each) => each.trim())) {
+    const [, name, value] = /^\s*([^:\s][^:]*?)\s*:\s*(.*)$/.exec(line) ?? [];
+    if (!name) throw new Error(`Write the header "${line}" as "name: value".`);
+    if (headers.has(name)) throw new Error(`The header "${name}" is given twice.`);
+    headers.set(name, value);
+  }
+  return Object.fromEntries(headers);
+}
+
+export function Send({ topic, close }) {
+  async function submit({ key, partition, format, value, headers }) {
+    const message = { key: key || null, value: valueOf(format, value), headers: headersOf(headers), partition: partition ? Number(partition) : null };
+    return (await api("POST", url`/v1/topics/${topic.name}/messages`, { body: [message] })).results[0];
+  }
+  return html`
+    <${Dialog} title="Send a message to ${topic.name}" label="Send" close=${close} explicit submit=${submit}
+      done=${({ partition, offset }) => `The message is in partition ${partition}, at offset ${offset}.`}>
+      <div class="fields">
+        <${Field} label="Key" name="key" placeholder="none" />
+        <${Field} label="Partition" name="partition" options=${[["", "By the key"], ...topic.partitions.map(({ partition }) => [String(partition), partition])]} />
+        <${Field} label="Format" name="format" initial=${topic.config.schema === "none" ? "text" : "json"}
+          options=${[["text", "Text"], ["json", "JSON"], ["base64", "Bytes, as Base64"], ["tombstone", "Tombstone"]]} />
+      </div>
+      <${Field} label="Value" name="value" rows="7" />
+      <${Field} label="Headers" name="headers" rows="2" hint="One on each line, as name: value." />
+    <//>`;
+}

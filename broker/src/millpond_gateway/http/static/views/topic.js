@@ -1,0 +1,92 @@
+// One topic: its size, its messages, its partitions and its settings.
+import {
+  Action, api, Badge, bytes, count, Dialog, Field, go, href, html, List, Loaded, Notice, Page, plural, Stats, Tabs, url, useData, useRights, useTab,
+} from "../frame/index.js";
+import { History } from "./history.js";
+import { Messages } from "./messages.js";
+import { Send } from "./send.js";
+import { Settings } from "./topic-settings.js";
+
+const messagesIn = (partition) => (partition.high_watermark === null ? null : partition.high_watermark - partition.log_start);
+const sum = (partitions, of) => partitions.reduce((total, partition) => total + (of(partition) ?? 0), 0);
+const sizeOf = (partitions) => bytes(sum(partitions, (partition) => partition.size_bytes));
+const numbers = (label, of, format = count) => ({ label, number: true, cell: (partition) => format(of(partition)), sort: of });
+
+function Partitions({ topic }) {
+  const columns = [
+    {
+      label: "Partition",
+      sort: ({ partition }) => partition,
+      cell: ({ partition }) => html`<a href=${href(["topics", topic.name], { partition })}>Partition ${partition}</a>`,
+    },
+    { label: "Leader", sort: ({ leader }) => leader, cell: ({ leader }) => (leader === null ? html`<${Badge} tone="bad">none<//>` : `Broker ${leader}`) },
+    {
+      label: "Replicas",
+      wide: true,
+      cell: ({ replicas, isr }) => replicas.map((id) => html`<${Badge} tone=${isr.includes(id) ? "good" : "warn"}>${id}${!isr.includes(id) && " out of sync"}<//> `),
+    },
+    numbers("First offset", (partition) => partition.log_start),
+    numbers("Next offset", (partition) => partition.high_watermark),
+    numbers("Messages", messagesIn),
+    numbers("Size", (partition) => partition.size_bytes, bytes),
+  ];
+  return html`
+    <${List} name="partitions" rows=${topic.partitions} columns=${columns} rowKey=${({ partition }) => partition}
+      text=${({ partition, leader }) => `partition ${partition} broker ${leader ?? "none"}`} />`;
+}
+
+function AddPartitions({ topic, close }) {
+  const now = topic.partitions.length;
+  const submit = ({ partitions }) => api("PATCH", url`/v1/topics/${topic.name}`, { body: { partitions: Number(partitions) } });
+  return html`
+    <${Dialog} title="Add partitions" label="Add" close=${close} submit=${submit} done=${(changed) => `The topic has ${plural(changed.partitions.length, "partition")}.`}>
+      <${Field} label="Partitions in all" name="partitions" type="number" min=${now + 1} initial=${now + 1} required hint="It has ${count(now)} now." />
+      <${Notice} tone="warn">Partitions cannot be removed again. Most keys move to another partition, so their old and new messages are not ordered.<//>
+    <//>`;
+}
+
+// Counts anew, since the numbers on the page may be old.
+async function askToDelete(name, signal) {
+  const { partitions } = await api("GET", url`/v1/topics/${name}`, { signal });
+  const isKnown = partitions.every((partition) => messagesIn(partition) !== null);
+  const messages = `${isKnown ? "" : "at least "}${plural(sum(partitions, messagesIn), "message")}`;
+  return {
+    title: `Delete ${name}?`,
+    body: html`This deletes <b>${messages}</b> (${sizeOf(partitions)}) in ${plural(partitions.length, "partition")}. It cannot be undone.`,
+    label: "Delete the topic",
+    typed: name,
+  };
+}
+
+export function Topic({ topic: name }) {
+  const result = useData(url`/v1/topics/${name}`);
+  const may = useRights();
+  const mayRead = may("read", "topic", name);
+  const mayChange = may("administer", "topic", name);
+  const tab = useTab(mayRead ? "messages" : "partitions");
+  async function remove() {
+    await api("DELETE", url`/v1/topics/${name}`);
+    go(href(["topics"]), { replace: true });
+  }
+  const actions = result.data && html`
+    <${Action} label="Send a message" primary allowed=${may("write", "topic", name)} dialog=${(close) => html`<${Send} topic=${result.data} close=${close} />`} />
+    <${Action} label="Add partitions" allowed=${mayChange} dialog=${(close) => html`<${AddPartitions} topic=${result.data} close=${close} />`} />
+    <${Action} label="Delete" danger allowed=${mayChange} confirm=${({ signal }) => askToDelete(name, signal)} run=${remove} done="The topic was deleted." />`;
+  const tabs = [mayRead && ["messages", "Messages"], ["partitions", "Partitions"], ["traffic", "Traffic"], ["settings", "Settings"]];
+  return html`
+    <${Page} title=${name} trail=${[["Topics", href(["topics"])]]} actions=${actions}>
+      <${Loaded} of=${result}>${(topic) => html`
+        <${Stats} items=${[
+          { label: "Messages", value: count(sum(topic.partitions, messagesIn)), note: topic.config.cleanup_policy !== "delete" && "before compaction" },
+          { label: "Size", value: sizeOf(topic.partitions) },
+          { label: "Partitions", value: count(topic.partitions.length) },
+          { label: "Replicas", value: count(topic.replicas), note: `a write needs ${topic.min_insync}` },
+        ]} />
+        <${Tabs} tabs=${tabs.filter(Boolean)} current=${tab} />
+        ${tab === "partitions" ? html`<${Partitions} topic=${topic} />`
+          : tab === "settings" ? html`<${Settings} topic=${topic} mayChange=${mayChange} />`
+          : tab === "traffic" ? html`<${History} topic=${name} charts=${["traffic", "bytes", "latency"]} />`
+          : html`<${Messages} topic=${topic} />`}`}
+      <//>
+    <//>`;
+}

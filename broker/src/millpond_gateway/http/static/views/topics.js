@@ -1,0 +1,54 @@
+// The list of topics, and the dialog that creates one.
+import { Action, api, Badge, bytes, Choice, compact, count, Dialog, Field, go, href, html, Page, PagedList, useQuery, useRights } from "../frame/index.js";
+
+const DAY_MS = 86_400_000;
+
+const COLUMNS = [
+  { label: "Topic", wide: true, cell: ({ name }) => html`<a href=${href(["topics", name])} title=${name}>${name}</a>` },
+  {
+    label: "Notes",
+    cell: (topic) => [
+      topic.offline > 0 && html`<${Badge} tone="bad">${count(topic.offline)} offline<//>`,
+      topic.under_replicated > 0 && html`<${Badge} tone="warn">${count(topic.under_replicated)} out of sync<//>`,
+      topic.cleanup_policy !== "delete" && html`<${Badge}>compacted<//>`,
+    ],
+  },
+  { label: "Partitions", number: true, cell: (topic) => count(topic.partitions) },
+  { label: "Replicas", number: true, cell: (topic) => count(topic.replicas) },
+  { label: "Messages", number: true, cell: (topic) => count(topic.messages) },
+  { label: "Size", number: true, cell: (topic) => bytes(topic.size_bytes) },
+  { label: "Written/s", number: true, cell: (topic) => compact(topic.records_in) },
+];
+
+function NewTopic({ close }) {
+  async function submit({ name, partitions, replicas, cleanup, days }) {
+    const config = { cleanup_policy: cleanup, ...(days && { retention_ms: Math.round(days * DAY_MS) }) };
+    await api("POST", "/v1/topics", { body: { name, partitions: Number(partitions), replicas: replicas ? Number(replicas) : null, config } });
+    go(href(["topics", name]));
+  }
+  return html`
+    <${Dialog} title="Create a topic" label="Create" close=${close} submit=${submit} done="The topic was created.">
+      <${Field} label="Name" name="name" required />
+      <div class="fields">
+        <${Field} label="Partitions" name="partitions" type="number" min="1" initial="3" required />
+        <${Field} label="Replicas" name="replicas" type="number" min="1" placeholder="default" />
+        <${Field} label="Days to keep" name="days" type="number" min="0.001" step="any" placeholder="default" />
+      </div>
+      <${Field} label="Cleanup" name="cleanup" hint="Other settings can be changed once the topic exists."
+        options=${[["delete", "Delete old messages"], ["compact", "Keep the newest message of each key"], ["both", "Both"]]} />
+    <//>`;
+}
+
+export function Topics() {
+  const [{ all, sort }] = useQuery();
+  const may = useRights();
+  const create = html`<${Action} label="Create a topic" primary allowed=${may("administer", "topic")} dialog=${(close) => html`<${NewTopic} close=${close} />`} />`;
+  const tools = html`
+    <${Choice} name="all" label="Which topics" options=${[["", "Main topics"], ["true", "With dead letters and built-in ones"]]} />
+    <${Choice} name="sort" label="Order" options=${[["", "By name"], ["size", "Largest first"]]} />`;
+  return html`
+    <${Page} title="Topics" actions=${create}>
+      <${PagedList} name="topics" path="/v1/summaries/topics" query=${{ all, sort }} items="topics" columns=${COLUMNS}
+        rowKey=${(topic) => topic.name} tools=${tools} empty="There are no topics yet." />
+    <//>`;
+}
