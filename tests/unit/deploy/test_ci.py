@@ -63,6 +63,8 @@ def test_without_arguments_everything_runs(run):
         "mqtt-check",
         ".tools/postgresql/.installed",
         "django-check",
+        "chromium",
+        "console-check",
         "demo",
     ]
 
