@@ -173,6 +173,7 @@ async def test_jobs_like_a_failed_one_are_retried_and_others_cancelled_or_purged
         assert ids("state=cancelled&task=convert&text=%22n%22:8") == [later[1]]
         assert len(ids("")) == 7
         assert count(gateway, f"{path}/bulk?action=retry&state=cancelled") == 3
+        assert count(gateway, f"{path}/bulk?action=retry&id={jobs[1].id}") == 1, "also after it was purged"
         assert gateway.call("POST", f"{path}/bulk?action=cancel").status == 400
 
     with closing(App(name, bootstrap=cluster.bootstrap, timeout=60)) as app:

@@ -131,7 +131,7 @@ class TaskAdmin(JobCalls):
         return await self._scans.scan(state, queue, after, each)
 
     async def locate(self, id: str) -> ScannedJob:  # noqa: A002 - as above
-        """Return one job as a scan would, with its message if that is kept. Raises UnknownJob."""
+        """Return one job as a scan would, with its record unless that is settled. Raises UnknownJob."""
         return await self._scans.locate(id)
 
     async def change(self, jobs: Sequence[ScannedJob], action: Action) -> int:

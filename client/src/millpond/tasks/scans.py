@@ -172,7 +172,9 @@ class JobScans:
         topic = self._topic(call.lane)
         with suppress(UnknownTopic):
             if message := await self._admin.find_message(topic, topic, key=call.message_key.encode()):
-                return ScannedJob(info, topic, message.record, message.id)
+                return ScannedJob(
+                    info, topic, None if message.state == "settled" else message.record, message.id
+                )
         return ScannedJob(info, topic)
 
     async def change(self, jobs: Sequence[ScannedJob], action: Action) -> int:
