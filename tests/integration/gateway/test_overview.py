@@ -12,7 +12,7 @@ from tests.support.waiting import block_until
 
 def with_dead_letters(gateway: Gateway, topic: str, reasons: list[str], *, more: int = 0, **headers: str):
     """Fill the queue `g` of a topic with a dead letter for each reason, and `more` ready messages."""
-    gateway.ok("POST", "/v1/topics", {"name": topic, "partitions": 2}, **headers)
+    gateway.ok("POST", "/v1/topics", {"name": topic, "partitions": 2, "exist_ok": True}, **headers)
     gateway.ok("POST", "/v1/queues", {"topic": topic, "group": "g"}, **headers)
     gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": each} for each in reasons], **headers)
     left = len(reasons)
@@ -126,6 +126,43 @@ def test_callers_see_the_figures_of_their_own_topics_under_their_own_names(guard
         assert not any(gateway.ok("GET", "/v1/history?topic=secret", **caller)["series"]["records_in"])
         assert gateway.ok("GET", "/v1/brokers", **caller)["brokers"][0]["size_bytes"] is None
     assert any(gateway.ok("GET", "/v1/history?topic=jobs", **anna)["series"]["records_in"])
+
+
+def test_callers_search_only_what_they_may_read(guarded):
+    gateway, admin, anna, bert = guarded
+    for caller, topic in ((admin, "secret"), (anna, "jobs")):
+        gateway.ok("POST", "/v1/topics", {"name": topic, "exist_ok": True}, **caller)
+        gateway.ok("POST", f"/v1/topics/{topic}/messages", {"value": "v", "delay": 3600}, **caller)
+    for caller, topics in ((admin, {"secret", "acme.jobs"}), (anna, {"jobs"}), (bert, set())):
+        assert {each["topic"] for each in gateway.ok("GET", "/v1/scheduled", **caller)["scheduled"]} == topics
+    for path in ("topics/secret/messages", "queues/secret/failures?group=g", "scheduled?topic=secret"):
+        assert gateway.call("GET", f"/v1/{path}", **bert).status in (403, 404)
+
+
+def test_the_shares_of_three_brokers_add_up_and_a_lost_one_needs_attention():
+    with LocalCluster(brokers=3) as cluster, running(cluster.bootstrap) as gateway:
+        with_dead_letters(gateway, "t", ["no"] * 4, more=2)
+        gateway.ok("POST", "/v1/queues/t/bulk?action=purge&state=ready")
+        gateway.ok("POST", "/v1/queues/t/redrive?limit=1")
+        queues = block_until(lambda: (it := gateway.ok("GET", "/v1/summaries/queues"))["complete"] and it)
+        assert [(each["ready"], each["dead"]) for each in queues["queues"]] == [(1, 3)]
+        block_until(lambda: gateway.ok("GET", "/v1/history")["series"]["dead"][-1] == 3)
+        gateway.ok(
+            "POST", "/v1/topics/t/messages?delay=3600", [{"value": "v", "id": f"{n}"} for n in range(20)]
+        )
+        ids, after = [], ""
+        while after is not None:
+            page = gateway.ok("GET", f"/v1/scheduled?limit=3{after}")
+            ids += [each["id"] for each in page["scheduled"]]
+            after = page["next"] and f"&after={page['next']}"
+        assert sorted(map(int, ids)) == list(range(20))
+        cluster.kill(2)  # its id is 3
+
+        def findings():
+            found = gateway.call("GET", "/v1/attention").json.get("items", ())
+            return {(each["kind"], each["broker"]) for each in found}
+
+        block_until(lambda: findings() >= {("broker_down", 3), ("under_replicated", None)})
 
 
 def test_callers_learn_their_own_rights_and_only_administrators_those_of_others(guarded):

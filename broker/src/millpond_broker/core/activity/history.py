@@ -34,7 +34,7 @@ class History:
     def __init__(self, now_ms: int, series_max: int = SERIES_MAX) -> None:
         self._series_max = series_max
         self._rings: dict[Series, array[float]] = {}
-        self._steps = [-1] * STEPS
+        self._steps: list[int | None] = [None] * STEPS
         """The step that each place of the rings stands for."""
         self._seconds = [0.0] * STEPS
         """The time that the samples of each place cover."""
