@@ -372,10 +372,7 @@ def _list_in_state(
         case State.DEAD if table.has_letters:
             offsets = sorted(letters)
         case State.DEAD:
-            is_open = OffsetSet(progress.settled.missing(progress.head, _unsettled_end(table)))
-            offsets = _offsets_in_neither(
-                Range(max(start, table.log_start), table.high_watermark), progress.finished, is_open
-            )
+            offsets = _closed_letters(table, max(start, table.log_start))
         case State.READY if has_failed:  # failed records are a few among millions
             busy = _offsets_not_ready(table, held, waiting, letters)
             offsets = (at for at in sorted(progress.again) if at not in busy and progress.is_open(at))
@@ -394,6 +391,18 @@ def _list_in_state(
                 entry.due_ms if entry.due_ms > now_ms else 0,
                 held.get(offset, ""),
             )
+
+
+def _closed_letters(table: LeaseTable, first: int) -> Iterator[int]:
+    """Yield the dead letters that are neither reopened nor finished. A page costs only its own length,
+    however many scattered letters were redriven.
+    """
+    progress, open_end = table.changes.progress, _unsettled_end(table)
+    for start, end in progress.finished.missing(first, table.high_watermark):
+        yield from range(start, min(end, progress.head))
+        for part in progress.settled.within(max(start, progress.head), min(end, open_end)):
+            yield from range(*part)
+        yield from range(max(start, progress.head, open_end), end)
 
 
 def _offsets_in_neither(records: Range, first: OffsetSet, second: OffsetSet) -> Iterator[int]:
