@@ -118,7 +118,8 @@ def test_failures_of_a_queue_are_grouped_and_one_group_is_retried(gateway, name)
         0,
     ]
     assert len(rows(gateway, f"{queue}/search?state=ready&limit=3", "messages")) == 10
-    assert count(gateway, f"{queue}/bulk?action=purge&state=ready&text=LATER") == 3
+    later = f"{queue}/bulk?action=purge&state=ready&text=LATER"
+    assert [count(gateway, f"{later}&limit=2"), count(gateway, later)] == [2, 1]
     assert count(gateway, f"{queue}/bulk?action=purge&id={down['example']}") == 1
     assert count(gateway, f"{queue}/bulk?action=purge&dry_run=true") == 1
     for wrong in ("", "action=retry&state=ready", "action=purge&id=x", "action=purge&after=WyJ4Il0"):
@@ -169,7 +170,8 @@ async def test_jobs_like_a_failed_one_are_retried_and_others_cancelled_or_purged
         assert count(gateway, f"{path}/bulk?action=purge&id={jobs[1].id}") == 1
         assert ids("state=failed") == [jobs[3].id]
         assert ids("state=scheduled") == sorted(later)
-        assert count(gateway, f"{path}/bulk?action=cancel&state=scheduled") == 3
+        cancel = f"{path}/bulk?action=cancel&state=scheduled"
+        assert [count(gateway, f"{cancel}&limit=1"), count(gateway, cancel)] == [1, 2]
         assert ids("state=cancelled&task=convert&text=%22n%22:8") == [later[1]]
         assert len(ids("")) == 7
         assert count(gateway, f"{path}/bulk?action=retry&state=cancelled") == 3

@@ -23,6 +23,10 @@ EACH_MAX: Final = 5000
 
 Scanned = Annotated[int, msgspec.Meta(description="How many messages this request has looked at.")]
 Needle = Annotated[str, msgspec.Meta(max_length=1000)]
+Most = Annotated[
+    Annotated[int, msgspec.Meta(ge=1)] | None,
+    msgspec.Meta(description="The most that this step takes. Once it has that many, there is no `next`."),
+]
 
 
 class Affected(msgspec.Struct, kw_only=True):

@@ -16,7 +16,7 @@ from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Call, Operation, to_milliseconds
 from millpond_gateway.http.pages import After, Next, Rows
 from millpond_gateway.http.routes.tasks import AppPath, Job, JobPath, job_of, kind_of_job, tasks_of
-from millpond_gateway.http.steps import Affected, Needle, Scanned, Walk, has_text
+from millpond_gateway.http.steps import Affected, Most, Needle, Scanned, Walk, has_text
 
 READ_EACH: Final = 1000
 """The most jobs of one partition in a step."""
@@ -53,6 +53,7 @@ class JobBulk(JobFilter, kw_only=True, forbid_unknown_fields=True):
     """
 
     action: Literal["retry", "cancel", "purge"] | None = None
+    limit: Most = None
     dry_run: bool = False
 
 
@@ -145,10 +146,14 @@ async def change_jobs(gateway: Gateway, call: Call) -> Affected:
             jobs = [
                 job for job in step if job is not None and job.info.state in states and _matches(wanted, job)
             ]
+            if wanted.limit is not None:
+                del jobs[wanted.limit - count :]
             if not is_quick and len(jobs) > CHANGE_MAX:
                 jobs = jobs[:CHANGE_MAX]
                 walk.go_on_after(step.index(jobs[-1]) + 1)
             count += len(jobs) if wanted.dry_run else await tasks.change(jobs, wanted.action)
+            if count == wanted.limit:
+                return Affected(count=count, scanned=walk.scanned)
     return Affected(count=count, scanned=walk.scanned, next=walk.next)
 
 

@@ -14,7 +14,7 @@ from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Call, Operation, Time, milliseconds_of
 from millpond_gateway.http.pages import After, Next, Rows
 from millpond_gateway.http.routes.queues import OfGroup, QueuedMessage, State, resolve_queue
-from millpond_gateway.http.steps import Affected, Needle, Scanned, Walk, has_text
+from millpond_gateway.http.steps import Affected, Most, Needle, Scanned, Walk, has_text
 from millpond_gateway.http.values import message_of
 
 
@@ -39,6 +39,7 @@ class MessageBulk(MessageFilter, kw_only=True, forbid_unknown_fields=True):
     """Which messages, and what to do with them. With `dry_run` they are only counted."""
 
     action: Literal["retry", "purge"] | None = None
+    limit: Most = None
     dry_run: bool = False
 
 
@@ -157,18 +158,20 @@ async def change_queue(gateway: Gateway, call: Call) -> Affected:
     with gateway.readers.count_reader():
         is_in_any_state = wanted.id is not None and wanted.action == "purge"
         walk, group = await _walk(gateway, call, None if is_in_any_state else "dead")
-        if wanted.dry_run and is_whole:
+        if wanted.dry_run and is_whole and wanted.limit is None:
             counts = await admin.describe_queue(call.path.topic, group)
             return Affected(count=getattr(counts, wanted.state or "dead"), scanned=0)
         async for messages in walk.all():
             records = [each.record for each in await _matching(gateway, wanted, messages)]
+            if wanted.limit is not None:
+                del records[wanted.limit - count :]
             if wanted.dry_run:
                 count += len(records)
             else:
                 count += await admin.change_messages(
                     group, records, "purge" if wanted.action == "purge" else "redrive"
                 )
-            if records and wanted.id is not None:
+            if count == wanted.limit or (records and wanted.id is not None):
                 return Affected(count=count, scanned=walk.scanned)
     return Affected(count=count, scanned=walk.scanned, next=walk.next)
 
