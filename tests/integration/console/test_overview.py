@@ -1,0 +1,40 @@
+"""The overview and the brokers."""
+
+import re
+
+from playwright.sync_api import expect
+
+from tests.support.browser import MARKUP
+
+
+def test_dead_letters_need_attention_with_a_link_to_their_cause(console, gateway):
+    topic = gateway.topic()
+    gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": "job"}] * 3)
+    (job,) = gateway.ok("POST", f"/v1/queues/{topic}/receive", {"group": "mailer", "max": 1, "wait": 30})[
+        "messages"
+    ]
+    reason = MARKUP + " and on\n" * 50
+    gateway.ok(
+        "POST", "/v1/queues/settle", [{"receipt": job["receipt"], "outcome": "reject", "reason": reason}]
+    )
+    page = console.open("/")
+    expect(page.locator(".attention li").first).to_be_visible()
+    expect(page.get_by_text("Nothing needs attention")).to_have_count(0)
+    expect(page.get_by_role("img", name=re.compile("^Backlog: .*Dead up to [1-9]"))).to_be_visible()
+    expect(page.locator("figure canvas")).to_have_count(3)
+    console.check("overview")
+
+    page.goto(f"/#/?attention=all&problems.q={topic}")  # other tests leave troubles, too
+    dead = page.get_by_role("row").filter(has_text="dead letter")
+    expect(dead).to_contain_text("<img src=x")
+    assert dead.bounding_box()["height"] < 100
+    expect(dead.get_by_role("link")).to_have_attribute("href", f"#/queues/{topic}/mailer?tab=failures")
+
+
+def test_brokers_are_listed_with_their_state(console, cluster):
+    page = console.open("/brokers")
+    broker = page.get_by_role("row").filter(has_text=cluster.bootstrap)
+    expect(broker).to_contain_text(re.compile(r"running.*controller.*\d [MGT]iB"))
+    console.check("brokers")
+    page.get_by_label("Filter brokers").fill("no such rack")
+    expect(page.get_by_text("Nothing matches the filter.")).to_be_visible()

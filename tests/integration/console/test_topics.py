@@ -1,0 +1,146 @@
+"""Topics: creating, changing and deleting them, and reading, searching and sending their messages."""
+
+import json
+
+from playwright.sync_api import expect
+
+from tests.support.browser import MARKUP
+
+
+def rows_of(page):
+    return page.get_by_role("table", name="messages").locator("tbody tr")
+
+
+def test_a_topic_is_changed_and_deleted_after_a_question(console, gateway, client):
+    console.expect_refusal(400)
+    console.expect_refusal(404)  # a refresh may meet the deletion
+    topic = gateway.topic(partitions=2)
+    gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": "x"}] * 7)
+    page = console.open(f"/topics/{topic}?tab=settings")
+    dialog = page.get_by_role("dialog")
+    page.get_by_role("button", name="Change retention_ms").click()
+    dialog.get_by_label("Value").fill("soon")
+    dialog.get_by_role("button", name="Save").click()
+    expect(dialog.get_by_role("alert")).to_contain_text("retention_ms")
+    dialog.get_by_label("Value").fill("3600000")
+    expect(dialog).to_contain_text("7 messages")
+    dialog.get_by_role("button", name="Save").click()
+    expect(page.get_by_role("row").filter(has_text="retention_ms changed")).to_contain_text("1 h")
+    assert client.admin.describe_topic(topic).config["retention_ms"] == "3600000"
+    console.check("topic-settings")
+
+    page.get_by_role("link", name="Partitions").click()
+    page.get_by_role("button", name="Add partitions").click()
+    dialog.get_by_role("button", name="Add").click()
+    expect(page.get_by_role("link", name="Partition 2")).to_be_visible()
+    console.check("topic-partitions")
+
+    page.get_by_role("button", name="Delete").click()
+    expect(dialog).to_contain_text("This deletes 7 messages")
+    expect(dialog.get_by_role("button", name="Delete the topic")).to_be_disabled()
+    dialog.get_by_label("To confirm").fill(topic)
+    dialog.get_by_role("button", name="Delete the topic").click()
+    expect(page.get_by_role("heading", level=1)).to_have_text("Topics")
+    assert gateway.call("GET", f"/v1/topics/{topic}").status == 404
+    console.check("topics")
+
+
+def test_awkward_messages_stay_text_and_keep_their_digits(console, gateway):
+    topic = gateway.topic()
+    number = "12345678901234567890.10"
+    odd = [
+        {"key": "k" * 300, "value": "x" * 50_000},
+        {"value": {"base64": "/wD+"}},
+        {"key": "gone", "value": None},
+        {"key": MARKUP, "value": MARKUP, "headers": {MARKUP: MARKUP}},
+        {"value": '{"total": NUMBER, "a": {"b": {"deep": "folded"}}}'.replace("NUMBER", number)},
+    ]
+    gateway.ok("POST", f"/v1/topics/{topic}/messages", odd)
+    page = console.open(f"/topics/{topic}")
+    expect(rows_of(page).locator("td.wide")).to_contain_text([number, MARKUP, "tombstone", "3 B", "xxx"])
+    for index in (0, 1, 4):
+        page.get_by_role("button", name="Details").nth(index).click()
+    tree = page.locator(".json")
+    expect(tree).to_contain_text(f"total: {number}")
+    expect(tree).not_to_contain_text("folded")
+    tree.get_by_text("b:", exact=True).click()
+    expect(tree).to_contain_text('deep: "folded"')
+    expect(page.get_by_role("term")).to_have_text(MARKUP)
+    assert page.locator("main img, main script").count() == 0
+    console.check("messages")
+
+
+def test_messages_of_all_partitions_are_paged_searched_and_followed(console, gateway):
+    topic = gateway.topic(partitions=3)
+    start = 1_790_000_000_000
+    messages = [
+        {"key": f"k{n}", "value": f"order-{n:02}", "partition": n % 3, "timestamp": start + 1000 * n}
+        | {"headers": {"tenth": str(n % 10)}}
+        for n in range(60)
+    ]
+    gateway.ok("POST", f"/v1/topics/{topic}/messages", messages)
+    page = console.open(f"/topics/{topic}")
+    rows = rows_of(page)
+    expect(rows.first).to_contain_text("order-59")
+    page.get_by_role("button", name="Next").click()
+    expect(rows).to_have_count(10)
+    for label, wanted, count in (("Key", "k7", 1), ("Header", "tenth=3", 6), ("Contains", "ORDER-4", 10)):
+        page.get_by_label(label, exact=True).fill(wanted)
+        page.keyboard.press("Enter")
+        expect(page.get_by_text(f"1\N{EN DASH}{count} · 60 of 60 searched")).to_be_visible()
+        page.go_back()
+        expect(page.get_by_label(label, exact=True)).to_have_value("")
+
+    page.get_by_label("From").select_option("offset")
+    page.get_by_label("Offset", exact=True).fill("19")
+    page.get_by_role("button", name="Search").click()
+    expect(rows).to_contain_text(["order-57", "order-58", "order-59"])
+    expect(rows).to_have_count(3)
+    page.goto(f"/#/topics/{topic}?from=time&time=2026-09-21T14:14:15.000Z")  # that of the 55th
+    expect(rows).to_have_count(5)
+
+    page.get_by_role("button", name="Live").click()
+    expect(rows).to_have_count(50)
+    gateway.ok("POST", f"/v1/topics/{topic}/messages", {"value": "just now"})
+    expect(rows.first).to_contain_text("just now")
+
+
+def test_a_message_is_sent_only_by_the_button_of_its_dialog(console, gateway):
+    topic = gateway.topic()
+    page = console.open(f"/topics/{topic}")
+    page.get_by_role("button", name="Send a message").click()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_label("Key", exact=True).fill("customer-7")
+    page.keyboard.press("Enter")
+    dialog.get_by_label("Format").select_option("json")
+    dialog.get_by_label("Value").fill("{total")
+    dialog.get_by_label("Headers").fill("source: a: b")
+    dialog.get_by_role("button", name="Send").click()
+    expect(dialog.get_by_role("alert")).to_contain_text("not JSON")
+    console.check("send")
+    dialog.get_by_label("Value").fill('{"total": 17.50}')
+    dialog.get_by_role("button", name="Send").click()
+    expect(page.get_by_text("in partition 0, at offset 0")).to_be_visible()
+    expect(rows_of(page)).to_contain_text('{"total":17.50}')
+    (sent,) = gateway.ok("GET", f"/v1/topics/{topic}/partitions/0/messages")["messages"]
+    assert (sent["key"], sent["headers"]["source"]) == ("customer-7", "a: b")
+
+
+def test_avro_is_shown_decoded(console, gateway, name):
+    schema = {"type": "record", "name": "Order", "fields": [{"name": "city", "type": "string"}]}
+    gateway.ok("POST", "/v1/topics", {"name": name, "partitions": 1, "config": {"schema": "required"}})
+    gateway.ok("POST", f"/schemas/subjects/{name}-value/versions", {"schema": json.dumps(schema)})
+    gateway.ok("POST", f"/v1/topics/{name}/messages", {"value": {"city": "Oslo"}})
+    expect(rows_of(console.open(f"/topics/{name}"))).to_contain_text('{"city":"Oslo"}')
+
+
+def test_a_reader_sees_no_button_that_changes_anything(console, gateway):
+    topic = gateway.topic()
+    page = console.open("/topics", token=console.token(f"read topic:{topic}"))
+    expect(page.get_by_role("link", name=topic)).to_be_visible()
+    expect(page.get_by_role("button", name="Create")).to_have_count(0)
+    page.get_by_role("link", name=topic).click()
+    page.get_by_role("link", name="Settings").click()
+    expect(page.get_by_text("retention_ms", exact=True).first).to_be_visible()
+    for label in ("Send", "Add", "Delete", "Change"):
+        expect(page.get_by_role("button", name=label)).to_have_count(0)
