@@ -2,6 +2,9 @@
 import { start } from "./frame/app.js";
 import { Brokers } from "./views/brokers.js";
 import { Overview } from "./views/overview.js";
+import { QueueMessage } from "./views/queue-message.js";
+import { Queue } from "./views/queue.js";
+import { Queues } from "./views/queues.js";
 import { Topic } from "./views/topic.js";
 import { Topics } from "./views/topics.js";
 
@@ -9,6 +12,7 @@ import { Topics } from "./views/topics.js";
 const SECTIONS = [
   ["", "Overview"],
   ["topics", "Topics"],
+  ["queues", "Queues"],
   ["brokers", "Brokers"],
 ];
 
@@ -17,6 +21,9 @@ const ROUTES = [
   ["/", Overview],
   ["/topics", Topics],
   ["/topics/:topic", Topic],
+  ["/queues", Queues],
+  ["/queues/:topic/:group", Queue],
+  ["/queues/:topic/:group/:id", QueueMessage],
   ["/brokers", Brokers],
 ];
 

@@ -1,0 +1,36 @@
+// A button that changes all messages or jobs of a filter. It counts them first, and asks.
+import { Action, count, html, plural, steps } from "../frame/index.js";
+
+const WORDS = {
+  retry: { verb: "Retry", past: "retried", effect: "Workers get them again, with a new round of attempts." },
+  cancel: { verb: "Cancel", past: "cancelled", effect: "Those that have not begun never will, and running ones are told to stop." },
+  purge: { verb: "Purge", past: "purged", effect: "No worker of the queue gets them again. This cannot be undone." },
+};
+
+async function addUp(path, query, word, { signal, progress }) {
+  let total = 0;
+  for await (const step of steps("POST", path, { query, signal })) {
+    total += step.count;
+    if (query.limit) query.limit -= step.count; // the next step gets what is left
+    progress(`${count(total)} ${word} so far`);
+  }
+  return total;
+}
+
+// `path` is that of a queue or an app. `which` describes the filter to the user, and `noun` names one item.
+export function Bulk({ path, filter, action, noun, which, label, ...button }) {
+  const { verb, past, effect } = WORDS[action];
+  const send = (more, word, context) => addUp(`${path}/bulk`, { ...filter, action, ...more }, word, context);
+  let limit; // more may match by the time of the answer, and those were not agreed to
+  const confirm = async (context) => {
+    const total = (limit = await send({ dry_run: true }, "counted", context));
+    return {
+      title: `${verb} ${plural(total, noun)}?`,
+      body: html`${which && html`<p class="reason">${which}</p>`}<p>${total ? effect : "Nothing matches any more."}</p>`,
+      label: `${verb} ${plural(total, noun)}`,
+      disabled: total === 0,
+    };
+  };
+  return html`<${Action} ...${button} label=${label ?? verb} danger=${action !== "retry"} confirm=${confirm}
+    run=${(context) => send({ limit }, past, context)} done=${(total) => `${plural(total, noun)} ${past}.`} />`;
+}

@@ -1,0 +1,114 @@
+// One work queue: its counts, a list for each state, its failures and its workers.
+import {
+  Card, count, duration, Facts, href, html, Loaded, Notice, Page, PagedList, plural, Preview, Stats, Tabs, Time,
+  url, useData, useQuery, useRights, useTab,
+} from "../frame/index.js";
+import { Bulk } from "./bulk.js";
+import { Failures } from "./failures.js";
+import { History } from "./history.js";
+import { Pause, QueueState } from "./queues.js";
+import { Workers } from "./workers.js";
+
+const STATES = {
+  ready: { label: "Ready", note: "wait for a worker", empty: "No message is ready." },
+  leased: { label: "Leased", note: "are with workers", empty: "No worker holds a message." },
+  waiting: { label: "Waiting", note: "wait for a retry", empty: "No message waits for a retry." },
+  dead: { label: "Dead", note: "have failed for good", empty: "There are no dead letters." },
+};
+
+export const nounOf = (state) => (state === "dead" ? "dead letter" : "message");
+export const valueOf = (message) => ("decoded" in message ? message.decoded : message.value);
+
+// The buttons for the messages of a filter, or for one.
+export function MessageActions({ topic, filter, suffix = "", ...rest }) {
+  const allowed = useRights()("administer", "group", filter.group);
+  const common = { path: url`/v1/queues/${topic}`, filter, noun: nounOf(filter.state), allowed, ...rest };
+  return html`<span class="actions">
+    ${filter.state === "dead" && html`<${Bulk} ...${common} action="retry" label=${`Retry${suffix}`} />`}
+    <${Bulk} ...${common} action="purge" label=${`Purge${suffix}`} />
+  </span>`;
+}
+
+function Messages({ topic, group, state, total }) {
+  const [query] = useQuery();
+  const allowed = useRights()("administer", "group", group);
+  const [text, chosen] = [query["messages.q"], { group, state, failure: query.failure }];
+  const isFiltered = Boolean(text || query.failure);
+  const hasFailed = state === "dead" || state === "waiting";
+  const columns = [
+    { label: "Message", cell: (row) => html`<a class="short" href=${href(["queues", topic, group, row.ref])}>${row.id}</a>` },
+    { label: state === "dead" ? "Died" : "Written", cell: (row) => html`<${Time} at=${row.message.timestamp} />` },
+    { label: "Value", wide: true, cell: (row) => html`<${Preview} value=${valueOf(row.message)} />` },
+    hasFailed && { label: "Reason", wide: true, cell: (row) => html`<${Preview} value=${row.reason} />` },
+    hasFailed && { label: "Attempts", number: true, cell: (row) => count(row.attempts) },
+    state === "waiting" && { label: "Next attempt", cell: (row) => html`<${Time} at=${row.due} />` },
+    state === "leased" && { label: "Worker", cell: (row) => html`<span class="short">${row.worker}</span>` },
+    allowed && { label: "", cell: (row) => html`<${MessageActions} topic=${topic} filter=${{ group, state, id: row.ref }} which=${row.id} small />` },
+  ].filter(Boolean);
+  const tools = total > 0 && html`<${MessageActions} topic=${topic} filter=${{ ...chosen, text }} suffix=${isFiltered ? " matching" : " all"}
+    which=${text && `Only those that contain “${text}”.`} />`;
+  return html`
+    ${query.failure && html`<${Notice} tone="info">The list has only one kind of failure. <a href=${href(["queues", topic, group], { tab: state })}>Show all</a><//>`}
+    <${PagedList} name="messages" path=${url`/v1/queues/${topic}/search`} query=${chosen} items="messages" filter="text"
+      total=${isFiltered ? undefined : total} columns=${columns} rowKey=${(row) => row.ref} tools=${tools} empty=${STATES[state].empty} />`;
+}
+
+function Settings({ topic, group }) {
+  const result = useData("/v1/queues", { topic, limit: 1000 });
+  const facts = (queue) => [
+    ["Topic", html`<a href=${href(["topics", topic])}>${topic}</a>`],
+    ["Group", group],
+    ["Retries after", queue.retries === null ? "the default delays" : queue.retries.map((each) => duration(each)).join(", ") || "no retries"],
+    ["Lease", duration(queue.lease)],
+    ["Time to live", queue.ttl === null ? "no limit" : duration(queue.ttl)],
+    ["Depth", queue.depth === null ? "no limit" : plural(queue.depth, "message")],
+    ["Rate", queue.rate === null ? "no limit" : `${queue.rate} a second`],
+    ["Order", queue.order],
+    ["Dead letters", queue.dead_letter ? "are kept" : "are discarded"],
+    ["Webhook", queue.webhook || null],
+  ];
+  return html`<${Card} title="Settings"><${Loaded} of=${result}>${({ queues }) =>
+    queues.filter((each) => each.group === group).map((queue) => html`<${Facts} items=${facts(queue)} />`)}<//><//>`;
+}
+
+function Summary({ queue }) {
+  const { topic, group } = queue;
+  const tiles = Object.entries(STATES).map(([tab, { label, note }]) => ({
+    label, note, value: count(queue[tab]), href: href(["queues", topic, group], { tab }), tone: tab === "dead" && queue.dead ? "bad" : undefined,
+  }));
+  return html`
+    <${Stats} items=${[...tiles, { label: "Oldest", value: duration(queue.oldest_seconds || null), note: "not yet settled" }]} />
+    <${History} topic=${topic} group=${group} charts=${["work", "backlog"]} />
+    <${Settings} topic=${topic} group=${group} />`;
+}
+
+function Tab({ queue }) {
+  const { topic, group } = queue;
+  const tab = useTab("summary");
+  const allowed = useRights()("administer", "group", group);
+  if (Object.hasOwn(STATES, tab)) return html`<${Messages} key=${tab} topic=${topic} group=${group} state=${tab} total=${queue[tab]} />`;
+  if (tab === "workers") return html`<${Workers} queues=${[{ topic, group }]} />`;
+  if (tab !== "failures") return html`<${Summary} queue=${queue} />`;
+  return html`<${Failures} path=${url`/v1/queues/${topic}`} filter=${{ group, state: "dead" }} noun="dead letter" allowed=${allowed}
+    oneHref=${(id) => href(["queues", topic, group, id])} allHref=${(failure) => href(["queues", topic, group], { tab: "dead", failure })} />`;
+}
+
+export function Queue({ topic, group }) {
+  const result = useData(url`/v1/queues/${topic}`, { group });
+  const found = result.data;
+  return html`<${Page} title=${group === topic ? topic : `${group} on ${topic}`} trail=${[["Queues", href(["queues"])]]}
+    badges=${found && html`<${QueueState} queue=${found} />`} actions=${found && html`<${Pause} queue=${found} />`}>
+    <${Loaded} of=${result}>${(queue) => html`
+      ${queue.full > 0 && html`<${Notice} tone="warn">
+        Too many messages are leased or wait for a retry in ${plural(queue.full, "partition")}, so no new ones are delivered there.
+      <//>`}
+      <${Tabs} tabs=${[
+        ["summary", "Summary"],
+        ...Object.entries(STATES).map(([state, { label }]) => [state, label, queue[state]]),
+        ["failures", "Failures"],
+        ["workers", "Workers", queue.workers],
+      ]} />
+      <${Tab} queue=${queue} />
+    `}<//>
+  <//>`;
+}

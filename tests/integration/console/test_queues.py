@@ -1,0 +1,178 @@
+"""The views of work queues."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from playwright.sync_api import expect
+
+import millpond.sync
+from millpond.tracing import Tracing
+from tests.integration.console.looking import (
+    BINARY,
+    FOREIGN,
+    LONG,
+    MARKUP,
+    READER,
+    button,
+    changing_buttons,
+    dialog,
+    elements_from_markup,
+    link,
+    rows,
+    search,
+    tab,
+)
+from tests.support.waiting import WAIT_SECONDS, block_until
+
+AWKWARD_REASON = f"ValueError: {MARKUP} {FOREIGN} {LONG}" + "\nanother line" * 30
+
+
+class Queue:
+    """A new queue, and a worker that speaks HTTP."""
+
+    def __init__(self, gateway):
+        self.gateway, self.topic, self.group = gateway, gateway.topic(), "mailer"
+        gateway.ok("POST", "/v1/queues", {"topic": self.topic, "group": self.group})
+        self.view = f"/queues/{self.topic}/{self.group}"
+
+    def send(self, values):
+        self.gateway.ok("POST", f"/v1/topics/{self.topic}/messages", [{"value": each} for each in values])
+
+    def take(self, count):
+        taken = []
+        while len(taken) < count:
+            wanted = {"group": self.group, "max": count - len(taken), "wait": 20, "lease": 10 * WAIT_SECONDS}
+            more = self.gateway.ok("POST", f"/v1/queues/{self.topic}/receive", wanted)["messages"]
+            assert more
+            taken += more
+        return taken
+
+    def fail(self, reasons, values, **outcome):
+        self.send(values)
+        outcomes = [
+            {"receipt": each["receipt"], "outcome": "reject", "reason": reason} | outcome
+            for each, reason in zip(self.take(len(values)), reasons, strict=True)
+        ]
+        self.gateway.ok("POST", "/v1/queues/settle", outcomes)
+
+    def until(self, **wanted):
+        block_until(lambda: wanted.items() <= self.gateway.ok("GET", f"/v1/queues/{self.topic}").items())
+
+
+@pytest.fixture
+def queue(gateway):
+    return Queue(gateway)
+
+
+@pytest.fixture
+def troubled(queue):
+    """A queue with two kinds of dead letters, and messages in each other state."""
+    reasons = [f"SMTPError: mailbox {number} is full" for number in (17, 18, 19)]
+    queue.fail([*reasons, AWKWARD_REASON], [{"to": "ann@example.org"}, MARKUP, FOREIGN, BINARY])
+    queue.fail(["TimeoutError: no answer"], ["later"], outcome="nack", delay=3600)
+    queue.send(["held", "first", LONG])
+    queue.take(1)
+    queue.until(dead=4, waiting=1, leased=1, ready=2)
+    return queue
+
+
+def test_each_state_has_its_list_and_awkward_data_stays_text(console, troubled):
+    page = console.open("/queues")
+    search(page, troubled.topic)
+    expect(rows(page)).to_have_count(1)
+    console.check("queues")
+    link(page, troubled.topic).click()
+    expect(page.locator("main")).to_contain_text("are kept")
+    console.check("queue")
+    for name, count, text in (("Ready", 2, "first"), ("Leased", 1, "held"), ("Waiting", 1, "no answer")):
+        tab(page, name).click()
+        expect(rows(page, text)).to_have_count(1)
+        expect(rows(page)).to_have_count(count)
+    tab(page, "Dead").click()
+    expect(rows(page)).to_have_count(4)
+    console.check("queue-dead")
+    rows(page, "ValueError").get_by_role("link").click()
+    expect(page.get_by_label("Reason")).to_contain_text(f"{MARKUP} {FOREIGN} {LONG}")
+    expect(page.locator("main")).to_contain_text("failed for good")
+    expect(elements_from_markup(page)).to_have_count(0)
+    console.check("queue-message")
+    page.go_back()
+    expect(rows(page)).to_have_count(4)
+
+
+def test_all_of_sixty_dead_letters_can_be_seen(console, queue):
+    values = [f"mail-{number:02}" for number in range(60)]
+    queue.fail(["no such address"] * 60, values)
+    queue.until(dead=60)
+    page = console.open(f"{queue.view}?tab=dead")
+    expect(rows(page)).to_have_count(50)
+    seen = re.findall(r"mail-\d\d", page.inner_text("main"))
+    button(page, "Next").click()
+    expect(rows(page)).to_have_count(10)
+    assert sorted(seen + re.findall(r"mail-\d\d", page.inner_text("main"))) == values
+
+
+def test_failures_are_grouped_and_one_group_is_retried_after_a_question(console, troubled):
+    page = console.open(f"{troubled.view}?tab=failures")
+    expect(rows(page)).to_have_count(2)
+    console.check("queue-failures")
+    link(rows(page, "SMTPError"), "3").click()
+    expect(rows(page, "is full")).to_have_count(3)
+    expect(rows(page)).to_have_count(3)
+    button(page, "Retry matching").click()
+    confirm = button(dialog(page), "Retry 3 dead letters")
+    expect(confirm).to_be_enabled()
+    troubled.until(dead=4)
+    confirm.click()
+    troubled.until(dead=1, ready=5)
+    expect(rows(page)).to_have_count(0)
+
+
+def test_purging_takes_only_one_message_or_those_of_the_filter(console, troubled):
+    page = console.open(f"{troubled.view}?tab=dead")
+    button(rows(page, "ValueError"), "Purge").click()
+    button(dialog(page), "Purge 1 dead letter").click()
+    troubled.until(dead=3)
+    tab(page, "Ready").click()
+    expect(rows(page, "first")).to_have_count(1)
+    search(page, "first")
+    button(page, "Purge matching").click()
+    expect(dialog(page)).to_contain_text("cannot be undone")
+    console.check("queue-purge")
+    troubled.send(["first, but after the question"])
+    button(dialog(page), "Purge 1 message").click()
+    expect(page.get_by_text("1 message purged.")).to_be_visible()
+    assert [each["value"] for each in troubled.take(2)] == [LONG, "first, but after the question"]
+
+
+def test_a_message_shows_the_steps_of_its_recorded_trace(console, cluster, client, queue):
+    options = {"token": cluster.admin_token, "tracing": Tracing(sample=1.0)}
+    with millpond.sync.connect(cluster.bootstrap, **options) as traced, traced.producer() as producer:
+        producer.send(queue.topic, b"followed")
+    block_until(lambda: client.admin.list_traces(topic=queue.topic))
+    page = console.open(f"{queue.view}?tab=ready")
+    rows(page, "followed").get_by_role("link").click()
+    expect(page.get_by_role("table", name="Steps")).to_contain_text("publish")
+    console.check("queue-trace")
+
+
+def test_a_queue_is_paused_and_resumed(console, queue):
+    page = console.open(queue.view)
+    button(page, "Pause").click()
+    queue.until(paused=True)
+    button(page, "Resume").click()
+    queue.until(paused=False)
+
+
+def test_a_reader_sees_dead_letters_and_no_button_that_changes_them(console, troubled):
+    page = console.open(f"{troubled.view}?tab=dead", token=console.token(*READER))
+    expect(rows(page)).to_have_count(4)
+    expect(changing_buttons(page)).to_have_count(0)
+    tab(page, "Failures").click()
+    expect(rows(page)).to_have_count(2)
+    expect(changing_buttons(page)).to_have_count(0)
+    link(page, "SMTPError").click()
+    expect(page.get_by_label("Reason")).to_contain_text("is full")
+    expect(changing_buttons(page)).to_have_count(0)
