@@ -1,6 +1,9 @@
 // The console's table of contents: the entries of the navigation, and the view for each address.
 import { start } from "./frame/app.js";
+import { App } from "./views/app.js";
+import { Apps } from "./views/apps.js";
 import { Brokers } from "./views/brokers.js";
+import { Job } from "./views/job.js";
 import { Overview } from "./views/overview.js";
 import { QueueMessage } from "./views/queue-message.js";
 import { Queue } from "./views/queue.js";
@@ -13,6 +16,7 @@ const SECTIONS = [
   ["", "Overview"],
   ["topics", "Topics"],
   ["queues", "Queues"],
+  ["tasks", "Tasks"],
   ["brokers", "Brokers"],
 ];
 
@@ -24,6 +28,9 @@ const ROUTES = [
   ["/queues", Queues],
   ["/queues/:topic/:group", Queue],
   ["/queues/:topic/:group/:id", QueueMessage],
+  ["/tasks", Apps],
+  ["/tasks/:app", App],
+  ["/tasks/:app/:id", Job],
   ["/brokers", Brokers],
 ];
 

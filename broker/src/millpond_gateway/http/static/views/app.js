@@ -1,0 +1,73 @@
+// One app of millpond.tasks: its jobs, failures, queues, workers and declared tasks.
+import { Badge, duration, href, html, List, Loaded, Page, steps, Tabs, url, useLoad, useRights, useTab } from "../frame/index.js";
+import { Failures } from "./failures.js";
+import { Jobs, useMayChange } from "./jobs.js";
+import { Pause, QUEUE_COLUMNS } from "./queues.js";
+import { Workers } from "./workers.js";
+
+async function whole(path, items, query, signal) {
+  const all = [];
+  for await (const page of steps("GET", path, { query: { ...query, limit: 1000 }, signal })) all.push(...page[items]);
+  return all;
+}
+
+async function load(app, signal) {
+  const [tasks, queues] = await Promise.all([
+    whole(url`/v1/apps/${app}/tasks`, "tasks", {}, signal),
+    whole("/v1/summaries/queues", "queues", { app }, signal),
+  ]);
+  return { tasks, queues: queues.map((queue) => ({ ...queue, name: queue.topic.slice(`tasks.${app}.queue-`.length) })) };
+}
+
+function AppQueues({ queues }) {
+  const may = useRights();
+  const columns = [
+    { label: "Queue", wide: true, cell: (row) => html`<a href=${href(["queues", row.topic, row.group])}>${row.name}</a>` },
+    ...QUEUE_COLUMNS,
+    queues.some((row) => may("administer", "group", row.group)) && { label: "", cell: (row) => html`<${Pause} queue=${row} small />` },
+  ].filter(Boolean);
+  return html`<${List} name="queues" rows=${queues} columns=${columns} rowKey=${(row) => row.topic} text=${(row) => row.name} empty="The app has no queue yet." />`;
+}
+
+function DeclaredTasks({ app, tasks }) {
+  const parameter = ({ name, annotation }) => (annotation ? `${name}: ${annotation}` : name);
+  const columns = [
+    { label: "Task", cell: (task) => html`<a class="short" href=${href(["tasks", app], { tab: "jobs", task: task.name })}>${task.name}</a>`, sort: (task) => task.name },
+    { label: "Parameters", wide: true, cell: (task) => html`<code>${task.parameters.map(parameter).join(", ")}</code>` },
+    { label: "Queue", cell: (task) => task.queue, sort: (task) => task.queue },
+    { label: "Priority", cell: (task) => task.priority },
+    { label: "Repeats", cell: (task) => (task.cron ? `${task.cron} (${task.timezone})` : task.every && `every ${duration(task.every)}`) },
+    { label: "Kept for", number: true, cell: (task) => duration(task.keep) },
+  ];
+  return html`<${List} name="tasks" rows=${tasks} columns=${columns} rowKey=${(task) => task.name} text=${(task) => `${task.name} ${task.queue}`}
+    empty="No worker has declared its tasks yet." />`;
+}
+
+function Tab({ app, tasks, queues }) {
+  const tab = useTab("jobs");
+  const allowed = useMayChange(app)();
+  if (tab === "queues") return html`<${AppQueues} queues=${queues} />`;
+  if (tab === "workers") return html`<${Workers} queues=${queues} />`;
+  if (tab === "tasks") return html`<${DeclaredTasks} app=${app} tasks=${tasks} />`;
+  if (tab !== "failures") return html`<${Jobs} app=${app} tasks=${tasks.map((task) => task.name)} queues=${queues.map((queue) => queue.name.split(".")[0])} />`;
+  return html`<${Failures} path=${url`/v1/apps/${app}`} filter=${{ state: "failed" }} noun="job" allowed=${allowed} hasTasks
+    oneHref=${(id) => href(["tasks", app, id])} allHref=${(failure) => href(["tasks", app], { tab: "jobs", state: "failed", failure })} />`;
+}
+
+export function App({ app }) {
+  const result = useLoad((signal) => load(app, signal), [app]);
+  const queues = result.data?.queues ?? [];
+  const sum = (field) => queues.reduce((total, queue) => total + queue[field], 0);
+  const badges = html`
+    ${queues.some((queue) => queue.paused) && html`<${Badge} tone="warn">a queue is paused<//>`}
+    ${queues.some((queue) => queue.ready && !queue.workers) && html`<${Badge} tone="bad">jobs wait without a worker<//>`}`;
+  return html`<${Page} title=${app} trail=${[["Tasks", href(["tasks"])]]} badges=${badges}>
+    <${Loaded} of=${result}>${({ tasks }) => html`
+      <${Tabs} tabs=${[
+        ["jobs", "Jobs"], ["failures", "Failures", sum("dead")], ["queues", "Queues", queues.length],
+        ["workers", "Workers", sum("workers")], ["tasks", "Tasks", tasks.length],
+      ]} />
+      <${Tab} app=${app} tasks=${tasks} queues=${queues} />
+    `}<//>
+  <//>`;
+}

@@ -1,0 +1,146 @@
+"""The views of tasks and their jobs, with a real worker."""
+
+from __future__ import annotations
+
+import uuid
+from types import SimpleNamespace
+
+import pytest
+from playwright.sync_api import expect
+
+from millpond.tasks import App
+from tests.integration.console.looking import (
+    FOREIGN,
+    LONG,
+    MARKUP,
+    READER,
+    button,
+    changing_buttons,
+    dialog,
+    elements_from_markup,
+    link,
+    rows,
+    search,
+    tab,
+)
+from tests.integration.tasks.conftest import working
+from tests.support.waiting import WAIT_SECONDS, block_until
+
+COUNT_CLICKS = "document.addEventListener('click', () => { window.clicks = (window.clicks ?? 0) + 1; }, true)"
+
+
+def until(state, *jobs):
+    block_until(lambda: all(job.info().state == state for job in jobs))
+
+
+@pytest.fixture
+def shop(cluster, client):
+    """An app with a worker. Three jobs have failed in one place and one in another, and one is done."""
+    name = f"shop-{uuid.uuid4().hex[:6]}"
+    app = App(name, bootstrap=cluster.bootstrap, token=cluster.admin_token, timeout=WAIT_SECONDS)
+    sizes = {"small": 64}
+
+    @app.task(name="shop.resize", retries=[0.01])
+    def resize(photo: str, size: str) -> dict[str, int]:
+        return {photo: sizes[size]}
+
+    @app.task(name="shop.charge", retries=0)
+    def charge(note: str, card: bytes) -> None:
+        raise ValueError(f"{note} {LONG} {len(card)}")
+
+    with working(app):
+        alike = [resize.enqueue(f"photo-{number}.jpg", "large") for number in range(3)]
+        other, done = charge.enqueue(f"{MARKUP} {FOREIGN}", b"\xff\0"), resize.enqueue("cat.jpg", "small")
+        until("failed", other, *alike)
+        until("done", done)
+        topic = f"tasks.{name}.queue-default"
+        block_until(lambda: client.admin.describe_queue(topic, topic).dead == 4)
+        yield SimpleNamespace(name=name, sizes=sizes, resize=resize, alike=alike, other=other, done=done)
+    app.close()
+
+
+def test_why_a_job_failed_and_retrying_all_like_it_takes_four_clicks_from_the_overview(console, shop):
+    shop.sizes["large"] = 1024
+    rules = (f"administer {kind}:tasks.{shop.name}.*" for kind in ("topic", "group"))
+    page = console.open("/", token=console.token(*rules))  # so the overview has nothing of other tests
+    page.evaluate(COUNT_CLICKS)
+    page.locator(f"main a[href='#/tasks/{shop.name}?tab=failures']").first.click()
+    expect(rows(page, "KeyError")).to_contain_text("in resize")
+    link(page, "KeyError").click()
+    expect(page.get_by_label("Traceback of attempt 2")).to_contain_text("return {photo: sizes[size]}")
+    button(page, "Retry all like it").click()
+    button(dialog(page), "Retry 3 jobs").click()
+    until("done", *shop.alike)
+    assert shop.other.info().state == "failed"
+    assert page.evaluate("window.clicks") <= 4
+
+
+def test_an_app_shows_its_jobs_failures_workers_and_tasks(console, shop):
+    page = console.open("/tasks")
+    search(page, shop.name)
+    expect(rows(page)).to_have_count(1)
+    console.check("apps")
+    link(page, shop.name).click()
+    expect(rows(page)).to_have_count(5)
+    expect(link(page, "Failed 4")).to_be_visible()
+    console.check("jobs")
+    link(page, "Done 1").click()
+    expect(rows(page)).to_have_count(1)
+    link(rows(page), "shop.resize").click()
+    expect(page.get_by_label("Result")).to_contain_text("64")
+    page.go_back()
+    tab(page, "Workers").click()
+    expect(rows(page, "default")).to_contain_text("16")
+    console.check("app-workers")
+    page.locator("main a[href$='tab=tasks']").click()
+    expect(rows(page, "shop.resize")).to_contain_text("photo: str, size: str")
+    tab(page, "Failures").click()
+    expect(rows(page, "Error")).to_have_count(2)
+    console.check("app-failures")
+    link(page, "ValueError").click()
+    expect(page.get_by_label("Traceback of attempt 1")).to_contain_text(f"{MARKUP} {FOREIGN} {LONG}")
+    expect(page.get_by_role("table", name="Readers")).to_contain_text("dead")
+    expect(elements_from_markup(page)).to_have_count(0)
+    console.check("job")
+
+
+def test_jobs_are_retried_cancelled_and_purged_and_their_queue_paused(console, shop):
+    first, second, third = (
+        shop.resize.using(delay=3600).enqueue(name, "small") for name in ("a", "bb-1", "bb-2")
+    )
+    shop.sizes["large"] = 1024
+    page = console.open(f"/tasks/{shop.name}?tab=jobs&state=scheduled")
+    expect(rows(page)).to_have_count(3)
+    search(page, '"bb-')
+    button(page, "Cancel matching").click()
+    button(dialog(page), "Cancel 2 jobs").click()
+    until("cancelled", second, third)
+    assert first.info().state == "scheduled"
+    search(page, "")
+    button(rows(page, first.id), "Cancel job").click()
+    button(dialog(page), "Cancel 1 job").click()
+    until("cancelled", first)
+    page.locator("main a[href$='state=failed']").click()
+    button(rows(page, shop.alike[0].id), "Retry").click()
+    until("done", shop.alike[0])
+    button(rows(page, shop.other.id), "Purge").click()
+    button(dialog(page), "Purge 1 job").click()
+    expect(rows(page)).to_have_count(2)
+    tab(page, "Queues").click()
+    button(rows(page, "default"), "Pause").click()
+    expect(rows(page, "default")).to_contain_text("paused")
+
+
+def test_a_reader_sees_why_jobs_failed_and_no_button_that_changes_them(console, shop):
+    page = console.open(f"/tasks/{shop.name}?tab=jobs&state=failed", token=console.token(*READER))
+    expect(rows(page)).to_have_count(4)
+    expect(changing_buttons(page)).to_have_count(0)
+    tab(page, "Queues").click()
+    expect(rows(page, "working")).to_have_count(1)
+    expect(changing_buttons(page)).to_have_count(0)
+    tab(page, "Failures").click()
+    expect(link(page, "KeyError")).to_be_visible()
+    expect(changing_buttons(page)).to_have_count(0)
+    link(page, "KeyError").click()
+    expect(page.get_by_label("Traceback of attempt 2")).to_be_visible()
+    expect(changing_buttons(page)).to_have_count(0)
