@@ -8,6 +8,7 @@ import { Overview } from "./views/overview.js";
 import { QueueMessage } from "./views/queue-message.js";
 import { Queue } from "./views/queue.js";
 import { Queues } from "./views/queues.js";
+import { Scheduled } from "./views/scheduled.js";
 import { Topic } from "./views/topic.js";
 import { Topics } from "./views/topics.js";
 
@@ -17,6 +18,7 @@ const SECTIONS = [
   ["topics", "Topics"],
   ["queues", "Queues"],
   ["tasks", "Tasks"],
+  ["scheduled", "Scheduled"],
   ["brokers", "Brokers"],
 ];
 
@@ -31,6 +33,7 @@ const ROUTES = [
   ["/tasks", Apps],
   ["/tasks/:app", App],
   ["/tasks/:app/:id", Job],
+  ["/scheduled", Scheduled],
   ["/brokers", Brokers],
 ];
 

@@ -1,0 +1,64 @@
+"""The view of scheduled messages."""
+
+from __future__ import annotations
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.integration.console.looking import (
+    BINARY,
+    FOREIGN,
+    MARKUP,
+    READER,
+    button,
+    changing_buttons,
+    dialog,
+    elements_from_markup,
+    rows,
+    search,
+)
+
+AWKWARD_ID = f"{MARKUP}/{FOREIGN}?#"
+
+
+@pytest.fixture
+def topic(gateway):
+    name = gateway.topic()
+    messages = [
+        {
+            "id": "yearly-report",
+            "cron": "0 3 1 1 *",
+            "timezone": "Europe/Berlin",
+            "value": {"report": "sales"},
+        },
+        {"id": "reminder", "delay": 43_200, "value": "pay the invoice", "headers": {"tenant": FOREIGN}},
+        {"id": AWKWARD_ID, "delay": 86_400, "key": BINARY, "value": BINARY},
+    ]
+    gateway.ok("POST", f"/v1/topics/{name}/messages", messages)
+    return name
+
+
+def test_messages_and_crons_show_their_next_time_and_one_is_cancelled(console, client, topic):
+    page = console.open("/scheduled")
+    search(page, topic)
+    expect(rows(page)).to_have_count(3)
+    expect(rows(page, "reminder")).to_contain_text("in 12 h")
+    expect(rows(page, "yearly-report")).to_contain_text("0 3 1 1 * Europe/Berlin")
+    rows(page, "reminder").locator("[aria-expanded]").click()
+    expect(page.locator("main")).to_contain_text("pay the invoice")
+    console.check("scheduled")
+    button(rows(page, MARKUP), "Cancel").click()
+    expect(dialog(page)).to_contain_text(AWKWARD_ID)
+    expect(elements_from_markup(page)).to_have_count(0)
+    button(dialog(page), "Cancel 1 message").click()
+    expect(rows(page, MARKUP)).to_have_count(0)
+    assert {each.id for each in client.admin.list_scheduled(topic)} == {"yearly-report", "reminder"}
+    page.get_by_label("Kind").select_option("Repeating")
+    expect(rows(page)).to_have_count(1)
+    expect(rows(page)).to_contain_text("yearly-report")
+
+
+def test_a_reader_cannot_cancel(console, topic):
+    page = console.open(f"/scheduled?scheduled.q={topic}", token=console.token(*READER))
+    expect(rows(page)).to_have_count(3)
+    expect(changing_buttons(page)).to_have_count(0)
