@@ -3,6 +3,8 @@ import { start } from "./frame/app.js";
 import { App } from "./views/app.js";
 import { Apps } from "./views/apps.js";
 import { Brokers } from "./views/brokers.js";
+import { Group } from "./views/group.js";
+import { Groups } from "./views/groups.js";
 import { Job } from "./views/job.js";
 import { Overview } from "./views/overview.js";
 import { QueueMessage } from "./views/queue-message.js";
@@ -19,6 +21,7 @@ const SECTIONS = [
   ["queues", "Queues"],
   ["tasks", "Tasks"],
   ["scheduled", "Scheduled"],
+  ["groups", "Groups"],
   ["brokers", "Brokers"],
 ];
 
@@ -34,6 +37,8 @@ const ROUTES = [
   ["/tasks/:app", App],
   ["/tasks/:app/:id", Job],
   ["/scheduled", Scheduled],
+  ["/groups", Groups],
+  ["/groups/:group", Group],
   ["/brokers", Brokers],
 ];
 

@@ -1,0 +1,88 @@
+// One consumer group: its lag in each partition, and its members.
+import {
+  Action, api, Badge, count, duration, go, href, html, List, Loaded, Notice, Page, plural, Stats, Tabs, url, useData, useRights, useTab,
+} from "../frame/index.js";
+import { History } from "./history.js";
+import { Reset } from "./reset.js";
+import { State } from "./states.js";
+
+const nameOf = ({ topic, partition }) => `${topic}-${partition}`;
+const lagOf = (offsets) => offsets.reduce((sum, each) => sum + each.lag_records, 0);
+const numeric = (label, field, format = count) => ({ label, number: true, cell: (row) => format(row[field]), sort: (row) => row[field] ?? -1 });
+const stuck = (member) => member?.stuck && html`<${Badge} tone="bad">stuck<//>`;
+
+function Partitions({ found }) {
+  const owners = new Map(found.members.flatMap((member) => member.partitions.map((each) => [nameOf(each), member])));
+  const rows = found.offsets.map((each) => ({ ...each, member: owners.get(nameOf(each)) }));
+  const next = ({ topic, partition, committed }) => href(["topics", topic], { tab: "messages", from: "offset", partition, offset: committed });
+  const columns = [
+    { label: "Topic", wide: true, cell: (row) => html`<a href=${href(["topics", row.topic])}>${row.topic}</a>`, sort: (row) => row.topic },
+    numeric("Partition", "partition"),
+    { label: "Member", cell: (row) => html`<span class="short">${row.member ? row.member.client_id || row.member.id : "–"}</span> ${stuck(row.member)}` },
+    { ...numeric("Committed", "committed"), cell: (row) => (row.committed === null ? "–" : html`<a href=${next(row)}>${count(row.committed)}</a>`) },
+    numeric("End", "log_end"),
+    numeric("Lag in records", "lag_records"),
+    numeric("Lag in time", "lag_seconds", (seconds) => duration(seconds || null)),
+  ];
+  return html`<${List} name="partitions" rows=${rows} columns=${columns} rowKey=${nameOf}
+    text=${(row) => `${nameOf(row)} ${row.member?.client_id ?? ""}`} empty="The group has not read any partition." />`;
+}
+
+function Members({ found }) {
+  const lags = new Map(found.offsets.map((each) => [nameOf(each), each.lag_records]));
+  const rows = found.members.map((member) => ({ ...member, lag: member.partitions.reduce((sum, each) => sum + (lags.get(nameOf(each)) ?? 0), 0) }));
+  const columns = [
+    { label: "Member", cell: (row) => html`<span class="short">${row.client_id || row.id}</span> ${stuck(row)}`, sort: (row) => row.client_id },
+    { label: "Address", cell: (row) => row.address, sort: (row) => row.address },
+    { label: "Partitions", wide: true, cell: (row) => row.partitions.map(nameOf).join(", ") || "none" },
+    numeric("Lag in records", "lag"),
+  ];
+  return html`<${List} name="members" rows=${rows} columns=${columns} rowKey=${(row) => row.id}
+    text=${(row) => `${row.id} ${row.client_id} ${row.address}`} empty="The group has no members." />`;
+}
+
+function Actions({ found }) {
+  const { group, offsets, members } = found;
+  const allowed = useRights()("administer", "group", group);
+  const remove = async () => {
+    await api("DELETE", url`/v1/groups/${group}`);
+    go(href(["groups"]));
+  };
+  const confirm = {
+    title: "Delete this group?",
+    body: html`<p class="reason">${group}</p>
+      <p>Its offsets in ${plural(offsets.length, "partition")} are forgotten, and a later member starts anew. The messages stay.</p>`,
+    label: "Delete the group",
+  };
+  return html`
+    <${Action} label="Reset offsets" allowed=${allowed && offsets.length > 0} dialog=${(close) => html`<${Reset} found=${found} close=${close} />`} />
+    <${Action} label="Delete" danger allowed=${allowed && members.length === 0} confirm=${confirm} run=${remove} done="The group is deleted." />`;
+}
+
+function Details({ found }) {
+  const tab = useTab("partitions");
+  const { offsets, members } = found;
+  const held = offsets.find((each) => each.held_up);
+  return html`
+    ${members.some((member) => member.stuck) && html`<${Notice} tone="bad">A member has committed nothing for a minute, while its lag grows.<//>`}
+    ${held && html`<${Notice} tone="warn">
+      The open transaction ${held.held_up.transactional_id} keeps the group from reading ${nameOf(held)} beyond offset ${count(held.held_up.offset)}.
+    <//>`}
+    <${Stats} items=${[
+      { label: "Lag in records", value: count(lagOf(offsets)), note: "not yet committed" },
+      { label: "Lag in time", value: duration(offsets.reduce((most, each) => Math.max(most, each.lag_seconds ?? 0), 0) || null), note: "age of the oldest" },
+      { label: "Members", value: count(members.length), note: `for ${plural(offsets.length, "partition")}` },
+    ]} />
+    <${History} group=${found.group} charts=${["lag"]} />
+    <${Tabs} tabs=${[["partitions", "Partitions", offsets.length], ["members", "Members", members.length]]} />
+    <${tab === "members" ? Members : Partitions} found=${found} />`;
+}
+
+export function Group({ group }) {
+  const result = useData(url`/v1/groups/${group}`);
+  const found = result.data;
+  return html`<${Page} title=${group} trail=${[["Groups", href(["groups"])]]}
+    badges=${found && html`<${State} state=${found.state} />`} actions=${found && html`<${Actions} found=${found} />`}>
+    <${Loaded} of=${result}>${(data) => html`<${Details} found=${data} />`}<//>
+  <//>`;
+}

@@ -1,0 +1,19 @@
+// All consumer groups, with their lag.
+import { Badge, count, duration, href, html, Page, PagedList } from "../frame/index.js";
+import { State } from "./states.js";
+
+const COLUMNS = [
+  { label: "Group", wide: true, cell: (row) => html`<a href=${href(["groups", row.group])}>${row.group}</a>` },
+  { label: "Topics", wide: true, cell: (row) => row.topics.join(", ") },
+  { label: "State", cell: (row) => (row.stuck ? html`<${Badge} tone="bad">stuck<//>` : html`<${State} state=${row.state} />`) },
+  { label: "Members", number: true, cell: (row) => count(row.members) },
+  { label: "Lag in records", number: true, cell: (row) => count(row.lag_records) },
+  { label: "Lag in time", number: true, cell: (row) => duration(row.lag_seconds || null) },
+];
+
+export function Groups() {
+  return html`<${Page} title="Groups">
+    <${PagedList} name="groups" path="/v1/summaries/groups" items="groups" columns=${COLUMNS} rowKey=${(row) => row.group}
+      empty="There are no consumer groups." />
+  <//>`;
+}

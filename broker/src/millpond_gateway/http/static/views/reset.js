@@ -1,0 +1,55 @@
+// The dialog that resets a group's offsets. It can be sent only while it shows the preview of its fields.
+import { api, count, Dialog, Field, html, Notice, plural, Table, url, useLoad, useState } from "../frame/index.js";
+
+const TARGETS = [["beginning", "The beginning"], ["end", "The end"], ["timestamp", "A time"], ["offset", "An offset"], ["shift", "Forward or back"]];
+const INPUTS = {
+  timestamp: { label: "Time", type: "datetime-local", step: "1", hint: "In this browser's time zone." },
+  offset: { label: "Offset", type: "number", min: "0", hint: "An offset outside the log becomes its nearest end." },
+  shift: { label: "Records", type: "number", hint: "A negative number goes back." },
+};
+const COLUMNS = [
+  { label: "Partition", cell: (row) => row.partition },
+  { label: "Offset now", number: true, cell: (row) => count(row.before) },
+  { label: "New offset", number: true, cell: (row) => count(row.after) },
+  { label: "Lag now", number: true, cell: (row) => count(row.lag_before) },
+  { label: "New lag", number: true, cell: (row) => count(row.lag_after) },
+];
+
+// Returns the request's body, or null while a field is empty.
+function bodyOf({ topic, partition, target, amount }) {
+  const where = { topic, ...(partition === "" ? {} : { partitions: [Number(partition)] }) };
+  if (!INPUTS[target]) return { ...where, to: target };
+  if (amount === "") return null;
+  if (target === "timestamp") return { ...where, timestamp: new Date(amount).getTime() };
+  return { ...where, [target === "offset" ? "to" : "shift"]: Number(amount) };
+}
+
+function Changes({ changes }) {
+  const moved = (sign) => plural(changes.reduce((sum, row) => sum + Math.max(0, sign * (row.lag_after - row.lag_before)), 0), "record");
+  return html`
+    <p role="status">The group will read <strong>${moved(1)}</strong> again, and skip <strong>${moved(-1)}</strong>.</p>
+    <${Table} label="Preview" columns=${COLUMNS} rows=${changes} rowKey=${(row) => row.partition} />`;
+}
+
+export function Reset({ found, close }) {
+  const topics = [...new Set(found.offsets.map((each) => each.topic))];
+  const [form, setForm] = useState({ topic: topics[0], partition: "", target: "beginning", amount: "" });
+  const [path, body, isInUse] = [url`/v1/groups/${found.group}/offsets`, bodyOf(form), found.members.length > 0];
+  const asked = JSON.stringify(body);
+  const { data, error } = useLoad(async (signal) => (
+    body && !isInUse ? { asked, ...(await api("POST", path, { body: { ...body, dry_run: true }, signal })) } : {}
+  ), [asked], { every: 0 });
+  const changes = data?.asked === asked && !error ? data.changes : null;
+  const bound = (name, others) => ({ name, value: form[name], onInput: (event) => setForm({ ...form, ...others, [name]: event.target.value }) });
+  const partitions = found.offsets.filter((each) => each.topic === form.topic).map((each) => [String(each.partition), String(each.partition)]);
+  return html`<${Dialog} title="Reset offsets" close=${close} label="Reset" danger explicit disabled=${!changes}
+    submit=${() => api("POST", path, { body })} done="The offsets are reset.">
+    ${isInUse ? html`<${Notice} tone="warn">The group has ${plural(found.members.length, "member")}. Stop all members first: they would overwrite the new offsets.<//>` : html`
+      <${Field} label="Topic" options=${topics.map((topic) => [topic, topic])} ...${bound("topic", { partition: "" })} />
+      <${Field} label="Partition" options=${[["", "All"], ...partitions]} ...${bound("partition")} />
+      <${Field} label="Move to" options=${TARGETS} ...${bound("target", { amount: "" })} />
+      ${INPUTS[form.target] && html`<${Field} key=${form.target} required ...${INPUTS[form.target]} ...${bound("amount")} />`}
+      ${error && html`<${Notice} tone="bad">${error.message}<//>`}
+      ${changes && html`<${Changes} changes=${changes} />`}`}
+  <//>`;
+}

@@ -1,0 +1,103 @@
+"""The views of consumer groups."""
+
+from __future__ import annotations
+
+import time
+from types import SimpleNamespace
+from urllib.parse import quote
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.integration.console.looking import (
+    FOREIGN,
+    LONG,
+    MARKUP,
+    READER,
+    button,
+    changing_buttons,
+    dialog,
+    elements_from_markup,
+    link,
+    rows,
+    search,
+    tab,
+)
+
+HOUR_MS = 3_600_000
+
+
+@pytest.fixture
+def group(gateway):
+    """A group with one member. It has read 5 records of partition 0, and not the 3 after them."""
+    topic = gateway.topic(partitions=2)
+    name, path = f"{topic} {MARKUP}/{FOREIGN}{LONG[:100]}", f"/v1/topics/{topic}/messages"
+    now_ms = round(1000 * time.time())
+    gateway.ok("POST", path, [{"value": "read", "partition": 0, "timestamp": now_ms - 5 * HOUR_MS}] * 5)
+    poll = gateway.ok("POST", "/subscribe", {"group": name, "topics": [topic], "timeout": 600})["poll"]
+    member = poll.removesuffix("/poll")
+    polled = gateway.ok("POST", poll, {"wait": 20})
+    assert len(polled["messages"]) == 5
+    gateway.ok("POST", f"{member}/commit", {"done": polled["done"]})
+    gateway.ok("POST", path, [{"value": "unread", "partition": 0, "timestamp": now_ms - 2 * HOUR_MS}] * 3)
+    yield SimpleNamespace(name=name, topic=topic, member=member, view=f"/groups/{quote(name, safe='')}")
+    gateway.call("DELETE", member)
+
+
+def test_a_group_shows_its_members_and_its_lag_in_records_and_time(console, group):
+    page = console.open("/groups")
+    search(page, group.topic)
+    expect(rows(page)).to_have_count(1)
+    expect(rows(page).locator("td").nth(4)).to_have_text("3")
+    console.check("groups")
+    link(page, group.name).click()
+    expect(page.get_by_role("heading", level=1)).to_contain_text(group.name)
+    cells = rows(page).first.locator("td")
+    expect(cells.nth(3)).to_have_text("5")
+    expect(cells.nth(5)).to_have_text("3")
+    expect(cells.nth(6)).to_contain_text("2 h")
+    expect(elements_from_markup(page)).to_have_count(0)
+    console.check("group")
+    tab(page, "Members").click()
+    expect(rows(page, f"{group.topic}-0, {group.topic}-1")).to_have_count(1)
+    button(page, "Reset offsets").click()
+    expect(dialog(page)).to_contain_text("Stop all members first")
+    expect(button(dialog(page), "Reset")).to_be_disabled()
+
+
+def test_offsets_are_reset_as_the_preview_says_and_not_before(console, gateway, client, group):
+    def committed():
+        return client.admin.describe_group(group.name).offsets[0].committed
+
+    gateway.ok("DELETE", group.member)
+    page = console.open(group.view)
+    button(page, "Reset offsets").click()
+    form = dialog(page)
+    expect(form).to_contain_text("read 5 records again, and skip 0 records")
+    form.get_by_label("Move to").select_option("The end")
+    expect(form).to_contain_text("read 0 records again, and skip 3 records")
+    form.get_by_label("Move to").select_option("A time")
+    form.get_by_label("Time", exact=True).fill("2001-02-03T04:05")
+    expect(form).to_contain_text("read 5 records again")
+    form.get_by_label("Move to").select_option("Forward or back")
+    expect(button(form, "Reset")).to_be_disabled()
+    form.get_by_label("Records").fill("-2")
+    expect(form).to_contain_text("read 2 records again")
+    console.check("group-reset")
+    assert committed() == 5
+    button(form, "Reset").click()
+    expect(rows(page).first.locator("td").nth(3)).to_have_text("3")
+    assert committed() == 3
+    console.expect_refusal(404)  # a refresh may still ask for the group
+    button(page, "Delete").click()
+    expect(dialog(page)).to_contain_text("2 partitions")
+    button(dialog(page), "Delete the group").click()
+    expect(page.get_by_role("heading", level=1)).to_have_text("Groups")
+    assert group.name not in [each.group for each in client.admin.list_groups()]
+
+
+def test_a_reader_can_neither_reset_nor_delete(console, gateway, group):
+    gateway.ok("DELETE", group.member)
+    page = console.open(group.view, token=console.token(*READER))
+    expect(rows(page)).to_have_count(2)
+    expect(changing_buttons(page)).to_have_count(0)
