@@ -11,6 +11,8 @@ import { QueueMessage } from "./views/queue-message.js";
 import { Queue } from "./views/queue.js";
 import { Queues } from "./views/queues.js";
 import { Scheduled } from "./views/scheduled.js";
+import { Schemas } from "./views/schemas.js";
+import { Subject } from "./views/subject.js";
 import { Topic } from "./views/topic.js";
 import { Topics } from "./views/topics.js";
 
@@ -22,6 +24,7 @@ const SECTIONS = [
   ["tasks", "Tasks"],
   ["scheduled", "Scheduled"],
   ["groups", "Groups"],
+  ["schemas", "Schemas"],
   ["brokers", "Brokers"],
 ];
 
@@ -39,6 +42,8 @@ const ROUTES = [
   ["/scheduled", Scheduled],
   ["/groups", Groups],
   ["/groups/:group", Group],
+  ["/schemas", Schemas],
+  ["/schemas/:subject", Subject],
   ["/brokers", Brokers],
 ];
 
