@@ -1,5 +1,6 @@
 // The console's table of contents: the entries of the navigation, and the view for each address.
 import { start } from "./frame/app.js";
+import { Access } from "./views/access.js";
 import { App } from "./views/app.js";
 import { Apps } from "./views/apps.js";
 import { Brokers } from "./views/brokers.js";
@@ -26,6 +27,7 @@ const SECTIONS = [
   ["groups", "Groups"],
   ["schemas", "Schemas"],
   ["brokers", "Brokers"],
+  ["access", "Access"],
 ];
 
 // A view gets the parts that begin with a colon as its properties.
@@ -45,6 +47,7 @@ const ROUTES = [
   ["/schemas", Schemas],
   ["/schemas/:subject", Subject],
   ["/brokers", Brokers],
+  ["/access", Access],
 ];
 
 start(SECTIONS, ROUTES);

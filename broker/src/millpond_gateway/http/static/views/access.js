@@ -1,0 +1,116 @@
+// Who may do what: the user's own rights, and the cluster's rules, roles, quotas, tokens and users.
+import {
+  Action, api, Badge, bytes, Card, count, Dialog, duration, Facts, Field, html, List, Loaded, Meter, Notice, Page, PagedList, Tabs, Time,
+  useData, useQuery, useRights, useTab,
+} from "../frame/index.js";
+import { State } from "./states.js";
+
+const OPERATIONS = ["read", "write", "administer"].map((each) => [each, each]);
+const RULE_COLUMNS = [
+  { label: "May", cell: (rule) => html`<${Badge} tone=${{ read: "quiet", write: "info", administer: "warn" }[rule.operation]}>${rule.operation}<//>` },
+  { label: "On", wide: true, cell: (rule) => html`<code>${rule.resource}</code>` },
+];
+const textOf = (rule) => [rule.subject, rule.operation, rule.resource].filter(Boolean).join(" ");
+const name = (label, field) => ({ label, wide: true, cell: (row) => row[field] });
+
+function Own({ me }) {
+  return html`
+    <${Card} title="Identity"><${Facts} items=${[
+      ["Name", me.name || "anonymous"], ["Signed in by", me.kind === "anonymous" ? null : me.kind], ["Roles", me.roles.join(", ") || null], ["Tenant", me.tenant || null],
+    ]} /><//>
+    <${List} name="rights" rows=${me.rules} columns=${RULE_COLUMNS} rowKey=${textOf} text=${textOf} empty="No rule allows you anything." />`;
+}
+
+function NewRule({ close }) {
+  return html`<${Dialog} title="Add a rule" close=${close} label="Add" done="The rule is in effect."
+    submit=${({ subject, operation, resource }) => api("POST", "/v1/access/rules", { body: { subject, operation, resource } })}>
+    <${Field} label="Who" name="subject" required hint="A principal, role:NAME, tenant:NAME, or * for everyone." />
+    <${Field} label="May" name="operation" options=${OPERATIONS} />
+    <${Field} label="Resource" name="resource" required hint="topic:NAME, group:NAME, mqtt:FILTER or cluster. A name that ends in * is a prefix." />
+  <//>`;
+}
+
+function Rules() {
+  const allowed = useRights()("administer", "cluster");
+  const remove = (rule) => html`<${Action} label="Remove" small danger allowed=${allowed} done="The rule is removed."
+    run=${() => api("DELETE", "/v1/access/rules", { body: rule })} confirm=${{
+      title: "Remove 1 rule?",
+      body: html`<p class="reason">${textOf(rule)}</p><p>Whoever needs it is refused at once, also on open connections.</p>`,
+      label: "Remove 1 rule",
+    }} />`;
+  const columns = [{ label: "Who", cell: (rule) => rule.subject }, ...RULE_COLUMNS, allowed && { label: "", cell: remove }].filter(Boolean);
+  return html`<${PagedList} name="rules" path="/v1/access/rules" items="rules" columns=${columns} rowKey=${textOf} empty="There are no rules."
+    tools=${html`<${Action} label="Add a rule" primary allowed=${allowed} dialog=${(close) => html`<${NewRule} close=${close} />`} />`} />`;
+}
+
+function Check() {
+  const [{ principal, operation, resource }, setQuery] = useQuery();
+  const result = useData(principal ? "/v1/access/test" : null, { principal, operation, resource });
+  const ask = (event) => {
+    event.preventDefault();
+    setQuery(Object.fromEntries(new FormData(event.target)));
+  };
+  return html`<${Card} title="May somebody do this?">
+    <form class="fields" onSubmit=${ask} key=${[principal, operation, resource].join()}>
+      <${Field} label="Principal" name="principal" required initial=${principal} />
+      <${Field} label="Operation" name="operation" options=${OPERATIONS} initial=${operation} />
+      <${Field} label="Resource" name="resource" required initial=${resource} placeholder="topic:orders" />
+      <button class="primary">Check</button>
+    </form>
+    ${principal && html`<${Loaded} of=${result}>${({ allowed, rule, reason }) => html`
+      <${Notice} tone=${allowed ? "good" : "bad"}>
+        <strong>${allowed ? "Allowed" : "Refused"}:</strong> ${rule ? html`by the rule <code>${textOf(rule)}</code>` : reason}
+      <//>`}<//>`}
+  <//>`;
+}
+
+function amountOf(quota, field) {
+  if (quota.limit.endsWith("_rate")) return `${bytes(quota[field])}/s`;
+  return (quota.limit === "stored_bytes" ? bytes : count)(quota[field]);
+}
+
+const listOf = (items, empty, rowKey, columns) => () =>
+  html`<${PagedList} name=${items} path=${`/v1/access/${items}`} items=${items} columns=${columns} rowKey=${rowKey} empty=${empty} />`;
+
+const Members = listOf("members", "There are no roles or tenants.", (row) => `${row.party} ${row.principal}`, [
+  name("Role or tenant", "party"), name("Member", "principal"),
+]);
+const Quotas = listOf("quotas", "There are no quotas.", (row) => `${row.subject} ${row.limit}`, [
+  name("Who", "subject"),
+  { label: "Limit", cell: (row) => row.limit },
+  { label: "Used", number: true, cell: (row) => `${amountOf(row, "used")} of ${amountOf(row, "maximum")}` },
+  { label: "Share", cell: (row) => html`<${Meter} value=${Math.min(1, row.used / row.maximum)} label="Used" />` },
+  { label: "Throttled for", number: true, cell: (row) => duration(row.throttled_seconds || null) },
+]);
+const Tokens = listOf("tokens", "There are no tokens.", (row) => row.id, [
+  name("Principal", "name"),
+  { label: "Id", cell: (row) => html`<code>${row.id}</code>` },
+  { label: "State", cell: (row) => html`<${State} state=${row.state} />` },
+  { label: "Created", cell: (row) => html`<${Time} at=${row.created} />` },
+  { label: "Expires", cell: (row) => (row.expires === null ? "never" : html`<${Time} at=${row.expires} />`) },
+]);
+const Users = listOf("users", "Nobody has a password.", (row) => row.name, [name("User", "name")]);
+
+// Each tab, with the operation on the cluster that it needs.
+const TABS = [
+  ["rules", "Rules", Rules, "read"],
+  ["check", "Check", Check, "read"],
+  ["members", "Roles and tenants", Members, "read"],
+  ["tokens", "Tokens", Tokens, "administer"],
+  ["users", "Users", Users, "administer"],
+  ["own", "Your rights", Own],
+  ["quotas", "Quotas", Quotas],
+];
+
+export function Access() {
+  const may = useRights();
+  const result = useData("/v1/me");
+  const tabs = TABS.filter(([, , , needs]) => !needs || may(needs, "cluster"));
+  const tab = useTab(tabs[0][0]);
+  const [, , Shown] = tabs.find(([id]) => id === tab) ?? tabs[0];
+  return html`<${Page} title="Access"><${Loaded} of=${result}>${(me) => html`
+    ${!me.secured && html`<${Notice} tone="warn">This cluster is not secured: whoever reaches it may do everything, and neither rules nor quotas apply.<//>`}
+    <${Tabs} tabs=${tabs.map(([id, label]) => [id, label])} />
+    <${Shown} me=${me} />
+  `}<//><//>`;
+}
