@@ -2,6 +2,7 @@
 
 import json
 import re
+import secrets
 
 from playwright.sync_api import expect
 
@@ -112,3 +113,16 @@ def test_calls_can_be_tried_in_the_documentation_with_the_credential_of_the_cons
     route.get_by_role("button", name="Try it").click()
     expect(route.locator("pre").last).to_contain_text('{"partition":0,"offset":0}')
     assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"]
+
+
+def test_a_row_that_a_refresh_moves_keeps_the_focus(console, gateway, name):
+    for suffix, size in (("a", 300), ("b", 200), ("c", 100)):
+        gateway.ok("POST", "/v1/topics", {"name": f"{name}-{suffix}", "partitions": 1})
+        gateway.ok("POST", "/produce", {"topic": f"{name}-{suffix}", "value": secrets.token_hex(size)})
+    page = console.open(f"/topics?sort=size&topics.q={name}")
+    links = page.get_by_role("table").get_by_role("link")
+    expect(links).to_have_text([f"{name}-{suffix}" for suffix in "abc"])
+    links.last.focus()
+    gateway.ok("POST", "/produce", {"topic": f"{name}-c", "value": secrets.token_hex(1000)})
+    expect(links.first).to_have_text(f"{name}-c")
+    expect(links.first).to_be_focused()

@@ -2,7 +2,7 @@
 import { queryText } from "./api.js";
 import { store } from "./store.js";
 
-const RESTORE_MS_MAX = 3000; // how long a view may take to grow to its earlier scroll position
+const RESTORE_MS_MAX = 60_000; // how long a view may take to grow to its earlier scroll position
 
 export const href = (parts, query) => `#/${parts.map(encodeURIComponent).join("/")}${queryText(query)}`;
 
@@ -38,7 +38,10 @@ export function go(target, { replace = false } = {}) {
 
 function restoreScroll() {
   const wanted = history.state?.scrollY ?? 0;
-  const growth = new ResizeObserver(() => scrollTo(0, wanted));
+  const growth = new ResizeObserver(() => {
+    scrollTo(0, wanted);
+    if (scrollY >= wanted - 1) stop();
+  });
   growth.observe(document.body);
   const stop = () => growth.disconnect();
   const signal = AbortSignal.timeout(RESTORE_MS_MAX);

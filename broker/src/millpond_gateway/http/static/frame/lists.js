@@ -5,7 +5,7 @@ import { address, useQuery } from "./address.js";
 import { api } from "./api.js";
 import { count } from "./format.js";
 import { Icon } from "./icons.js";
-import { Fragment, html, useEffect, useRef, useState } from "./libraries.js";
+import { Fragment, html, useEffect, useLayoutEffect, useRef, useState } from "./libraries.js";
 import { Loaded, REFRESH_MS, useLoad } from "./loading.js";
 import { Empty, Spinner } from "./parts.js";
 
@@ -37,6 +37,10 @@ const classOf = (column) => (column.number ? "number" : column.wide ? "wide" : n
 
 export function Table({ label, columns, rows, rowKey = (_, index) => index, detail, order, onSort }) {
   const shown = columns.filter(Boolean);
+  const focused = document.activeElement; // a row that moves to another place loses the focus
+  useLayoutEffect(() => {
+    if (document.activeElement === document.body && focused?.closest("tr")) focused.focus({ preventScroll: true });
+  });
   const head = (column) => {
     if (!column.label) return html`<th><span class="unseen">Actions</span></th>`;
     const direction = order?.column === column ? (order.isReversed ? "descending" : "ascending") : null;
