@@ -7,24 +7,28 @@ const HEIGHT = 140;
 const CLOCK = new Intl.DateTimeFormat("en", { hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
 const clock = (seconds) => CLOCK.format(1000 * seconds);
 
+// A value between two gaps has no line, so it gets a dot.
+const lonePoints = (plot, index) =>
+  plot.data[index].flatMap((value, at, all) => (value !== null && (all[at - 1] ?? all[at + 1] ?? null) === null ? [at] : []));
+
 // A canvas cannot use the style sheet, so the colours are read from the elements around it.
 function optionsOf(figure, format, onPoint) {
   const { color, borderTopColor, fontFamily } = getComputedStyle(figure);
   const axis = { stroke: color, font: `11px ${fontFamily}`, ticks: { show: false }, grid: { stroke: borderTopColor, width: 1 } };
   const line = (swatch) => {
     const stroke = getComputedStyle(swatch).backgroundColor;
-    return { stroke, width: 1.75, fill: stroke.replace("rgb", "rgba").replace(")", ", 0.09)"), points: { show: false } };
+    return { stroke, width: 1.75, fill: stroke.replace("rgb", "rgba").replace(")", ", 0.09)"), points: { show: false, size: 5, fill: stroke, filter: lonePoints } };
   };
   return {
     width: 0,
     height: HEIGHT,
-    padding: [8, 14, 0, 0],
+    padding: [8, 20, 0, 0],
     legend: { show: false },
     cursor: { y: false, drag: { x: false }, sync: { key: "console" } },
     scales: { y: { range: (_, __, most) => [0, 1.1 * most || 1] } },
     series: [{}, ...[...figure.querySelectorAll(".swatch")].map(line)],
     axes: [
-      { ...axis, size: 26, space: 70, grid: { show: false }, values: (_, ticks) => ticks.map(clock) },
+      { ...axis, size: 26, space: 60, incrs: [60, 120, 300, 600, 900, 1800, 3600], grid: { show: false }, values: (_, ticks) => ticks.map(clock) },
       { ...axis, size: 56, space: 32, values: (_, ticks) => ticks.map((tick) => (tick ? format(tick) : "0")) },
     ],
     hooks: { setCursor: [(plot) => onPoint(plot.cursor.idx)] },

@@ -14,7 +14,7 @@ const CHARTS = {
   backlog: ["Backlog", compact, [["backlog", "Unsettled"], ["dead", "Dead", "bad"]]],
   lag: ["Lag", compact, [["lag", "Records"]]],
 };
-const POINTS_MIN = 20;
+const POINTS_MIN = 5;
 
 export function History({ topic, group, charts }) {
   return html`

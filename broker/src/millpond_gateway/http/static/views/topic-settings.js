@@ -47,7 +47,7 @@ export function Settings({ topic, mayChange }) {
         return { ...about, name, value, isSet: value !== about.default };
       });
       return html`
-        <${List} name="settings" rows=${rows.sort((a, b) => b.isSet - a.isSet)} columns=${columns} rowKey=${({ name }) => name}
+        <${List} name="settings" rows=${rows.sort((a, b) => b.isSet - a.isSet || a.name.localeCompare(b.name))} columns=${columns} rowKey=${({ name }) => name}
           text=${({ name, description }) => `${name} ${description}`} detail=${({ description }) => html`<p>${withCode(description)}</p>`} />`;
     }}<//>`;
 }
