@@ -63,6 +63,7 @@ nav:
       - operate/kubernetes.md
       - operate/security.md
       - operate/rights.md
+      - operate/console.md
       - operate/monitoring.md
       - operate/runbook.md
       - operate/scaling-and-upgrades.md
