@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import threading
 import uuid
+from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
 from playwright.sync_api import expect
 
-from millpond.tasks import App
+from millpond.tasks import App, current
 from tests.integration.console.looking import (
     FOREIGN,
     LONG,
@@ -38,7 +40,7 @@ def shop(cluster, client):
     """An app with a worker. Three jobs have failed in one place and one in another, and one is done."""
     name = f"shop-{uuid.uuid4().hex[:6]}"
     app = App(name, bootstrap=cluster.bootstrap, token=cluster.admin_token, timeout=WAIT_SECONDS)
-    sizes = {"small": 64}
+    sizes, ended = {"small": 64}, threading.Event()
 
     @app.task(name="shop.resize", retries=[0.01])
     def resize(photo: str, size: str) -> dict[str, int]:
@@ -48,14 +50,22 @@ def shop(cluster, client):
     def charge(note: str, card: bytes) -> None:
         raise ValueError(f"{note} {LONG} {len(card)}")
 
-    with working(app):
+    @app.task(name="shop.export")
+    def export() -> None:
+        current().progress(3, of=4, note="rows")
+        ended.wait()
+
+    with working(app), ExitStack() as stack:
+        stack.callback(ended.set)
         alike = [resize.enqueue(f"photo-{number}.jpg", "large") for number in range(3)]
         other, done = charge.enqueue(f"{MARKUP} {FOREIGN}", b"\xff\0"), resize.enqueue("cat.jpg", "small")
         until("failed", other, *alike)
         until("done", done)
         topic = f"tasks.{name}.queue-default"
         block_until(lambda: client.admin.describe_queue(topic, topic).dead == 4)
-        yield SimpleNamespace(name=name, sizes=sizes, resize=resize, alike=alike, other=other, done=done)
+        yield SimpleNamespace(
+            name=name, sizes=sizes, resize=resize, export=export, alike=alike, other=other, done=done
+        )
     app.close()
 
 
@@ -129,6 +139,16 @@ def test_jobs_are_retried_cancelled_and_purged_and_their_queue_paused(console, s
     tab(page, "Queues").click()
     button(rows(page, "default"), "Pause").click()
     expect(rows(page, "default")).to_contain_text("paused")
+
+
+def test_a_running_job_shows_its_progress(console, shop):
+    job = shop.export.enqueue()
+    block_until(lambda: job.info().progress)
+    page = console.open(f"/tasks/{shop.name}?tab=jobs&state=running")
+    link(rows(page), "shop.export").click()
+    expect(page.get_by_role("progressbar", name="Progress")).to_have_attribute("value", "0.75")
+    expect(page.locator("main")).to_contain_text("3 of 4, rows")
+    expect(button(page, "Cancel job")).to_be_visible()
 
 
 def test_a_reader_sees_why_jobs_failed_and_no_button_that_changes_them(console, shop):
