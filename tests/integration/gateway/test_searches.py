@@ -86,6 +86,15 @@ def test_a_tail_gives_what_is_written_later_once(gateway):
     assert sorted(found) == ["0", "1", "2"]
 
 
+def test_avro_is_searched_and_shown_as_json(gateway, name):
+    schema = '{"type": "record", "name": "Order", "fields": [{"name": "total", "type": "int"}]}'
+    gateway.ok("POST", f"/schemas/subjects/{name}-value/versions", {"schema": schema})
+    gateway.ok("POST", "/v1/topics", {"name": name, "config": {"schema": "required"}})
+    gateway.ok("POST", f"/v1/topics/{name}/messages", [{"value": {"total": n}} for n in (4711, 5)])
+    (found,) = rows(gateway, f"/v1/topics/{name}/messages?text=4711", "messages")
+    assert found["decoded"] == {"total": 4711}
+
+
 def test_large_messages_come_in_bounded_answers(gateway):
     path = f"/v1/topics/{gateway.topic()}/messages"
     gateway.ok("POST", path, [{"value": "x" * 1_000_000}] * 12)
