@@ -20,7 +20,7 @@ from millpond_gateway.http.steps import Affected, Most, Needle, Scanned, Walk, h
 
 READ_EACH: Final = 1000
 """The most jobs of one partition in a step."""
-CHANGE_MAX: Final = 100
+CHANGE_MAX: Final = 25
 """The most jobs that a step changes with calls of their own. Dead letters are changed all at once."""
 APPLIES_TO: Final = {
     "retry": ("failed", "cancelled", "expired"),
@@ -85,11 +85,13 @@ def _matches(wanted: JobFilter, job: ScannedJob) -> bool:
     return not wanted.text or has_text(wanted.text, info.id, info.task, encode(info.arguments), *errors)
 
 
-def _walk(tasks: TaskAdmin, wanted: JobFilter, state: State | None) -> Walk[ScannedJob | None]:
+def _walk(
+    tasks: TaskAdmin, wanted: JobFilter, state: State | None, each_max: int = READ_EACH
+) -> Walk[ScannedJob | None]:
     async def scan(cursor: Cursor | None, each: int) -> Scan[ScannedJob | None]:
         if wanted.id is not None:
             return Scan([await tasks.locate(wanted.id)], lambda _: None)
-        return await tasks.scan(state=state, queue=wanted.queue, after=cursor, each=min(each, READ_EACH))
+        return await tasks.scan(state=state, queue=wanted.queue, after=cursor, each=min(each, each_max))
 
     return Walk(scan, wanted.after)
 
@@ -140,8 +142,8 @@ async def change_jobs(gateway: Gateway, call: Call) -> Affected:
         raise InvalidRequest(reason=f"to {wanted.action} jobs, 'state' must be {' or '.join(states)}")
     tasks, count = await tasks_of(gateway, call), 0
     with gateway.readers.count_reader():
-        walk = _walk(tasks, wanted, wanted.state)
         is_quick = wanted.dry_run or wanted.state == "failed"
+        walk = _walk(tasks, wanted, wanted.state, READ_EACH if is_quick else 4 * CHANGE_MAX)
         async for step in walk.all():
             jobs = [
                 job for job in step if job is not None and job.info.state in states and _matches(wanted, job)
