@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import ExitStack, closing
 from datetime import timedelta
+from uuid import uuid4
 
 import pytest
 
@@ -13,6 +14,7 @@ import millpond.sync
 from millpond.backup import back_up, opened, restore
 from millpond.errors import Forbidden
 from millpond.tasks import App, Fail, JobFailed, current
+from millpond.tasks.backends.cluster import ClusterPort
 from millpond.testing import LocalCluster
 from tests.support.served_broker import serving
 from tests.support.waiting import WAIT_SECONDS as WAIT
@@ -148,3 +150,22 @@ def test_a_scheduled_message_that_cannot_be_taken_back_never_runs(millpond_tasks
         millpond_tasks.advance(hours=10.01)
         millpond_tasks.drain()
     assert sorted(ran) == ["new", "retried"]
+
+
+def test_of_many_first_jobs_at_once_one_creates_the_topics(millpond_cluster, monkeypatch):
+    create, lanes = ClusterPort._create, []
+
+    async def counted(port, lane):
+        lanes.append(lane)
+        await create(port, lane)
+
+    monkeypatch.setattr(ClusterPort, "_create", counted)
+    with closing(App(f"many{uuid4().hex}", bootstrap=millpond_cluster.bootstrap, timeout=WAIT)) as app:
+
+        @app.task
+        def echo(number: int) -> int:
+            return number
+
+        jobs = app.send_many([echo.using().prepare(number) for number in range(200)])
+    assert sum(job.is_new for job in jobs) == 200
+    assert len(lanes) == len(set(lanes))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, TypeVar
@@ -56,6 +58,8 @@ class ClusterPort(RealPort):
         self._table = client.table(self._state, lazy=True)
         self._producer = producer
         self._owns_producer = producer is None
+        self._creation = asyncio.Lock()
+        self._creations = Counter[str | None]()
 
     def _topic(self, lane: str) -> str:
         return self._prefix + LANE + lane
@@ -86,10 +90,15 @@ class ClusterPort(RealPort):
                 await admin.alter_queue(topic, topic)
 
     async def _creating(self, lane: str | None, work: Callable[[], Awaitable[T]]) -> T:
+        """Do the work, and again after creating its topics. Of many calls at once, one creates them."""
+        before = self._creations[lane]
         try:
             return await work()
         except UnknownTopic:
-            await self._create(lane)
+            async with self._creation:
+                if self._creations[lane] == before:
+                    await self._create(lane)
+                    self._creations[lane] += 1
             return await work()
 
     # --- queues -----------------------------------------------------------------------------------------
