@@ -4,7 +4,9 @@ import re
 
 from playwright.sync_api import expect
 
+from millpond.testing import LocalCluster
 from tests.support.browser import MARKUP
+from tests.support.gateway import running
 
 
 def test_dead_letters_need_attention_with_a_link_to_their_cause(console, gateway):
@@ -38,3 +40,17 @@ def test_brokers_are_listed_with_their_state(console, cluster):
     console.check("brokers")
     page.get_by_label("Filter brokers").fill("no such rack")
     expect(page.get_by_text("Nothing matches the filter.")).to_be_visible()
+
+
+def test_a_broker_that_is_down_needs_attention(console):
+    console.expect_refusal(503)
+    with LocalCluster(2, voters=1) as cluster, running(cluster.bootstrap) as gateway:
+        gateway.ok("POST", "/v1/topics", {"name": "orders", "partitions": 1, "replicas": 2})
+        page = console.open("/", gateway=gateway)
+        expect(page.get_by_text("Nothing needs attention.")).to_be_visible()
+        cluster.kill(1)
+        page.get_by_role("link", name=re.compile("^Broker 2 ")).click()
+        expect(page.get_by_text("1 of 2", exact=True)).to_be_visible()
+        expect(page.get_by_role("row").last).to_contain_text(re.compile("unreachable|fenced"))
+        console.check("broker-down")
+        page.close()
