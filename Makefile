@@ -56,7 +56,7 @@ GRPCIO_NEWEST := grpcio<2
 STUBS := client/src/millpond/v1 broker/src/millpond_broker/v1
 
 .DELETE_ON_ERROR:
-.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank task-kills soak stalled bench bench-kafka bench-queues bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems console-check console-libraries chromium wine-check clean
+.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank task-kills soak stalled bench bench-kafka bench-queues bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems console-check console-picture console-libraries chromium wine-check clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "%-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -188,6 +188,9 @@ django-check: $(VENV)/.installed-databases .tools/postgresql/.installed ## Djang
 
 console-check: $(VENV)/.installed-dev chromium ## the console in a real browser; SHOTS=directory keeps a picture of each view
 	$(BIN)/python -m pytest --quiet tests/integration/console $(PYTEST_ARGS)
+
+console-picture: $(VENV)/.installed-dev chromium ## take the README's picture of the console again: two minutes
+	$(BIN)/python -m tests.integration.console.picture
 
 console-libraries: ## fetch the console's libraries again, as its vendor/libraries.toml lists them: needs npm
 	'$(PYTHON)' deploy/console/vendor.py
