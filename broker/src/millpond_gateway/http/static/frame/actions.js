@@ -59,9 +59,10 @@ export function Dialog({ title, close, label, danger, disabled, explicit, submit
     refresh();
   }
 
+  // Escape is taken from "cancel": the event "close" comes so late that it could hit the next dialog.
   const onKeyDown = (event) => void (explicit && event.key === "Enter" && event.target.matches("input") && event.preventDefault());
   return html`
-    <dialog ref=${dialog} aria-labelledby=${id} onClose=${() => dialog.current && close()}>
+    <dialog ref=${dialog} aria-labelledby=${id} onCancel=${close}>
       <form onSubmit=${onSubmit} onKeyDown=${onKeyDown}>
         <h2 id=${id}>${title}</h2>
         <div class="dialog-body">${children}</div>
