@@ -119,7 +119,8 @@ class Console:
         """Close all pages, and assert that nothing went wrong on them."""
         for page in self._pages:
             page.close()
-        assert [each for each in self._troubles if not any(re.match(it, each) for it in self._expected)] == []
+        unexpected = [each for each in self._troubles if not any(re.match(it, each) for it in self._expected)]
+        assert not unexpected, "\n".join(unexpected)
 
 
 def _save(page: Page, name: str) -> None:

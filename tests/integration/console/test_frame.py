@@ -4,9 +4,10 @@ import json
 import re
 import secrets
 
+import pytest
 from playwright.sync_api import expect
 
-from tests.support.browser import PHONE
+from tests.support.browser import PHONE, Console
 
 
 def test_a_token_or_a_password_signs_in(console, gateway, client, name):
@@ -126,3 +127,15 @@ def test_a_row_that_a_refresh_moves_keeps_the_focus(console, gateway, name):
     gateway.ok("POST", "/produce", {"topic": f"{name}-c", "value": secrets.token_hex(1000)})
     expect(links.first).to_have_text(f"{name}-c")
     expect(links.first).to_be_focused()
+
+
+def test_the_policy_stops_an_inline_script_and_that_fails_a_test(browser, gateway):
+    console = Console(browser, gateway)
+    page = console.open("/brokers")
+    with page.expect_console_message(lambda message: "Content Security Policy" in message.text):
+        page.evaluate(
+            "document.body.append(Object.assign(document.createElement('script'), {text: 'ran = 1'}))"
+        )
+    assert page.evaluate("globalThis.ran") is None
+    with pytest.raises(AssertionError, match="Content Security Policy"):
+        console.close()
