@@ -105,6 +105,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond.embedded": Unit("embedded", 3),
         "millpond.cli": Unit("cli", 4),
         "millpond.django": Unit("django", 5),
+        "millpond.celery": Unit("celery", 5),
         "millpond.__main__": Unit("the command's module", 5),
         "millpond_broker": Unit("the broker's name", 0),  # an empty package: importing it is free
         "millpond_broker.v1": Unit("the messages between brokers", 0),
@@ -269,6 +270,7 @@ FENCES: Final = (
     Fence("fastavro", ("millpond.serde",)),
     Fence("grpc_tools", ("millpond_broker.schemas.checker.protobuf",)),
     Fence("jsonschema_rs", ("millpond_broker.schemas.checker", "millpond.wire.json_schema")),
+    *(Fence(name, ("millpond.celery",)) for name in ("amqp", "celery", "kombu")),
     Fence("django", ("millpond.django",)),
     Fence("django_tasks", ("millpond.django.framework",)),
     Fence("asgiref", ("millpond.django",)),

@@ -1,0 +1,111 @@
+"""What a `millpond://` URL says, and the names of the topics that follow from it."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import re
+from dataclasses import dataclass, field
+from typing import Any, Final
+from urllib.parse import parse_qsl, quote, unquote
+
+from millpond.errors import InvalidConfig
+
+SCHEME: Final = "millpond"
+FORM: Final = "millpond://[user:password@ or :token@]host:port[,host:port][/namespace][?option=value]"
+
+_URL: Final = re.compile(rf"(?:{SCHEME}://)?(?:([^:/?]*):([^/?]*)@)?([^@/?]*)(?:/([^@?]*))?(?:\?(.*))?")
+_NAMESPACE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,49}")
+_PLAIN: Final = re.compile(r"[A-Za-z0-9._-]{0,150}")
+_COMPANIONS: Final = (".critical", ".high", ".low", ".background", ".dlq")
+"""A topic with such an ending belongs to the topic without it."""
+
+
+def _seconds(text: str) -> float:
+    if not 0 < (seconds := float(text)) < math.inf:
+        raise ValueError(text)
+    return seconds
+
+
+_OPTIONS: Final[dict[str, tuple[Any, str]]] = {
+    "tls": ({"1": True, "true": True, "0": False, "false": False}.__getitem__, "1 or 0"),
+    "ca": (str, "a file"),
+    "certificate": (str, "a file"),
+    "key": (str, "a file"),
+    "token_file": (str, "a file"),
+    "timeout": (_seconds, "a number of seconds above 0"),
+    "most_urgent": ({"0": 0, "9": 9}.__getitem__, "0 or 9"),
+}
+"""For each option, the function that reads it and what it has to be."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Address:
+    """A cluster, and a namespace in it. What is empty or None has the default of `millpond.connect`."""
+
+    bootstrap: str = ""
+    namespace: str = "celery"
+    """The first part of every topic's name, and the group of all workers."""
+    user: str = ""
+    secret: str = field(default="", repr=False)
+    """The password of `user`, or a token if there is no user."""
+    query: str = ""
+    """The options below, as they were written."""
+    tls: bool | None = None
+    ca: str | None = None
+    certificate: str | None = None
+    key: str | None = None
+    token_file: str | None = None
+    timeout: float = 30.0
+    most_urgent: int = 9
+    """Which end of the priorities goes first: 9 as on RabbitMQ, or 0 as on Redis."""
+
+    @classmethod
+    def parse(cls, url: str) -> Address:
+        """Read a URL. Raises InvalidConfig, which never repeats the credentials."""
+        if (found := _URL.fullmatch(url)) is None:
+            raise InvalidConfig(key="url", reason=f"must have the form {FORM}")
+        user, secret, bootstrap, namespace, query = found.groups("")
+        if not _NAMESPACE.fullmatch(namespace := namespace.strip("/") or cls.namespace):
+            reason = f"{namespace!r} is not a letter or digit, followed by up to 49 of a-z A-Z 0-9 _ -"
+            raise InvalidConfig(key="namespace", reason=reason)
+        return cls(
+            bootstrap=bootstrap,
+            namespace=namespace,
+            user=unquote(user),
+            secret=unquote(secret),
+            query=query,
+            **{name: _option(name, text) for name, text in parse_qsl(query, keep_blank_values=True)},
+        )
+
+    def url(self, mask: str | None = None) -> str:
+        """Return the URL, with `mask` in place of the password or token if one is given."""
+        secret = quote(self.secret, safe="") if mask is None else mask
+        credentials = f"{quote(self.user, safe='')}:{secret}@" if self.secret else ""
+        return f"{SCHEME}://{credentials}{self.bootstrap}/{self.namespace}{self.query and '?'}{self.query}"
+
+    def queue_topic(self, queue: str) -> str:
+        """Return the topic that holds the messages of a queue."""
+        return f"{self.namespace}.queue-{_escaped(queue)}"
+
+    def exchange_topic(self, exchange: str) -> str:
+        """Return the topic that holds what an exchange has for temporary queues."""
+        return f"{self.namespace}.exchange-{_escaped(exchange)}"
+
+
+def _option(name: str, text: str) -> Any:
+    if name not in _OPTIONS:
+        raise InvalidConfig(key=name, reason=f"is not one of the options {', '.join(_OPTIONS)}")
+    read, expected = _OPTIONS[name]
+    try:
+        return read(text)
+    except (KeyError, ValueError):
+        raise InvalidConfig(key=name, reason=f"must be {expected}, not {text!r}") from None
+
+
+def _escaped(name: str) -> str:
+    """Return a name as it is if a topic can end in it, and otherwise its plain characters and a digest."""
+    if _PLAIN.fullmatch(name) and not name.endswith(_COMPANIONS):
+        return name
+    digest = hashlib.blake2b(name.encode(errors="surrogatepass"), digest_size=8).hexdigest()
+    return f"{re.sub(r'[^A-Za-z0-9-]', '_', name)[:150]}-{digest}"

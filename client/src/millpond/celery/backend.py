@@ -1,0 +1,261 @@
+"""The result backend: each result is a key of a lazy table, which expires by itself and can be waited for."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+from celery import exceptions, states
+from celery.backends.base import KeyValueStoreBackend
+from celery.canvas import maybe_signature
+from celery.result import GroupResult, ResultSet, allow_join_result
+from kombu.exceptions import EncodeError
+from kombu.utils.encoding import bytes_to_str, ensure_bytes
+
+from millpond import ABSENT, Entry, VersionConflict
+from millpond.celery.address import Address
+from millpond.celery.chords import Chord
+from millpond.celery.session import TEMPORARY_ERRORS, Table, log, session_of
+from millpond.errors import PartialDelivery, RecordTooLarge
+
+T = TypeVar("T")
+Meta = dict[str, Any]
+
+STORE_SECONDS: Final = 600.0
+"""How long the outcome of a task waits for a cluster that is away. After that, Celery gives it up."""
+RETRY_SECONDS: Final = 0.5
+CHECK_SECONDS: Final = 0.5
+"""How often a caller that waits for one result looks at the others: its parents, or the rest of its group."""
+LAST_LOOK_SECONDS: Final = 5.0
+"""The time for a read at the end of a wait, so that even `timeout=0` finds a result that is there."""
+CHORD_SECONDS_MIN: Final = 7 * 86_400
+"""A chord keeps its members' results at least this long, unless `result_chord_expires` is set."""
+
+_REPEATED: Final[tuple[type[Exception], ...]] = (*TEMPORARY_ERRORS, PartialDelivery)
+
+
+class Backend(KeyValueStoreBackend):  # type: ignore[misc]
+    """Celery makes one for each thread. They share the client of their process."""
+
+    supports_autoexpire = supports_native_join = supports_result_compression = True
+
+    def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
+        super().__init__(app, url=url, **options)
+        self._address = Address.parse(url or "")
+
+    def as_uri(self, include_password: bool = False) -> str:
+        return self._address.url(None if include_password else "**")
+
+    def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
+        return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
+
+    def exception_safe_to_retry(self, exc: Exception) -> bool:
+        return isinstance(exc, TEMPORARY_ERRORS)
+
+    # --- keys -------------------------------------------------------------------------------------------
+
+    def _with_table(self, call: Callable[[Table], T]) -> T:
+        return session_of(self._address).with_table("results", call)
+
+    def _patiently(self, call: Callable[[Table], T]) -> T:
+        """Repeat a call through an outage. It has to bear being repeated after it has taken effect."""
+        until = time.monotonic() + STORE_SECONDS
+        while True:
+            try:
+                return self._with_table(call)
+            except _REPEATED as error:
+                if time.monotonic() >= until:
+                    raise
+                log.warning("cannot store a result: %s; trying again", error)
+                time.sleep(RETRY_SECONDS)
+            except RecordTooLarge as error:  # for this error, Celery stores that the task has failed
+                raise EncodeError(str(error)) from error
+
+    def get(self, key: bytes) -> bytes | None:
+        return self.mget([key])[0]
+
+    def mget(self, keys: Iterable[bytes]) -> list[bytes | None]:
+        wanted = [ensure_bytes(key) for key in keys]
+        entries = self._with_table(lambda table: table.get_many(wanted))
+        return [None if entry is None else entry.value for entry in entries]
+
+    def set(self, key: bytes, value: bytes | str) -> None:
+        self._with_table(
+            lambda table: table.set(ensure_bytes(key), ensure_bytes(value), ttl=self.expires or None)
+        )
+
+    def delete(self, key: bytes) -> None:
+        self._with_table(lambda table: table.delete(ensure_bytes(key)))
+
+    def _store_result(
+        self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **_: Any
+    ) -> Any:
+        """Store a state unless the task has succeeded. The first state of a task takes one round trip."""
+        meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
+        key = self.get_key_for_task(task_id)
+        value = ensure_bytes(self.encode({**meta, "task_id": bytes_to_str(task_id)}))
+
+        def store(table: Table) -> None:
+            current: Entry[bytes] | None = None
+            while current is None or self.decode(current.value)["status"] != states.SUCCESS:
+                version = ABSENT if current is None else current.version
+                try:
+                    table.set(key, value, if_version=version, ttl=self.expires or None)
+                except VersionConflict as conflict:
+                    current = conflict.current
+                else:
+                    return
+
+        self._patiently(store)
+        return result
+
+    # --- waiting ----------------------------------------------------------------------------------------
+
+    def wait_for_pending(
+        self,
+        result: Any,
+        timeout: float | None = None,
+        callback: Any = None,
+        propagate: bool = True,
+        **options: Any,
+    ) -> Any:
+        result._maybe_set_cache(self.wait_for(result.id, timeout, **options))  # noqa: SLF001 - as every backend does
+        return result.maybe_throw(propagate=propagate, callback=callback)
+
+    def wait_for(self, task_id: str, timeout: float | None = None, **options: Any) -> Meta:
+        self._ensure_not_eager()
+        ((_, meta),) = self.get_many([task_id], timeout, **options)
+        return meta
+
+    def iter_native(
+        self, result: Any, timeout: float | None = None, **options: Any
+    ) -> Iterator[tuple[str, Any]]:
+        self._ensure_not_eager()
+        yield from ((each.id, each.results) for each in result.results if isinstance(each, ResultSet))
+        task_ids = [each.id for each in result.results if not isinstance(each, ResultSet)]
+        yield from self.get_many(task_ids, timeout, **options)
+
+    def get_many(
+        self,
+        task_ids: Iterable[str],
+        timeout: float | None = None,
+        *,
+        on_message: Callable[[Meta], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        max_iterations: int | None = None,
+        READY_STATES: Collection[str] = states.READY_STATES,  # noqa: N803 - Celery's name
+        **_: Any,
+    ) -> Iterator[tuple[str, Meta]]:
+        """Yield the tasks as they end. `on_message` also gets the states before that."""
+        until = math.inf if timeout is None else time.monotonic() + timeout
+        versions = dict.fromkeys(task_ids, ABSENT)
+        rounds = 0
+        while versions:
+            is_last = time.monotonic() >= until or rounds + 1 == max_iterations
+            for task_id, entry in self._changes(versions, until, is_last=is_last):
+                versions[task_id] = ABSENT if entry is None else entry.version
+                if entry is None:
+                    continue
+                meta = self.decode_result(entry.value)
+                if on_message is not None:
+                    on_message(meta)
+                if meta["status"] in READY_STATES:
+                    del versions[task_id]
+                    yield bytes_to_str(task_id), meta
+            if not versions or (rounds := rounds + 1) == max_iterations:
+                return
+            if is_last:
+                raise exceptions.TimeoutError("The operation timed out.")
+            if on_interval is not None:
+                on_interval()
+
+    def _changes(
+        self, versions: dict[str, int], until: float, *, is_last: bool
+    ) -> list[tuple[str, Entry[bytes] | None]]:
+        """Wait for the last task, which usually ends last, and return all whose version has changed."""
+        task_ids = list(versions)
+        keys = [self.get_key_for_task(task_id) for task_id in task_ids]
+
+        def read(table: Table) -> list[Entry[bytes] | None]:
+            if not is_last:
+                seconds = max(0.001, min(CHECK_SECONDS, until - time.monotonic()))
+                if len(keys) == 1:
+                    return [table.wait(keys[0], versions[task_ids[0]], timeout=seconds)]
+                with suppress(TimeoutError):
+                    table.wait(keys[-1], versions[task_ids[-1]], timeout=seconds)
+            left = min(self._address.timeout, until - time.monotonic())
+            return table.get_many(keys, timeout=max(LAST_LOOK_SECONDS, left))
+
+        try:
+            entries = self._with_table(read)
+        except TEMPORARY_ERRORS as error:  # the caller's timeout also covers an outage
+            if not isinstance(error, TimeoutError):
+                time.sleep(RETRY_SECONDS)
+            return []
+        return [
+            (task_id, entry)
+            for task_id, entry in zip(task_ids, entries, strict=True)
+            if versions[task_id] != (ABSENT if entry is None else entry.version)
+        ]
+
+    # --- chords -----------------------------------------------------------------------------------------
+
+    def _chord(self, table: Table, group_id: str) -> Chord:
+        if (ttl := self.app.conf.get("result_chord_expires")) is None:
+            ttl = self.expires and max(self.expires, CHORD_SECONDS_MIN)
+        return Chord(table, self.get_key_for_chord(group_id), ttl or None)
+
+    def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
+        group_id, results = header_result_args
+        self._with_table(lambda table: self._chord(table, group_id).begin())
+        # Members report one by one, so the shape of nested groups has to be kept. A generator has none yet.
+        if type(results) in (list, tuple) and any(isinstance(each, GroupResult) for each in results):
+            self.app.GroupResult(group_id, results).save(backend=self)
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        self._with_table(lambda table: self._chord(table, group_id).set_size(chord_size))
+
+    def add_to_chord(self, chord_id: str, result: Any) -> None:
+        self._with_table(lambda table: self._chord(table, chord_id).add_member())
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        group_id, task_id = request.group, request.id
+        if not group_id or not task_id:
+            return
+        part = ensure_bytes(self.encode([task_id, state, self.encode_result(result, state)]))
+        parts = self._patiently(
+            lambda table: self._chord(table, group_id).join(str(task_id), request.group_index, part)
+        )
+        if parts is None:
+            return
+        body = maybe_signature(request.chord, app=self.app)
+        try:
+            body.delay(self._header_results(group_id, parts))
+        except Exception as error:  # of a member, or of sending: either is the failure of the body
+            log.exception("chord %r has failed", group_id)
+            failure = (
+                error if isinstance(error, exceptions.ChordError) else _chord_error("Join error:", error)
+            )
+            self.chord_error_from_stack(body, failure)
+        self._patiently(lambda table: self._chord(table, group_id).finish())
+
+    def _header_results(self, group_id: str, parts: list[bytes]) -> list[Any]:
+        """Return the argument of a chord's body. Raises ChordError if a member has failed."""
+        results = []
+        for task_id, state, result in map(self.decode, parts):
+            if state in states.PROPAGATE_STATES:
+                raise _chord_error(f"Dependency {task_id} raised", self.exception_to_python(result))
+            results.append(result)
+        if (header := self._patiently(lambda _: self.restore_group(group_id, cache=False))) is not None:
+            with allow_join_result():
+                results = header.get(timeout=self.app.conf.result_chord_join_timeout)
+        return results
+
+
+def _chord_error(text: str, cause: BaseException) -> Exception:
+    error: Exception = exceptions.ChordError(f"{text} {cause!r}")
+    error.__cause__ = cause
+    return error

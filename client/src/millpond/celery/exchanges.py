@@ -1,0 +1,189 @@
+"""Exchanges: which queues get a message. Senders decide that from a table that all processes share.
+
+Commands, their replies and events go to temporary queues, which come and go too often to be topics. Such a
+queue is only a position in a topic of its exchange, and a filter, in the process that declared it. So the
+table need not name it, and a process that dies leaves nothing behind.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
+from typing import Any, Final, NamedTuple, TypeVar
+
+from millpond import Record
+from millpond.celery import queues
+from millpond.celery.session import Session, log
+from millpond.errors import UnknownTopic
+
+T = TypeVar("T")
+
+KINDS: Final = frozenset({"direct", "topic", "fanout"})
+DEFAULT: Final = ""
+"""The exchange to which every queue is bound by its name."""
+TOPIC_CONFIG: Final = {"retention_ms": 3_600_000, "segment_ms": 600_000}
+"""The messages of temporary queues are of use only to those who are listening."""
+EVENT_SECONDS: Final = 5.0
+"""How long a message that is not persistent, such as a heartbeat, may hold up its sender."""
+NOT_PERSISTENT: Final = 1
+"""The `delivery_mode` of events."""
+
+
+class Routes(NamedTuple):
+    """What the table has about one exchange."""
+
+    kind: str = "direct"
+    bindings: frozenset[tuple[str, str]] = frozenset()
+    """Pairs of a binding key and a queue."""
+    has_listeners: bool = False
+    """Whether a temporary queue was ever bound to the exchange."""
+
+
+def _decode(value: bytes | None) -> Routes:
+    if value is None:
+        return Routes()
+    found = json.loads(value)
+    return Routes(found["kind"], frozenset(map(tuple, found["bindings"])), found["has_listeners"])
+
+
+def _key_of(exchange: str) -> bytes:
+    return f"exchange:{exchange}".encode()
+
+
+def routes_of(session: Session, exchange: str, timeout: float | None = None) -> Routes:
+    """Read the routes of an exchange. They have every binding that anybody has made before."""
+    entry = session.with_table("bindings", lambda table: table.get(_key_of(exchange), timeout=timeout))
+    return _decode(None if entry is None else entry.value)
+
+
+def change(session: Session, exchange: str, changed: Callable[[Routes], Routes]) -> Routes:
+    """Change the routes of an exchange atomically. Writes nothing if they stay the same."""
+    if changed(routes := routes_of(session, exchange)) == routes:
+        return routes
+
+    def encoded(value: bytes | None) -> bytes:
+        new = changed(_decode(value))
+        return json.dumps(new._asdict() | {"bindings": sorted(new.bindings)}).encode()
+
+    return _decode(session.with_table("bindings", lambda table: table.update(_key_of(exchange), encoded)))
+
+
+def matches(kind: str, binding_key: str, routing_key: str) -> bool:
+    """Whether an exchange of this kind passes a message on through a binding."""
+    if kind == "topic":
+        return _pattern_of(binding_key).fullmatch(f".{routing_key}") is not None
+    return kind == "fanout" or binding_key == routing_key
+
+
+@lru_cache(maxsize=1024)
+def _pattern_of(binding_key: str) -> re.Pattern[str]:
+    """`*` stands for one word, and `#` for any number of them. Each word comes with the dot before it."""
+    wildcards = {"*": r"\.[^.]*", "#": r"(?:\..*)?"}
+    return re.compile("".join(wildcards.get(word, re.escape(f".{word}")) for word in binding_key.split(".")))
+
+
+# --- sending ------------------------------------------------------------------------------------------------
+
+
+def publish(session: Session, exchange: str, routing_key: str, message: dict[str, Any]) -> None:
+    """Send a message to each queue that it is meant for."""
+    if exchange == DEFAULT:
+        if routing_key not in session.temporary_queues:
+            with suppress(UnknownTopic):  # then it is a reply to a temporary queue of another process
+                return queues.send(session, routing_key, message, creates=queues.is_task(message))
+        return _broadcast(session, exchange, routing_key, message)
+    routes = routes_of(session, exchange, EVENT_SECONDS if _is_event(message) else None)
+    found = {queue for key, queue in routes.bindings if matches(routes.kind, key, routing_key)}
+    for queue in found:
+        queues.send(session, queue, message)
+    if routes.has_listeners:
+        _broadcast(session, exchange, routing_key, message)
+    elif not found and queues.is_task(message):
+        log.warning("exchange %r has no queue for the routing key %r of a task", exchange, routing_key)
+    return None
+
+
+def _is_event(message: dict[str, Any]) -> bool:
+    return message["properties"].get("delivery_mode") == NOT_PERSISTENT and not queues.is_task(message)
+
+
+def _broadcast(session: Session, exchange: str, routing_key: str, message: dict[str, Any]) -> None:
+    producer = session.producer
+    is_awaited = exchange == DEFAULT or not _is_event(message)
+    send = producer.send if is_awaited else partial(producer.enqueue, timeout=EVENT_SECONDS)
+    value, key = queues.encode(message), routing_key.encode()
+    ttl = None if queues.is_task(message) else queues.ttl_of(message)
+    _with_topic(session, exchange, lambda topic: send(topic, value, key=key, ttl=ttl))
+
+
+def _with_topic(session: Session, exchange: str, call: Callable[[str], T]) -> T:
+    topic = session.address.exchange_topic(exchange)
+    try:
+        return call(topic)
+    except UnknownTopic:
+        session.client.admin.create_topic(topic, partitions=1, config=TOPIC_CONFIG, exist_ok=True)
+        return call(topic)
+
+
+# --- temporary queues ---------------------------------------------------------------------------------------
+
+
+@dataclass
+class Tap:
+    """What a temporary queue takes from the topic of one exchange."""
+
+    queue: str
+    topic: str
+    next_offset: int
+    kind: str = "direct"
+    binding_keys: frozenset[str] = frozenset()
+
+    def arrival_of(self, record: Record[bytes | None, bytes | None]) -> queues.Arrival | None:
+        """Move past a record, and return its message if that is for this queue and has not expired."""
+        self.next_offset = record.offset + 1
+        routing_key = (record.key or b"").decode(errors="replace")
+        expires_ms = record.headers.get("millpond-expires", b"")
+        if expires_ms.isdigit() and int(expires_ms) <= time.time() * 1000:
+            return None
+        if not any(matches(self.kind, key, routing_key) for key in self.binding_keys):
+            return None
+        return queues.Arrival(self.queue, record.value or b"", False, self._settle)
+
+    def _settle(self, verdict: queues.Verdict, reason: str) -> None:
+        if verdict in ("nack", "reject"):
+            log.warning("the temporary queue %r has dropped a message: %s", self.queue, reason)
+
+
+@dataclass
+class TemporaryQueue:
+    """A queue that has the messages sent since it was bound, until its consumer ends."""
+
+    name: str
+    taps: dict[str, Tap] = field(default_factory=dict)
+    """By exchange."""
+
+    def bind(self, session: Session, exchange: str, kind: str | None, binding_key: str) -> None:
+        """Take more messages from now on. `kind` is None if this process has not declared the exchange."""
+        if (tap := self.taps.get(exchange)) is None:
+            ends = _with_topic(session, exchange, partial(session.client.admin.list_offsets, at="end"))
+            tap = Tap(self.name, session.address.exchange_topic(exchange), ends[min(ends)])
+            if exchange != DEFAULT:
+                tap.kind = change(
+                    session, exchange, lambda old: old._replace(kind=kind or old.kind, has_listeners=True)
+                ).kind
+            self.taps[exchange] = tap
+        tap.binding_keys |= {binding_key}
+
+    def receive(self, session: Session) -> queues.Arrival | None:
+        """Take one message if there is one."""
+        for tap in self.taps.values():
+            with session.client.consumer(tap.topic, start=tap.next_offset, stop="end") as consumer:
+                for record in consumer:
+                    if (arrival := tap.arrival_of(record)) is not None:
+                        return arrival
+        return None

@@ -1,0 +1,158 @@
+"""Celery's queues as work queues: a topic for each, and one group for all workers of a namespace."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
+
+from kombu.utils import json
+
+from millpond.celery.session import Session
+from millpond.errors import Forbidden, UnknownGroup, UnknownTopic
+from millpond.receipts import Outcome
+
+if TYPE_CHECKING:
+    from millpond.admin.queue_contents import QueueDescription
+
+Verdict: TypeAlias = Literal["ack", "nack", "reject", "release"]
+Settle: TypeAlias = Callable[[Verdict, str], None]
+"""Ends a delivery with a verdict and its reason. May be called in any thread."""
+
+RETRIES: Final = (0, 0, 1, 1, 1, 1, 1, 1, 1)
+"""The waits of a new queue. Only lost workers and requeued messages use them: a retry is a new message."""
+RECEIVE_SECONDS: Final = 2.0
+"""How long `receive` waits for a message that is there. A new queue needs a moment to hand out its first."""
+PAGE_MESSAGES: Final = 1000
+"""How many scheduled messages `purge` lists at once."""
+
+
+class Arrival(NamedTuple):
+    """A message on its way to kombu. `value` is the JSON of kombu's dictionary, unless somebody erred."""
+
+    queue: str
+    value: bytes
+    is_redelivered: bool
+    settle: Settle
+
+
+def describe(session: Session, queue: str) -> QueueDescription | None:
+    """Count the messages and workers of a queue. Returns None if there is no such queue."""
+    with suppress(UnknownTopic, UnknownGroup):
+        topic = session.address.queue_topic(queue)
+        return session.client.admin.describe_queue(topic, session.address.namespace)
+    return None
+
+
+def declare(session: Session, queue: str) -> int:
+    """Create a queue unless it exists, and return how many messages are ready, as far as we may know."""
+    with suppress(Forbidden):  # a client that only sends need not have the right to look
+        if (found := describe(session, queue)) is not None:
+            return found.ready
+        _create(session, queue)
+    return 0
+
+
+def _create(session: Session, queue: str) -> None:
+    admin, topic = session.client.admin, session.address.queue_topic(queue)
+    # One partition keeps tasks in their order, and carries far more of them than Celery can run.
+    admin.create_topic(topic, partitions=1, exist_ok=True)
+    with suppress(Forbidden):  # then the first worker creates the queue, with the cluster's defaults
+        admin.alter_queue(topic, session.address.namespace, retries=RETRIES)
+
+
+def send(session: Session, queue: str, message: dict[str, Any], *, creates: bool = True) -> None:
+    """Store a message durably. Raises UnknownTopic if the queue is missing and `creates` is false."""
+    try:
+        _send(session, queue, message)
+    except UnknownTopic:
+        if not creates:
+            raise
+        _create(session, queue)
+        _send(session, queue, message)
+
+
+def _send(session: Session, queue: str, message: dict[str, Any]) -> None:
+    topic, value, headers = session.address.queue_topic(queue), encode(message), message["headers"]
+    options: dict[str, Any] = {"priority": _priority_of(message, session.address.most_urgent)}
+    if not is_task(message):
+        session.producer.send(topic, value, ttl=ttl_of(message), **options)
+        return
+    # A task that has expired has to reach a worker, which stores that it was revoked. So it gets no ttl.
+    options["key"] = str(headers.get("id")).encode(errors="replace")
+    if (due := _due_time(headers.get("eta"))) is None:
+        session.producer.send(topic, value, **options)
+    else:
+        session.producer.schedule(topic, value, at=due, **options)
+
+
+def encode(message: dict[str, Any]) -> bytes:
+    """Return the value of a message's record."""
+    text: str = json.dumps(message)
+    return text.encode()
+
+
+def is_task(message: dict[str, Any]) -> bool:
+    """Whether a message has the headers of a Celery task."""
+    return "task" in message["headers"]
+
+
+def ttl_of(message: dict[str, Any]) -> float | None:
+    """Return the seconds for which a message may wait, if there is a limit."""
+    expiration_ms = message["properties"].get("expiration")
+    return None if expiration_ms is None else max(1, int(expiration_ms)) / 1000
+
+
+def _priority_of(message: dict[str, Any], most_urgent: int) -> str | None:
+    """Celery gives 0 to a task without a priority, so 0 is normal, and the others lie to one side of it."""
+    number = int(message["properties"].get("priority") or 0)
+    if number <= 0:
+        return None
+    near, far = ("high", "critical") if most_urgent else ("low", "background")
+    return near if number <= 5 else far
+
+
+def _due_time(eta: object) -> datetime | None:
+    """Return a task's `eta` if it is in the future. One without a time zone is left to the worker."""
+    with suppress(TypeError, ValueError):
+        if (due := datetime.fromisoformat(str(eta or ""))) > datetime.now(UTC):
+            return due
+    return None
+
+
+def receive(session: Session, queue: str) -> Arrival | None:
+    """Take one message if there is one, for as long as the queue's `lease`."""
+    counts = describe(session, queue)
+    if counts is None or not counts.ready + counts.waiting:
+        return None
+    receipts, address = session.client.receipts, session.address
+    found = receipts.receive(address.queue_topic(queue), address.namespace, wait=RECEIVE_SECONDS)
+    if not found:
+        return None
+
+    def settle(verdict: Verdict, reason: str) -> None:
+        if error := receipts.settle([Outcome(found[0].receipt, verdict, reason=reason)])[0]:
+            raise error
+
+    return Arrival(queue, found[0].value or b"", found[0].attempt > 1, settle)
+
+
+def purge(session: Session, queue: str) -> int:
+    """Discard the messages that no worker has, also those with a countdown, and return their number."""
+    admin, topic, count = session.client.admin, session.address.queue_topic(queue), 0
+    with suppress(UnknownTopic, UnknownGroup):
+        while True:
+            page = admin.list_scheduled(topic, limit=PAGE_MESSAGES)
+            count += sum(session.producer.cancel(topic, each.id) for each in page)
+            if len(page) < PAGE_MESSAGES:
+                break
+        count += admin.purge(topic, session.address.namespace, state="waiting")
+        count += admin.purge(topic, session.address.namespace, state="ready")
+    return count
+
+
+def delete(session: Session, queue: str) -> None:
+    """Delete a queue with its messages and dead letters, if it exists."""
+    with suppress(UnknownTopic):
+        session.client.admin.delete_topic(session.address.queue_topic(queue))

@@ -1,0 +1,106 @@
+"""The client that all connections and backends of one process share. It is opened at its first use."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
+
+from millpond import errors
+from millpond.celery.address import Address
+from millpond.sync.client import Client, connect
+from millpond.sync.lazy_table import LazyTable
+
+if TYPE_CHECKING:
+    from millpond.celery.exchanges import TemporaryQueue
+
+T = TypeVar("T")
+Table: TypeAlias = LazyTable[bytes, bytes]
+
+TEMPORARY_ERRORS: Final[tuple[type[errors.MillpondError], ...]] = (
+    errors.DeliveryTimeout,
+    *(error for error in errors.ERRORS.values() if error.retriable),
+)
+"""The errors of a cluster that is away, or cannot take a call now."""
+TABLE_PARTITIONS: Final = {"bindings": 1, "results": 3}
+CLOSE_SECONDS: Final = 3.0
+"""How long a process that ends waits for its last events. Everything else is durable when it is sent."""
+
+log: Final = logging.getLogger("millpond.celery")
+
+_sessions: dict[tuple[int, Address], Session] = {}
+"""By process id, so that a forked child neither uses nor closes those of its parent."""
+
+
+def _connect(address: Address, timeout: float) -> Client:
+    return connect(
+        address.bootstrap or None,
+        client_id="millpond-celery",
+        timeout=timeout,
+        token=None if address.user else address.secret or None,
+        token_file=address.token_file,
+        user=(address.user, address.secret) if address.user else None,
+        tls=address.tls,
+        ca=address.ca,
+        certificate=address.certificate,
+        key=address.key,
+    )
+
+
+class Session:
+    """An open client with its producer and tables. It is thread-safe, and reconnects by itself."""
+
+    def __init__(self, address: Address) -> None:
+        self.address: Final = address
+        self.client: Final = _connect(address, address.timeout)
+        self.producer: Final = self.client.producer(delivery_timeout=address.timeout)
+        self.temporary_queues: Final[dict[str, TemporaryQueue]] = {}
+        self._tables: Final[dict[str, Table]] = {
+            name: self.client.table(f"{address.namespace}.{name}", lazy=True) for name in TABLE_PARTITIONS
+        }
+
+    def with_table(self, name: str, call: Callable[[Table], T]) -> T:
+        """Call a function with the table "bindings" or "results", which is created if it is missing."""
+        try:
+            return call(self._tables[name])
+        except errors.UnknownTopic:
+            self.client.admin.create_topic(
+                f"{self.address.namespace}.{name}",
+                partitions=TABLE_PARTITIONS[name],
+                config={"cleanup_policy": "compact", "key_index": "true"},
+                exist_ok=True,
+            )
+            return call(self._tables[name])
+
+
+def session_of(address: Address) -> Session:
+    """Return this process's session for an address. Raises what `millpond.connect` raises."""
+    key = os.getpid(), address
+    if (session := _sessions.get(key)) is None:
+        opened = Session(address)  # without a lock, behind which each thread would wait out an outage in turn
+        if (session := _sessions.setdefault(key, opened)) is not opened:
+            opened.client.close()
+    return session
+
+
+def reach(address: Address, timeout: float | None) -> None:
+    """Raise the reason unless the cluster answers within `timeout` seconds, which calls may exceed."""
+    if (session := _sessions.get((os.getpid(), address))) is not None:
+        session.client.admin.identify(timeout=timeout)
+    else:
+        with _connect(address, timeout or address.timeout):
+            session_of(address)
+
+
+def disconnect() -> None:
+    """Close the clients of this process; the next call opens new ones. This also happens when it ends."""
+    for key in [key for key in list(_sessions) if key[0] == os.getpid()]:
+        try:
+            _sessions.pop(key).client.close(CLOSE_SECONDS)
+        except errors.DeliveryFailed as error:
+            log.warning("some events were not delivered: %s", error)
+
+
+atexit.register(disconnect)  # after the SDK's own handler, so it runs before that

@@ -1,0 +1,93 @@
+"""Results and chords, without a worker: the tests report what tasks would."""
+
+import pickle
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from celery import exceptions
+from celery.app.task import Context
+
+from millpond.celery.address import Address
+from millpond.celery.chords import Chord
+from millpond.celery.session import session_of
+from tests.integration.celery.project import make_app
+from tests.support.waiting import block_until
+
+
+@pytest.fixture
+def app(url):
+    with make_app(url) as made:
+        yield made
+
+
+def bodies(app):
+    """Take the chords' bodies that were sent, and return the argument of each."""
+    with app.connection() as connection:
+        messages = iter(lambda: connection.default_channel.basic_get("celery", no_ack=True), None)
+        return [each.payload[0][0] for each in messages]
+
+
+def report(app, index):
+    body = app.signature("body")
+    app.backend.mark_as_done(
+        f"id{index}", index, Context(id=f"id{index}", group="g", group_index=index, chord=body)
+    )
+
+
+def test_a_success_is_not_overwritten(app):
+    app.backend.mark_as_started("id")
+    app.backend.mark_as_done("id", 7)
+    app.backend.mark_as_failure("id", ValueError("a second run"))
+    assert app.AsyncResult("id").get(timeout=0) == 7
+    assert pickle.loads(pickle.dumps(app.backend)).get_result("id") == 7
+
+
+def test_a_result_expires(url):
+    with make_app(url, result_expires=0.05) as app:
+        app.backend.mark_as_done("id", 7)
+        block_until(lambda: app.backend.get_state("id") == "PENDING")
+
+
+def test_a_wait_ends_at_its_timeout(app):
+    with pytest.raises(exceptions.TimeoutError):
+        app.AsyncResult("id").get(timeout=0.05)
+
+
+def test_a_repeated_member_starts_the_body_neither_early_nor_again(app):
+    app.backend.set_chord_size("g", 3)
+    for index in (2, 0, 2, 0):
+        report(app, index)
+    assert bodies(app) == []
+    for index in (1, 2, 1):
+        report(app, index)
+    assert bodies(app) == [[0, 1, 2]]
+
+
+def test_members_that_end_at_once_start_the_body_once(app):
+    app.backend.set_chord_size("g", 19)
+    app.backend.add_to_chord("g", None)
+    with ThreadPoolExecutor(8) as threads:
+        list(threads.map(lambda index: report(app, index), range(20)))
+    assert bodies(app) == [list(range(20))]
+
+
+def test_a_frozen_chord_runs_again(app):
+    for _ in range(2):
+        app.backend.apply_chord(("g", []), None)
+        app.backend.set_chord_size("g", 2)
+        report(app, 0)
+        assert bodies(app) == []
+        report(app, 1)
+        assert bodies(app) == [[0, 1]]
+
+
+def test_a_member_that_dies_before_it_starts_the_body_does_so_when_it_comes_again(url):
+    def check(table):
+        chord = Chord(table, b"chord", 600)
+        chord.set_size(2)
+        assert chord.join("a", 0, b"A") is None
+        assert chord.join("b", 1, b"B") == [b"A", b"B"]
+        assert chord.join("a", 0, b"A") is None
+        assert chord.join("b", 1, b"B") == [b"A", b"B"]
+
+    session_of(Address.parse(url)).with_table("results", check)

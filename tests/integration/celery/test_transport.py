@@ -1,0 +1,143 @@
+"""The transport as kombu's programs use it, and its addresses."""
+
+import socket
+
+import pytest
+from kombu import Connection, Consumer, Exchange, Producer, Queue
+
+from millpond.celery import disconnect
+from millpond.celery.address import Address
+from millpond.celery.exchanges import matches
+from millpond.errors import ClusterUnavailable, InvalidConfig, Unauthenticated
+from millpond.testing import LocalCluster
+from millpond.wire.names import check_topic_name
+from tests.support.waiting import WAIT_SECONDS, block_until
+
+
+@pytest.fixture
+def connection(url):
+    with Connection(url, connect_timeout=WAIT_SECONDS) as made:
+        yield made
+
+
+def receive(connection, queue, count, **options):
+    """Consume this many messages, without settling them."""
+    messages = []
+    with Consumer(connection, [queue], on_message=messages.append, **options):
+        while len(messages) < count:
+            connection.drain_events(timeout=WAIT_SECONDS)
+    return messages
+
+
+def test_a_sender_follows_the_bindings_that_another_connection_has_made(connection):
+    queue = Queue("rowing", Exchange("news", "topic"), routing_key="*.rowing")
+    queue(connection.default_channel).declare()
+    with connection.clone() as other:
+        for key in ("sport.chess", "sport.rowing"):
+            Producer(other).publish(key, exchange="news", routing_key=key)
+    assert [each.payload for each in receive(connection, queue, 1)] == ["sport.rowing"]
+
+
+def test_each_temporary_queue_gets_what_was_sent_since_it_was_bound(connection):
+    exchange, producer = Exchange("all", "fanout"), Producer(connection)
+    first, second = (Queue(name, exchange, exclusive=True) for name in ("first", "second"))
+    producer.publish(1, exchange=exchange, declare=[first])
+    producer.publish(2, exchange=exchange, declare=[second])
+    assert [each.payload for each in receive(connection, first, 2)] == [1, 2]
+    assert second(connection.default_channel).get().payload == 2
+
+
+def test_a_cancelled_consumer_keeps_its_messages_until_its_channel_closes(connection, admin, name):
+    queue = Queue("jobs")
+    for number in range(5):
+        Producer(connection).publish(number, routing_key="jobs", declare=[queue])
+    first, _ = receive(connection, queue, 2, prefetch_count=2)
+
+    def counts():
+        found = admin.describe_queue(f"{name}.queue-jobs", name)
+        return found.ready, found.leased
+
+    block_until(lambda: counts() == (3, 2))
+    first.ack()
+    connection.close()
+    block_until(lambda: counts() == (4, 0))
+
+
+def test_a_message_that_is_fetched_can_be_requeued_and_rejected(connection, admin, name):
+    with connection.SimpleQueue("jobs") as jobs:
+        jobs.put(b"\x00\xff")
+        assert jobs.qsize() == 1
+        jobs.get_nowait().requeue()
+        again = block_until(jobs.queue.get)
+        assert (again.body, again.delivery_info["redelivered"]) == (b"\x00\xff", True)
+        again.reject()
+    block_until(lambda: admin.describe_queue(f"{name}.queue-jobs", name).dead == 1)
+
+
+@pytest.mark.parametrize(
+    ("query", "endings"), [("", ["high", "critical"]), ("?most_urgent=0", ["low", "background"])]
+)
+def test_priorities_have_the_order_of_rabbitmq_or_of_redis(url, admin, name, query, endings):
+    with Connection(url + query, connect_timeout=WAIT_SECONDS) as connection:
+        for priority in (0, 5, 6):
+            Producer(connection).publish(1, routing_key="jobs", declare=[Queue("jobs")], priority=priority)
+    for topic in (f"{name}.queue-jobs", *(f"{name}.queue-jobs.{ending}" for ending in endings)):
+        assert list(admin.list_offsets(topic, at="end").values()) == [1]
+
+
+def test_a_cluster_that_is_away_is_a_connection_error():
+    with socket.socket() as deaf:
+        deaf.bind(("127.0.0.1", 0))
+        connection = Connection(f"millpond://127.0.0.1:{deaf.getsockname()[1]}", connect_timeout=0.1)
+        with pytest.raises(ClusterUnavailable) as raised:
+            connection.transport.establish_connection()
+    assert isinstance(raised.value, connection.recoverable_connection_errors)
+
+
+def test_tls_and_a_token_come_from_the_url_or_from_broker_use_ssl():
+    with LocalCluster(secure=True, config={"security.required": True}) as cluster:
+        try:
+            url = f"millpond://:{cluster.admin_token}@{cluster.bootstrap}"
+            for address, ssl in ((f"{url}?ca={cluster.ca}", False), (url, {"ca_certs": cluster.ca})):
+                with Connection(address, ssl=ssl, connect_timeout=WAIT_SECONDS) as connection:
+                    assert Queue("jobs")(connection.clone().default_channel).queue_declare().queue == "jobs"
+            with pytest.raises(Unauthenticated):
+                Connection(f"millpond://{cluster.bootstrap}?ca={cluster.ca}", connect_timeout=30).connect()
+        finally:
+            disconnect()
+
+
+def test_several_urls_are_one_cluster_and_the_secret_is_shown_nowhere():
+    connection = Connection("millpond://ann:s%2Fcret@a:1,b:2/shop;millpond://ann:s%2Fcret@c:3/shop")
+    assert connection.as_uri() == "millpond://ann:**@a:1,b:2,c:3/shop"
+    info = connection.clone().info()
+    assert info.pop("password") == "s/cret"
+    assert "cret" not in repr(info) + repr(connection.transport.address)
+
+
+@pytest.mark.parametrize(
+    "rest",
+    ["secret@host", "host/a.b", "host?tsl=1", "host?tls=yes", "host?timeout=nan", "host?most_urgent=5"],
+)
+def test_a_wrong_address_is_refused(rest):
+    with pytest.raises(InvalidConfig) as raised:
+        Address.parse(f"millpond://{rest}")
+    assert "secret" not in str(raised.value)
+
+
+def test_every_queue_gets_a_topic_of_its_own_that_is_no_companion():
+    names = ["mail", "mail.low", "mail.dlq", "mail_low", "a b", "a@b", "größe", "x" * 300, "x" * 301]
+    topics = [Address().queue_topic(name) for name in names]
+    assert topics[0] == "celery.queue-mail"
+    assert len(set(topics)) == len(names)
+    for topic in topics:
+        check_topic_name(f"{topic}.background.dlq")
+        assert not topic.endswith((".low", ".dlq"))
+
+
+@pytest.mark.parametrize(
+    ("binding_key", "matching", "others"),
+    [("#", ["", "a.b"], []), ("a.#", ["a", "a.b.c"], ["ab", "b.a"]), ("*.b+", ["a.b+"], ["a.bb", "a.a.b+"])],
+)
+def test_a_topic_exchange_matches_whole_words(binding_key, matching, others):
+    assert [key for key in matching + others if matches("topic", binding_key, key)] == matching
