@@ -135,6 +135,23 @@ def test_failures_of_a_queue_are_grouped_and_one_group_is_retried(gateway, name)
         assert gateway.call("POST", f"{queue}/bulk?{wrong}").status == 400
 
 
+@pytest.mark.parametrize("only", ["", "&text=no"])
+def test_a_purge_spares_dead_letters_that_came_after_its_count(gateway, name, only):
+    with_dead_letters(gateway, name, ["no"] * 2)
+    queue = f"/v1/queues/{name}"
+    purge = f"{queue}/bulk?action=purge{only}"
+    asked = gateway.ok("POST", f"{purge}&dry_run=true")
+    gateway.ok("POST", f"/v1/topics/{name}/messages", {"value": "not counted"})
+    (late,) = gateway.ok("POST", f"{queue}/receive", {"group": "g", "wait": 10})["messages"]
+    gateway.ok("POST", "/v1/queues/settle", [{"receipt": late["receipt"], "outcome": "reject"}])
+    block_until(lambda: len(rows(gateway, f"{queue}/search?limit=9", "messages")) == 3)
+    agreed = f"{purge}&limit=2&counted={asked['counted']}"
+    assert [asked["count"], count(gateway, agreed), count(gateway, agreed)] == [2, 2, 0]
+    (left,) = rows(gateway, f"{queue}/search?limit=9", "messages")
+    assert left["message"]["value"] == "not counted"
+    assert gateway.call("POST", f"{purge}&counted=x").status == 400
+
+
 def test_scheduled_messages_of_all_topics_are_listed_by_their_next_time(gateway, name):
     first, second = gateway.topic(), gateway.topic()
     in_two_years = 1000 * (int(time.time()) + 2 * 366 * 86_400)
@@ -178,11 +195,16 @@ async def test_jobs_like_a_failed_one_are_retried_and_others_cancelled_or_purged
         assert ids("state=done") == sorted(job.id for job in jobs[::2])
         assert count(gateway, f"{path}/bulk?action=purge&id={jobs[1].id}") == 1
         assert ids("state=failed") == [jobs[3].id]
+        assert count(gateway, f"{path}/bulk?action=purge&id={jobs[1].id}&dry_run=true") == 0
         assert ids("state=scheduled") == sorted(later)
         cancel = f"{path}/bulk?action=cancel&state=scheduled"
+        (counted,) = (it["counted"] for it in steps(gateway, f"{cancel}&dry_run=true", "POST") if it["count"])
+        late = convert.using(delay=1800).enqueue(6)
+        cancel += f"&counted={counted}"
         assert [count(gateway, f"{cancel}&limit=1"), count(gateway, cancel)] == [1, 2]
+        assert late.info().state == "scheduled"
         assert ids("state=cancelled&task=convert&text=%22n%22:8") == [later[1]]
-        assert len(ids("")) == 7
+        assert len(ids("")) == 8
         assert count(gateway, f"{path}/bulk?action=retry&state=cancelled") == 3
         assert count(gateway, f"{path}/bulk?action=retry&id={jobs[1].id}") == 1, "also after it was purged"
         assert gateway.call("POST", f"{path}/bulk?action=cancel").status == 400

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import aclosing
-from typing import Annotated, Final, Generic, TypeVar
+from typing import Annotated, Any, Final, Generic, TypeVar
 
 import msgspec
 
+from millpond import Record
 from millpond.admin.scans import Cursor, Scan
+from millpond.errors import InvalidRequest
 from millpond_gateway.http.errors import encode
-from millpond_gateway.http.pages import Next, decode_cursor, encode_opaque
+from millpond_gateway.http.pages import Next, decode_cursor, decode_opaque, encode_opaque
 from millpond_gateway.http.readers import PIECE_BYTES_MAX
 
 T = TypeVar("T")
@@ -27,6 +29,48 @@ Most = Annotated[
     Annotated[int, msgspec.Meta(ge=1)] | None,
     msgspec.Meta(description="The most that this step takes. Once it has that many, there is no `next`."),
 ]
+Counted = Annotated[
+    str | None,
+    msgspec.Meta(
+        description="How far a dry run has counted. Pass the latest one to its next step, and then to the "
+        "change, which leaves out all that came later."
+    ),
+]
+
+
+class Reach(msgspec.Struct, array_like=True):
+    """How far a count has come: the end offsets by topic and partition, and for what has no record, the
+    latest time. Both come from what was counted, so no clocks are compared.
+    """
+
+    ends: dict[str, dict[int, int]] = {}
+    at_ms: int = 0
+
+    @classmethod
+    def of(cls, counted: str | None) -> Reach:
+        """Decode the parameter `counted`. Raises InvalidRequest."""
+        try:
+            return cls() if counted is None else decode_opaque(counted, cls)
+        except ValueError:
+            raise InvalidRequest(reason="parameter 'counted' must be the `counted` of a dry run") from None
+
+    def extend(self, topic: str, partition: int, end: int) -> None:
+        """Include the offsets before `end`."""
+        ends = self.ends.setdefault(topic, {})
+        ends[partition] = max(end, ends.get(partition, 0))
+
+    def add(self, place: Record[Any, Any] | int) -> None:
+        """Include a record or a time, and all before it."""
+        if isinstance(place, int):
+            self.at_ms = max(self.at_ms, place)
+        else:
+            self.extend(place.topic, place.partition, place.offset + 1)
+
+    def has(self, place: Record[Any, Any] | int) -> bool:
+        """Whether a record or a time is included."""
+        if isinstance(place, int):
+            return place <= self.at_ms
+        return place.offset < self.ends.get(place.topic, {}).get(place.partition, 0)
 
 
 class Affected(msgspec.Struct, kw_only=True):
@@ -34,6 +78,7 @@ class Affected(msgspec.Struct, kw_only=True):
 
     count: int
     scanned: Scanned
+    counted: Counted = None
     next: Next = None
 
 

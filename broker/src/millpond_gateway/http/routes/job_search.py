@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
+from millpond import Record
 from millpond.admin.scans import Cursor, Scan
 from millpond.errors import InvalidRequest
 from millpond.tasks import ScannedJob, State, TaskAdmin
@@ -14,9 +15,9 @@ from millpond_gateway.http.errors import encode
 from millpond_gateway.http.failures import FailureGroups, FailureId, Tally
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Call, Operation, to_milliseconds
-from millpond_gateway.http.pages import After, Next, Rows
+from millpond_gateway.http.pages import After, Next, Rows, encode_opaque
 from millpond_gateway.http.routes.tasks import AppPath, Job, JobPath, job_of, kind_of_job, tasks_of
-from millpond_gateway.http.steps import Affected, Most, Needle, Scanned, Walk, has_text
+from millpond_gateway.http.steps import Affected, Counted, Most, Needle, Reach, Scanned, Walk, has_text
 
 READ_EACH: Final = 1000
 """The most jobs of one partition in a step."""
@@ -54,6 +55,7 @@ class JobBulk(JobFilter, kw_only=True, forbid_unknown_fields=True):
 
     action: Literal["retry", "cancel", "purge"] | None = None
     limit: Most = None
+    counted: Counted = None
     dry_run: bool = False
 
 
@@ -83,6 +85,11 @@ def _matches(wanted: JobFilter, job: ScannedJob) -> bool:
         return False
     errors = (f"{each.type}: {each.message}" for each in info.errors)
     return not wanted.text or has_text(wanted.text, info.id, info.task, encode(info.arguments), *errors)
+
+
+def _place(job: ScannedJob) -> Record[Any, Any] | int:
+    """Return what tells a job from those that came later: its record, or else the time of its last change."""
+    return to_milliseconds(job.info.finished_at or job.info.enqueued_at) if job.record is None else job.record
 
 
 def _walk(
@@ -140,23 +147,31 @@ async def change_jobs(gateway: Gateway, call: Call) -> Affected:
     states = APPLIES_TO[wanted.action]
     if wanted.state not in states and (wanted.state is not None or wanted.id is None):
         raise InvalidRequest(reason=f"to {wanted.action} jobs, 'state' must be {' or '.join(states)}")
-    tasks, count = await tasks_of(gateway, call), 0
+    tasks, count, reach = await tasks_of(gateway, call), 0, Reach.of(wanted.counted)
+
+    def is_chosen(job: ScannedJob) -> bool:
+        if job.info.state not in states or (wanted.action == "purge" and job.record is None):
+            return False
+        return _matches(wanted, job) and (wanted.dry_run or wanted.counted is None or reach.has(_place(job)))
+
     with gateway.readers.count_reader():
         is_quick = wanted.dry_run or wanted.state == "failed"
         walk = _walk(tasks, wanted, wanted.state, READ_EACH if is_quick else 4 * CHANGE_MAX)
         async for step in walk.all():
-            jobs = [
-                job for job in step if job is not None and job.info.state in states and _matches(wanted, job)
-            ]
+            jobs = [job for job in step if job is not None and is_chosen(job)]
             if wanted.limit is not None:
                 del jobs[wanted.limit - count :]
             if not is_quick and len(jobs) > CHANGE_MAX:
                 jobs = jobs[:CHANGE_MAX]
                 walk.go_on_after(step.index(jobs[-1]) + 1)
+            for job in jobs:
+                reach.add(_place(job))
             count += len(jobs) if wanted.dry_run else await tasks.change(jobs, wanted.action)
             if count == wanted.limit:
-                return Affected(count=count, scanned=walk.scanned)
-    return Affected(count=count, scanned=walk.scanned, next=walk.next)
+                walk.cursor = None
+                break
+    counted = encode_opaque(reach) if wanted.dry_run else None
+    return Affected(count=count, scanned=walk.scanned, counted=counted, next=walk.next)
 
 
 async def job_message(gateway: Gateway, call: Call) -> JobMessage:

@@ -12,9 +12,9 @@ from millpond.errors import InvalidRequest
 from millpond_gateway.http.failures import FailureGroups, FailureId, Tally, kind_of_reason
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Call, Operation, Time, milliseconds_of
-from millpond_gateway.http.pages import After, Next, Rows
+from millpond_gateway.http.pages import After, Next, Rows, encode_opaque
 from millpond_gateway.http.routes.queues import OfGroup, QueuedMessage, State, resolve_queue
-from millpond_gateway.http.steps import Affected, Most, Needle, Scanned, Walk, has_text
+from millpond_gateway.http.steps import Affected, Counted, Most, Needle, Reach, Scanned, Walk, has_text
 from millpond_gateway.http.values import message_of
 
 
@@ -40,6 +40,7 @@ class MessageBulk(MessageFilter, kw_only=True, forbid_unknown_fields=True):
 
     action: Literal["retry", "purge"] | None = None
     limit: Most = None
+    counted: Counted = None
     dry_run: bool = False
 
 
@@ -140,6 +141,17 @@ async def queue_failures(gateway: Gateway, call: Call) -> FailureGroups:
     return FailureGroups(failures=tally.groups(), scanned=walk.scanned, next=walk.next)
 
 
+async def _count_all(gateway: Gateway, topic: str, group: str, state: State) -> Affected:
+    """Count the messages in a state without reading them. A scan's first cursor says where they end."""
+    admin, reach = await gateway.admin(), Reach()
+    cursor = (await admin.scan_queue(topic, group, state=state, each=1)).rest(0)
+    for name, spans in ((cursor and cursor.spans) or {}).items():
+        for partition, (_, end) in spans.items():
+            reach.extend(name, partition, end)
+    count = getattr(await admin.describe_queue(topic, group), state)
+    return Affected(count=count, scanned=0, counted=encode_opaque(reach))
+
+
 async def change_queue(gateway: Gateway, call: Call) -> Affected:
     """Retry or purge the messages that match, or count them, in steps of about a second."""
     wanted: MessageBulk = call.query
@@ -147,7 +159,7 @@ async def change_queue(gateway: Gateway, call: Call) -> Affected:
         raise InvalidRequest(reason="parameter 'action' is missing")
     if wanted.action == "retry" and wanted.state not in (None, "dead"):
         raise InvalidRequest(reason="only dead letters are retried")
-    admin, count = await gateway.admin(), 0
+    admin, count, reach = await gateway.admin(), 0, Reach.of(wanted.counted)
     is_whole = (wanted.failure, wanted.text, wanted.id, wanted.since, wanted.after) == (
         None,
         "",
@@ -159,21 +171,26 @@ async def change_queue(gateway: Gateway, call: Call) -> Affected:
         is_in_any_state = wanted.id is not None and wanted.action == "purge"
         walk, group = await _walk(gateway, call, None if is_in_any_state else "dead")
         if wanted.dry_run and is_whole and wanted.limit is None:
-            counts = await admin.describe_queue(call.path.topic, group)
-            return Affected(count=getattr(counts, wanted.state or "dead"), scanned=0)
+            return await _count_all(gateway, call.path.topic, group, wanted.state or "dead")
         async for messages in walk.all():
             records = [each.record for each in await _matching(gateway, wanted, messages)]
+            if wanted.counted is not None and not wanted.dry_run:
+                records = list(filter(reach.has, records))
             if wanted.limit is not None:
                 del records[wanted.limit - count :]
             if wanted.dry_run:
                 count += len(records)
+                for record in records:
+                    reach.add(record)
             else:
                 count += await admin.change_messages(
                     group, records, "purge" if wanted.action == "purge" else "redrive"
                 )
             if count == wanted.limit or (records and wanted.id is not None):
-                return Affected(count=count, scanned=walk.scanned)
-    return Affected(count=count, scanned=walk.scanned, next=walk.next)
+                walk.cursor = None
+                break
+    counted = encode_opaque(reach) if wanted.dry_run else None
+    return Affected(count=count, scanned=walk.scanned, counted=counted, next=walk.next)
 
 
 _QUEUE = "/v1/queues/{topic}"

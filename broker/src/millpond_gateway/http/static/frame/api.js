@@ -82,7 +82,7 @@ export async function api(method, path, { query, body, headers, signal, seconds 
   return text ? withPlainNumbers(parseExactly(text)) : null;
 }
 
-// The answers of a route that does long work in steps.
+// The answers of a route that does long work in steps. A change of `options.query` applies from the next step.
 export async function* steps(method, path, options = {}) {
   let after = options.query?.after;
   do {

@@ -7,11 +7,13 @@ const WORDS = {
   purge: { verb: "Purge", past: "purged", effect: "No worker of the queue gets them again. This cannot be undone." },
 };
 
+// It keeps `query` up to date, so a change that is sent again after an error gets only what is left.
 async function addUp(path, query, word, { signal, progress }) {
   let total = 0;
   for await (const step of steps("POST", path, { query, signal })) {
     total += step.count;
-    if (query.limit) query.limit -= step.count; // the next step gets what is left
+    if (query.limit) query.limit -= step.count;
+    query.counted = step.counted ?? query.counted;
     progress(`${count(total)} ${word} so far`);
   }
   return total;
@@ -20,10 +22,12 @@ async function addUp(path, query, word, { signal, progress }) {
 // `path` is that of a queue or an app. `which` describes the filter to the user, and `noun` names one item.
 export function Bulk({ path, filter, action, noun, which, label, ...button }) {
   const { verb, past, effect } = WORDS[action];
-  const send = (more, word, context) => addUp(`${path}/bulk`, { ...filter, action, ...more }, word, context);
-  let limit; // more may match by the time of the answer, and those were not agreed to
+  const send = (query, word, context) => addUp(`${path}/bulk`, query, word, context);
+  let agreed; // others may match by the time of the answer, and those were not agreed to
   const confirm = async (context) => {
-    const total = (limit = await send({ dry_run: true }, "counted", context));
+    const counting = { ...filter, action, dry_run: true };
+    const total = await send(counting, "counted", context);
+    agreed = { ...filter, action, limit: total, counted: counting.counted };
     return {
       title: `${verb} ${plural(total, noun)}?`,
       body: html`${which && html`<p class="reason">${which}</p>`}<p>${total ? effect : "Nothing matches any more."}</p>`,
@@ -32,5 +36,5 @@ export function Bulk({ path, filter, action, noun, which, label, ...button }) {
     };
   };
   return html`<${Action} ...${button} label=${label ?? verb} danger=${action !== "retry"} confirm=${confirm}
-    run=${(context) => send({ limit }, past, context)} done=${(total) => `${plural(total, noun)} ${past}.`} />`;
+    run=${(context) => send(agreed, past, context)} done=${(total) => `${plural(total, noun)} ${past}.`} />`;
 }
