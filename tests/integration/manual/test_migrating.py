@@ -1,4 +1,4 @@
-"""The pages "Migrating" and "Coming from Celery": their programs for millpond run as they stand there."""
+"""The pages "Migrating" and "Celery": their programs for millpond run as they stand there."""
 
 from __future__ import annotations
 
