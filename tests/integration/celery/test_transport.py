@@ -141,3 +141,10 @@ def test_every_queue_gets_a_topic_of_its_own_that_is_no_companion():
 )
 def test_a_topic_exchange_matches_whole_words(binding_key, matching, others):
     assert [key for key in matching + others if matches("topic", binding_key, key)] == matching
+
+
+def test_an_address_in_parts_keeps_its_port_and_its_namespace():
+    connection = Connection("a", port=1, virtual_host="shop", transport="millpond")
+    assert connection.as_uri() == "millpond://a:1/shop"
+    connection.switch("millpond://b:2/photos")
+    assert connection.as_uri() == "millpond://b:2/photos"

@@ -37,7 +37,7 @@ CHORD_SECONDS_MIN: Final = 7 * 86_400
 _REPEATED: Final[tuple[type[Exception], ...]] = (*TEMPORARY_ERRORS, PartialDelivery)
 
 
-class Backend(KeyValueStoreBackend):  # type: ignore[misc]
+class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no types
     """Celery makes one for each thread. They share the client of their process."""
 
     supports_autoexpire = supports_native_join = supports_result_compression = True

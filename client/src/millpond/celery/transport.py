@@ -29,7 +29,7 @@ TLS_FILES: Final = {"ca_certs": "ca", "certfile": "certificate", "keyfile": "key
 """The keys of `broker_use_ssl`, which have `ssl_` before them for Redis, and our names for them."""
 
 
-class TaskMessage(virtual.Message):  # type: ignore[misc]
+class TaskMessage(virtual.Message):  # type: ignore[misc]  # its base has no types
     """Celery acknowledges a message that it cannot decode. Here that makes it a dead letter instead."""
 
     _failure: Exception | None = None
@@ -38,7 +38,7 @@ class TaskMessage(virtual.Message):  # type: ignore[misc]
         self._failure = None
         try:
             return super().decode()
-        except Exception as error:
+        except Exception as error:  # a serializer may raise anything; it is noted and raised again
             self._failure = error
             raise
 
@@ -64,7 +64,7 @@ class _Subscription(NamedTuple):
     """Those of a temporary queue, by exchange. None for a work queue, since those share one feed."""
 
 
-class Channel(virtual.Channel):  # type: ignore[misc]
+class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
     """Declares, sends and receives. Messages can be settled in any thread."""
 
     Message = TaskMessage
@@ -252,7 +252,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             return False
         try:
             subscription.callback(message)
-        except Exception as error:
+        except Exception as error:  # a callback may raise anything, and its message needs a verdict
             if not (isinstance(error, MALFORMED) and self.connection and self.connection.has_event_loop):
                 self.settle(message.delivery_tag, "nack", repr(error))  # lest it end every consumer in turn
                 raise
@@ -321,7 +321,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             super().close()
 
 
-class Transport(virtual.Transport):  # type: ignore[misc]
+class Transport(virtual.Transport):  # type: ignore[misc]  # its base has no types
     """One of kombu's connections. It has no socket of its own: the client of its process reconnects."""
 
     Channel = Channel
@@ -392,7 +392,10 @@ class Transport(virtual.Transport):  # type: ignore[misc]
 
 def _address_of(client: Any) -> Address:
     """Combine a connection's URLs, credentials and `broker_use_ssl`. Raises InvalidConfig."""
-    first, *others = map(Address.parse, client.alt or [client.hostname or ""])
+    url = client.hostname or ""
+    if "://" not in url:  # it was given in parts, or kombu's `switch` has taken it apart
+        url = f"{url}{f':{client.port}' if client.port else ''}/{client.virtual_host}"
+    first, *others = map(Address.parse, client.alt or [url])
     if any(replace(other, bootstrap=first.bootstrap) != first for other in others):
         raise InvalidConfig(key="broker_url", reason="several URLs may differ only in their hosts and ports")
     changes: dict[str, Any] = {
