@@ -260,6 +260,7 @@ FENCES: Final = (
     Fence("grpc_reflection", ("millpond_broker.rpc",)),
     Fence("prometheus_client", ("millpond_broker.observe",)),
     Fence("cryptography", ("millpond._local.certificates", "millpond_broker.access.certificates")),
+    Fence("h2", ("millpond._transport.http2",)),
     Fence("h11", ("millpond_broker.observe.http",)),
     Fence("obstore", ("millpond.backup.bucket",)),
     Fence("cronsim", ("millpond_broker.core.schedules.cron",)),

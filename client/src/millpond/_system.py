@@ -7,6 +7,7 @@ needs, and `sys.platform` guards only what mypy must not see and what no simulat
 
 from __future__ import annotations
 
+import _socket
 import errno
 import os
 import select
@@ -121,6 +122,28 @@ def at_fork(**calls: Callable[[], object]) -> None:
     """As `os.register_at_fork`. Does nothing on a system without forks."""
     if sys.platform != "win32" and IS_POSIX:
         os.register_at_fork(**calls)
+
+
+def never_free(kept: object) -> None:
+    """Keep an object alive, also while Python exits. Needed only after a fork."""
+    with suppress(ImportError):  # Python can be built without it
+        import ctypes  # noqa: PLC0415 - only forked processes need it
+
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(kept))
+
+
+def borrow_socket(descriptor: int) -> socket.SocketType:
+    """Return an object for another owner's socket, to be detached after use. Raises OSError.
+
+    Needed only after a fork, where no other thread runs. A default timeout, or gevent's class, would make the
+    socket non-blocking, also in the parent.
+    """
+    timeout = socket.getdefaulttimeout()
+    socket.setdefaulttimeout(None)
+    try:
+        return _socket.socket(fileno=descriptor)
+    finally:
+        socket.setdefaulttimeout(timeout)
 
 
 def open_descriptors() -> list[int]:

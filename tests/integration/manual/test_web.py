@@ -136,6 +136,17 @@ def test_requests_are_taken_refused_while_the_cluster_is_away_and_taken_again(si
     assert site.receives("clicks", (None, b"click 1"), (None, b"click 3"))
 
 
+def test_gunicorns_workers_send_although_their_master_has_a_client_open(site):
+    settings = site.directory / "gunicorn.conf.py"
+    settings.write_text("import events\nevents.producer().send('orders', b'started', key=b'master')\n")
+    try:
+        with site.running("gunicorn") as shop:
+            assert taken(shop, "/77", "PUT", b"from a child")
+    finally:
+        settings.unlink()
+    assert site.receives("orders", (b"master", b"started"), (b"77", b"from a child"))
+
+
 def test_only_orders_that_the_database_holds_are_announced(site):
     with site.running("gunicorn") as shop:
         assert taken(shop, "/4", "PUT", b"tea")

@@ -169,13 +169,13 @@ finally:
     one.run_until_complete(producer.close())
     assert not producer.unsettled_bytes""",
     ),
-    "a child of a process with a client": (
-        "forked while a client was open",
+    "the client of the parent process": (
+        "opened before fork()",
         SYNC
         + """
 client = millpond.sync.connect()
 if os.fork(): sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
-millpond.sync.connect()""",
+client.admin.brokers()""",
     ),
     "a deserializer that sends": (
         "cannot wait for the client",

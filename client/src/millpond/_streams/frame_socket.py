@@ -89,6 +89,16 @@ class FrameSocket:
             self.is_writable = False
             self._loop.add_writer(self._descriptor, self._write)
 
+    def send_unframed(self, data: bytes) -> None:
+        """Like `send`, but without a length before the bytes, for a protocol that has frames of its own."""
+        if not self.is_closed:
+            self._unsent.append(memoryview(data))
+            if self.is_writable:
+                self._write()
+                if self._unsent:
+                    self.is_writable = False
+                    self._loop.add_writer(self._descriptor, self._write)
+
     def _write(self) -> None:
         unsent = self._unsent
         try:
@@ -202,13 +212,21 @@ def _ignore(*_: object) -> None:
     return
 
 
-async def connect(host: str, port: int) -> socket.socket:
-    """Return a connection to the first address of the host that accepts one. Raises OSError."""
+async def connect(host: str, port: int, *, may_block: bool = False) -> socket.socket:
+    """Return a connection to the first address of the host that accepts one. Raises OSError.
+
+    While Python exits, it has no thread to resolve a name in. That raises RuntimeError, unless `may_block`.
+    """
     loop = asyncio.get_running_loop()
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
-        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        try:
+            found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        except RuntimeError:
+            if not may_block:
+                raise
+            found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     failure = OSError(f"{host} has no address")
     for family, *_, address in found:
         try:

@@ -15,9 +15,10 @@ from millpond import _system
 from millpond._core.cluster_view import Unreached
 from millpond._streams.frame_socket import FrameSocket, connect, framed
 from millpond._streams.notices import TICKET_BYTES, WISH_KEY, Offer, wish
+from millpond._transport import process
 from millpond._transport.authorization import Authorization, TokenFile
 from millpond._transport.convert import call_metadata, error_in
-from millpond._transport.process import wall_clock_ahead_s
+from millpond._transport.runner import forks  # noqa: F401 - it takes the sockets of links from forked children
 from millpond._transport.tls import ClientTls, why_unreached
 from millpond.wire.errors import (
     BrokerNotReady,
@@ -84,6 +85,8 @@ class Link:
     ) -> None:
         """`is_direct`: whether streams may move to direct connections."""
         self.address = address
+        self.direct_address = address
+        """Where the latest direct connection went. Until there is one, the same as `address`."""
         self._is_direct = is_direct
         self.direct_again_at = 0.0
         """No stream moves before this time of the loop's clock, because a direct connection has failed."""
@@ -101,17 +104,27 @@ class Link:
         self._channel = self._open()
         self._callables: dict[tuple[str, str, bool], Any] = {}
 
-    def _open(self) -> grpc.aio.Channel:
+    def _open(self) -> Any:
+        if not process.is_grpc_usable:
+            return _without_core().Channel(self.address, self._tls, MESSAGE_BYTES_MAX)
+        process.has_used_grpc = True
         if self._credentials is None:
             return grpc.aio.insecure_channel(self.address, options=_OPTIONS)
         return grpc.aio.secure_channel(self.address, self._credentials, options=_OPTIONS)
+
+    def _open_blocking(self) -> Any:
+        if not process.is_grpc_usable:
+            return _without_core().BlockingChannel(self._open())
+        if self._credentials is None:
+            return grpc.insecure_channel(self.address, options=_OPTIONS)
+        return grpc.secure_channel(self.address, self._credentials, options=_OPTIONS)
 
     def _reload_certificates(self) -> None:
         """Reopen the channel if the certificate files have changed since it was opened."""
         self._is_lost = False
         if self._tls is not None:
             self._tls.refresh()
-            if self._tls.credentials is not self._credentials:
+            if self._tls.credentials is not self._credentials and process.is_grpc_usable:
                 self._credentials = self._tls.credentials
                 self._callables.clear()
                 self._channel = self._open()  # gRPC closes a channel that nothing refers to
@@ -127,9 +140,7 @@ class Link:
             raise OperationTimeout(what=method, timeout=timeout)
         multicallable = self._callable(service, method, "unary_unary")
         try:
-            # gRPC computes deadlines from `time.time()`, which a test library may have changed.
-            deadline_s = timeout + wall_clock_ahead_s()
-            return await self._start_call(multicallable, request, timeout=deadline_s)
+            return await self._start_call(multicallable, request, timeout=_on_grpc_clock(timeout))
         except grpc.aio.AioRpcError as error:
             raise self.error_of(error, method, timeout) from None
         except asyncio.CancelledError:
@@ -144,11 +155,7 @@ class Link:
         """Like `call`, but blocking, for a caller that cannot await. It uses a temporary connection."""
         self._check()
         descriptor = service.methods_by_name[method]
-        with (
-            grpc.insecure_channel(self.address, options=_OPTIONS)
-            if self._credentials is None
-            else grpc.secure_channel(self.address, self._credentials, options=_OPTIONS)
-        ) as channel:
+        with self._open_blocking() as channel:
             call = channel.unary_unary(
                 f"/{service.full_name}/{method}",
                 request_serializer=GetMessageClass(descriptor.input_type).SerializeToString,
@@ -157,7 +164,7 @@ class Link:
             file = self._token_file
             metadata = self._metadata if file is None else call_metadata(self._client_id, file.current())
             try:
-                return call(request, timeout=timeout + wall_clock_ahead_s(), metadata=metadata)
+                return call(request, timeout=_on_grpc_clock(timeout), metadata=metadata)
             except grpc.RpcError as error:
                 failed: Any = error  # it has the methods of those of grpc.aio
                 raise self.error_of(failed, method, timeout) from None
@@ -179,6 +186,7 @@ class Link:
     async def connect_directly(self, offer: Offer) -> FrameSocket:
         """Return the connection that the broker has offered for a stream. Raises OSError."""
         host, tls = self.address.rpartition(":")[0].strip("[]"), self._tls
+        self.direct_address = f"{host}:{offer.port}"
         connection = await connect(host, offer.port)
         socket = await framed(connection, TICKET_BYTES, None if tls is None else tls.context, host)
         try:
@@ -270,6 +278,26 @@ class Link:
     async def close(self) -> None:
         """Close the channel and cancel its calls."""
         await self._channel.close()
+
+
+def _on_grpc_clock(timeout: float) -> float:
+    """GRPC's core computes deadlines from `time.time()`, which a test library may have changed."""
+    return timeout + process.wall_clock_ahead_s() if process.is_grpc_usable else timeout
+
+
+def _without_core() -> Any:
+    """Return the module with the channels of forked processes. Other programs do not load it."""
+    from millpond._transport.http2 import channels  # noqa: PLC0415 - see above
+
+    return channels
+
+
+def _before_fork() -> None:
+    if process.has_used_grpc:
+        _without_core()  # once here, instead of in each child
+
+
+_system.at_fork(before=_before_fork)
 
 
 def may_have_arrived(error: MillpondError) -> bool:

@@ -239,6 +239,7 @@ def _after_fork() -> None:
     global _shared, _guard
     if _shared is not None:
         _shared.forked = True
+        _shared._logs.thread = None  # noqa: SLF001 - a thread of the child may get the same id
     _shared, _guard = None, threading.RLock()  # another thread may have held the lock
 
 

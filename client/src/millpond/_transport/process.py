@@ -1,7 +1,5 @@
-"""Checks for processes in which a client cannot work: after forks, with patched threads, or with a stopped
-clock.
-
-Such a client is refused at once, with the reason.
+"""What a fork leaves of the clients of a process, and checks for processes in which a client cannot work:
+with patched threads, or with a stopped clock. Such a client is refused at once, with the reason.
 """
 
 from __future__ import annotations
@@ -21,9 +19,13 @@ CLOCK_SET_SECONDS: Final = 1.0
 forks = 0
 """The number of forks between the first process and this one. Tells whether a connection was opened here."""
 connections: WeakSet[Any] = WeakSet()
-"""The open connections of this process. They use threads of gRPC, which do not exist in a forked child."""
-_is_spoiled = False
-"""Whether this process was forked while connections were open."""
+"""The open connections of this process. A forked child cannot use them."""
+has_used_grpc = False
+"""Whether gRPC's core has run in this process, or in one from which it was forked."""
+is_grpc_usable = True
+"""False if gRPC's core had run before a fork. Its threads may outlive the last client, so closing is not
+enough.
+"""
 
 
 def wall_clock_ahead_s() -> float:
@@ -36,11 +38,6 @@ def check() -> None:
     """Raise InvalidRequest if no client can work in this process."""
     if sys.is_finalizing():
         raise InvalidRequest(reason="a client cannot be opened while the program is exiting")
-    if _is_spoiled:
-        raise InvalidRequest(
-            reason="this process was forked while a client was open, which gRPC does not support; connect "
-            "only after the fork (not while a preloaded module is imported), or close the client before it"
-        )
     gevent = sys.modules.get("gevent.monkey")
     if gevent and (gevent.is_module_patched("threading") or gevent.is_module_patched("select")):
         raise InvalidRequest(reason=_PATCHED.format("gevent", "monkey.patch_all(thread=False, select=False)"))
@@ -66,9 +63,12 @@ def check_clock(loop_time: float) -> None:
 
 
 def _after_fork() -> None:
-    global forks, _is_spoiled  # noqa: PLW0603 - one per process, like the fork itself
+    global forks, is_grpc_usable  # noqa: PLW0603 - one per process, like the fork itself
     forks += 1
-    _is_spoiled = _is_spoiled or len(connections) > 0
+    is_grpc_usable = is_grpc_usable and not has_used_grpc
+    if connections:
+        # Freeing them would run gRPC's core, and unregister sockets from a selector that the parent shares.
+        _system.never_free(list(connections))
     connections.clear()
 
 

@@ -1,7 +1,7 @@
-"""A process that is forked while a worker runs inherits neither its signal handling nor its connections.
+"""A forked process inherits neither the connections of clients nor the signal handling of a running worker.
 
-Otherwise SIGTERM to such a child would end the worker, through the socket by which its event loop hears of
-signals. And brokers would not notice the worker's death while the child keeps its connections open.
+Otherwise brokers would not notice the parent's death while the child keeps its connections open. And SIGTERM
+to the child would end the worker, through the socket by which its event loop hears of signals.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _is_forked = False
 
 @contextmanager
 def guarded() -> Iterator[None]:
-    """Within this block, forked children drop the worker's signal handlers and broker connections."""
+    """Within this block, forked children drop the worker's signal handlers."""
     _guards[key := object()] = None
     try:
         yield
@@ -63,9 +63,10 @@ def _resolve_address(address: str) -> frozenset[tuple[str, int]]:
 
 def _before_fork() -> None:
     _forking.blocked = None
+    links = [link for each in list(process.connections) for link in list(each.links.values())]
+    addresses = {address for link in links for address in (link.address, link.direct_address)}
+    _forking.brokers = frozenset().union(*map(_resolve_address, addresses))
     if _guards:
-        addresses = [address for each in list(process.connections) for address in list(each.links)]
-        _forking.brokers = frozenset().union(*map(_resolve_address, addresses))
         _forking.blocked = ExitStack()  # until the child has its own handlers
         _forking.blocked.enter_context(_system.signals_blocked(_SIGNALS))
 
@@ -77,19 +78,18 @@ def _restore_signal_mask() -> None:
 
 def _after_fork_in_child() -> None:
     global _is_forked  # noqa: PLW0603 - one per process, like the fork itself
-    if getattr(_forking, "blocked", None) is None:
-        return
-    _is_forked = True
-    _guards.clear()
     try:
-        signal.set_wakeup_fd(-1)
-        if _is_library_signal_handler(signal.getsignal(signal.SIGTERM)):
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        if _is_library_signal_handler(signal.getsignal(signal.SIGINT)):
-            signal.signal(signal.SIGINT, signal.default_int_handler)
-        _redirect_to_devnull(
-            [*(each.fileno() for each in _private), *_sockets_connected_to(_forking.brokers)]
-        )
+        if getattr(_forking, "blocked", None) is not None:
+            _is_forked = True
+            _guards.clear()
+            signal.set_wakeup_fd(-1)
+            if _is_library_signal_handler(signal.getsignal(signal.SIGTERM)):
+                signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            if _is_library_signal_handler(signal.getsignal(signal.SIGINT)):
+                signal.signal(signal.SIGINT, signal.default_int_handler)
+        brokers: frozenset[tuple[str, int]] = getattr(_forking, "brokers", frozenset())
+        if inherited := [*(each.fileno() for each in _private), *_sockets_connected_to(brokers)]:
+            _redirect_to_devnull(inherited)
         _private.clear()
     finally:
         _restore_signal_mask()
@@ -107,7 +107,7 @@ def _sockets_connected_to(peers: frozenset[tuple[str, int]]) -> list[int]:
     found = []
     for descriptor in _system.open_descriptors() if peers else ():
         with suppress(OSError):
-            opened = socket.socket(fileno=descriptor)
+            opened = _system.borrow_socket(descriptor)
             try:
                 peer = opened.getpeername()
             finally:

@@ -1,7 +1,8 @@
 """The session of an app with a cluster or a directory, which lives in the thread of the synchronous clients.
 
-One connection serves all threads and event loops of a process, and its worker. gRPC does not survive a fork
-while it is in use, so an idle session closes before each fork, and both processes connect again.
+One connection serves all threads and event loops of a process, and its worker. A forked child opens its own.
+A session with a directory closes before a fork, lest the child share its files. So does one that is still
+opening, whose thread may hold the lock of a module that the child has to import.
 """
 
 from __future__ import annotations
@@ -55,6 +56,10 @@ class _Connection:
         self._backend: Backend | None = None
         self._running: set[asyncio.Task[Any]] = set()
         self.is_closed = False
+
+    @property
+    def survives_fork(self) -> bool:
+        return self._app.directory is None and self._jobs is not None
 
     async def run(self, work: Work[T]) -> T:
         task = asyncio.current_task()
@@ -172,6 +177,10 @@ class ThreadSession(Session):
             with self._used(repeats=True) as connection:
                 return await connection.thread.run_async(lambda: connection.run_within(work, seconds))
 
+    def prepare_fork(self) -> None:
+        if self._connection is not None and not self._connection.survives_fork:
+            self.close()
+
     def close(self) -> None:
         with _forking:
             connection, self._connection = self._connection, None
@@ -191,7 +200,8 @@ def _close_all() -> None:
 def _before_fork() -> None:
     _forking.acquire()
     if not any(session.workers for session in _open):
-        _close_all()
+        for session in list(_open):
+            session.prepare_fork()
 
 
 def _after_fork_in_child() -> None:

@@ -1,0 +1,100 @@
+"""Channels to one address, in place of those of gRPC's core."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future
+from threading import Thread
+from typing import Any, Self
+
+from millpond._transport.http2.call import Call, as_headers
+from millpond._transport.http2.session import CLOSED, Session
+from millpond._transport.own_loop import run_to_end
+from millpond._transport.tasks import Tasks
+from millpond._transport.tls import ClientTls
+
+
+class Channel:
+    """As `grpc.aio.Channel`. A call connects if there is no connection, with the newest certificates."""
+
+    def __init__(self, address: str, tls: ClientTls | None, message_bytes_max: int) -> None:
+        self._address = address
+        self._tls = tls
+        self._message_bytes_max = message_bytes_max
+        self._tasks = Tasks("client")
+        self._session: Session | None = None
+
+    def unary_unary(
+        self,
+        path: str,
+        request_serializer: Callable[[Any], bytes],
+        response_deserializer: Callable[[bytes], Any],
+    ) -> Callable[..., Call]:
+        """Return a function that begins a call of this method: with its only request, or with none yet."""
+        headers = [
+            (":method", "POST"),
+            (":scheme", "http" if self._tls is None else "https"),
+            (":path", path),
+            (":authority", self._address),
+            ("te", "trailers"),
+            ("content-type", "application/grpc"),
+        ]
+        codec = request_serializer, response_deserializer
+
+        def begin(
+            request: Any = None, *, timeout: float | None, metadata: Iterable[tuple[str, str | bytes]]
+        ) -> Call:
+            if self._session is None or self._session.is_lost:
+                context = None if self._tls is None else self._tls.context
+                self._session = Session(self._address, context, self._tasks)
+            call = Call(
+                self._session, headers + as_headers(metadata), codec, self._message_bytes_max, timeout
+            )
+            if request is not None:
+                call.send_only(request)
+            return call
+
+        return begin
+
+    unary_stream = stream_stream = unary_unary
+
+    async def close(self) -> None:
+        """Close the connection, and cancel its calls."""
+        if self._session is not None:
+            self._session.close(CLOSED)
+        await self._tasks.stop()
+
+
+class BlockingChannel:
+    """As `grpc.Channel`, for one call. That runs in a thread, since the caller may block an event loop."""
+
+    def __init__(self, channel: Channel) -> None:
+        self._channel = channel
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Nothing is left open: the call closes the channel."""
+
+    def unary_unary(self, path: str, **codec: Any) -> Callable[..., Any]:
+        """Return a function that makes the call, and returns its response. It raises RpcError."""
+        begin = self._channel.unary_unary(path, **codec)
+
+        def call(request: Any, **options: Any) -> Any:
+            answer: Future[Any] = Future()
+
+            async def ask() -> None:
+                try:
+                    answer.set_result(await begin(request, **options))
+                except Exception as error:  # it is the caller's, and raised there
+                    answer.set_exception(error)
+                finally:
+                    await self._channel.close()
+
+            thread = Thread(target=run_to_end, args=(ask,), name="millpond-call", daemon=True)
+            thread.start()
+            thread.join()
+            return answer.result(0)
+
+        return call
