@@ -58,6 +58,17 @@ def test_messages_and_crons_show_their_next_time_and_one_is_cancelled(console, c
     expect(rows(page)).to_contain_text("yearly-report")
 
 
+def test_an_id_of_two_dots_does_not_delete_its_topic(console, gateway, client):
+    topic = gateway.topic()
+    gateway.ok("POST", f"/v1/topics/{topic}/messages", {"id": "..", "delay": 3600, "value": "v"})
+    page = console.open(f"/scheduled?topic={topic}")
+    button(rows(page), "Cancel").click()
+    button(dialog(page), "Cancel 1 message").click()
+    expect(dialog(page)).to_contain_text("Use the command line")
+    assert gateway.call("DELETE", f"/v1/topics/{topic}/").status == 404, "what other clients make of it"
+    assert [each.id for each in client.admin.list_scheduled(topic)] == [".."]
+
+
 def test_a_reader_cannot_cancel(console, topic):
     page = console.open(f"/scheduled?scheduled.q={topic}", token=console.token(*READER))
     expect(rows(page)).to_have_count(3)

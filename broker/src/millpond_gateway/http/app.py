@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import unquote
@@ -16,7 +17,7 @@ from starlette.convertors import Convertor, register_url_convertor
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import FileResponse, Response
-from starlette.routing import BaseRoute, Mount, Route
+from starlette.routing import BaseRoute, Match, Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Receive, Scope, Send
 
@@ -116,6 +117,19 @@ class _PageFiles(StaticFiles):
         return response
 
 
+class _DeleteWithSlash(Route):
+    """Refuses a DELETE whose path has a slash too many, which Starlette would redirect. Clients turn
+    `/topics/a/scheduled/..` into `/topics/a/`, so the id of a message could delete its topic.
+    """
+
+    def __init__(self) -> None:
+        super().__init__("/{rest:text}/", partial(_no_route_response, error=HTTPException(404)))
+        self.methods = {"DELETE"}
+
+    def matches(self, scope: Scope) -> tuple[Match, Scope]:
+        return super().matches(scope) if scope.get("method") == "DELETE" else (Match.NONE, {})
+
+
 class _DirectDispatch:
     """Calls the endpoint directly for paths without parameters, since Starlette's middleware and routing take
     longer than such an endpoint. All other requests go to Starlette.
@@ -181,6 +195,7 @@ def make_app(gateways: Gateways, callers: Callers, bodies: BodyBudget) -> ASGIAp
             Route("/", page("index.html")),
             Route("/docs", page("docs.html")),
             Mount("/static", _PageFiles(directory=STATIC)),
+            _DeleteWithSlash(),
         ],
         exception_handlers={HTTPException: _no_route_response, Exception: _internal_error_response},
     )

@@ -64,6 +64,10 @@ function refusalOf(answer, text) {
 
 // Returns the answer's JSON, or null if it has none. Throws ApiError, or the reason of `signal`.
 export async function api(method, path, { query, body, headers, signal, seconds = CALL_SECONDS_MAX } = {}) {
+  if (path.split("/").some((part) => part === "." || part === "..")) {
+    // The browser would resolve it, however it is encoded, and the call would hit something else.
+    throw new ApiError(400, { code: "INVALID_REQUEST", message: 'A browser cannot ask for the name "." or "..". Use the command line.' });
+  }
   let answer, text;
   try {
     answer = await ask(path + queryText(query), {
