@@ -29,6 +29,11 @@ from tests.integration.tasks.conftest import working
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 COUNT_CLICKS = "document.addEventListener('click', () => { window.clicks = (window.clicks ?? 0) + 1; }, true)"
+NOTE_METHODS = """() => {
+  const real = fetch;
+  window.methods = [];
+  window.fetch = (path, options) => (methods.push(options.method), real(path, options));
+}"""
 
 
 def until(state, *jobs):
@@ -139,6 +144,17 @@ def test_jobs_are_retried_cancelled_and_purged_and_their_queue_paused(console, s
     tab(page, "Queues").click()
     button(rows(page, "default"), "Pause").click()
     expect(rows(page, "default")).to_contain_text("paused")
+
+
+def test_a_double_click_does_not_retry_the_job_that_moves_under_the_pointer(console, shop):
+    shop.sizes["large"] = 1024
+    page = console.open(f"/tasks/{shop.name}?tab=jobs&state=failed&task=shop.resize")
+    expect(rows(page)).to_have_count(3)
+    button(rows(page).first, "Retry").click()
+    expect(rows(page)).to_have_count(2)
+    page.evaluate(NOTE_METHODS)
+    button(rows(page).first, "Retry").dispatch_event("click", {"detail": 2})
+    assert "POST" not in page.evaluate("window.methods")
 
 
 def test_a_running_job_shows_its_progress(console, shop):

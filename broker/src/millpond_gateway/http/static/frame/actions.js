@@ -121,7 +121,8 @@ export function Action(props) {
   const [isBusy, setBusy] = useState(false);
   if (!allowed) return null;
 
-  async function onClick() {
+  async function onClick(event) {
+    if (event.detail > 1) return; // after the first click of a double click, another row may lie under the pointer
     if (dialog) return opened.set(dialog);
     if (confirm) return opened.set((close) => html`<${Confirmation} ...${props} close=${close} />`);
     if (isBusy) return;
