@@ -96,6 +96,19 @@ def test_offsets_are_reset_as_the_preview_says_and_not_before(console, gateway, 
     assert group.name not in [each.group for each in client.admin.list_groups()]
 
 
+def test_a_reset_to_the_end_skips_no_more_than_its_preview_said(console, gateway, client, group):
+    gateway.ok("DELETE", group.member)
+    page = console.open(group.view)
+    button(page, "Reset offsets").click()
+    dialog(page).get_by_label("Move to").select_option("The end")
+    expect(dialog(page)).to_contain_text("skip 3 records")
+    first = client.admin.describe_group(group.name).offsets[0]
+    gateway.ok("POST", f"/v1/topics/{first.topic}/messages", {"value": "late", "partition": first.partition})
+    button(dialog(page), "Reset").click()
+    expect(dialog(page)).to_have_count(0)
+    assert sum(each.lag_records for each in client.admin.describe_group(group.name).offsets) == 1
+
+
 def test_a_reader_can_neither_reset_nor_delete(console, gateway, group):
     gateway.ok("DELETE", group.member)
     page = console.open(group.view, token=console.token(*READER))

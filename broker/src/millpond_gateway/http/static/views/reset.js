@@ -31,6 +31,15 @@ function Changes({ changes }) {
     <${Table} label="Preview" columns=${COLUMNS} rows=${changes} rowKey=${(row) => row.partition} />`;
 }
 
+// Sends the offsets of the preview. The end may have moved since, and a shift that is sent twice moves twice.
+async function apply(path, topic, changes, { signal, progress }) {
+  let moved = 0;
+  for (const [to, rows] of Map.groupBy(changes, (row) => row.after)) {
+    await api("POST", path, { body: { topic, to, partitions: rows.map((row) => row.partition) }, signal });
+    progress(`${plural((moved += rows.length), "partition")} moved`);
+  }
+}
+
 export function Reset({ found, close }) {
   const topics = [...new Set(found.offsets.map((each) => each.topic))];
   const [form, setForm] = useState({ topic: topics[0], partition: "", target: "beginning", amount: "" });
@@ -43,7 +52,7 @@ export function Reset({ found, close }) {
   const bound = (name, others) => ({ name, value: form[name], onInput: (event) => setForm({ ...form, ...others, [name]: event.target.value }) });
   const partitions = found.offsets.filter((each) => each.topic === form.topic).map((each) => [String(each.partition), String(each.partition)]);
   return html`<${Dialog} title="Reset offsets" close=${close} label="Reset" danger explicit disabled=${!changes}
-    submit=${() => api("POST", path, { body })} done="The offsets are reset.">
+    submit=${(_, context) => apply(path, form.topic, changes, context)} done="The offsets are reset.">
     ${isInUse ? html`<${Notice} tone="warn">The group has ${plural(found.members.length, "member")}. Stop all members first: they would overwrite the new offsets.<//>` : html`
       <${Field} label="Topic" options=${topics.map((topic) => [topic, topic])} ...${bound("topic", { partition: "" })} />
       <${Field} label="Partition" options=${[["", "All"], ...partitions]} ...${bound("partition")} />
