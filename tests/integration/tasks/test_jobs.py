@@ -113,7 +113,7 @@ def test_a_failed_job_has_its_errors_and_can_be_retried(world):
     error = failure(job)
     assert (error.state, error.type) == ("failed", "ZeroDivisionError")
     assert "by zero" in error.message
-    assert "in flaky" in error.traceback
+    assert error.traceback.splitlines()[1].endswith("in flaky"), "the frames of the worker are left out"
     assert [(each.attempt, each.type) for each in job.info().errors] == [(1, "SystemExit"), (2, error.type)]
     job.retry()
     failure(job)

@@ -9,6 +9,7 @@ import traceback
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
+from types import TracebackType
 from typing import Any, Final
 
 from msgspec import Raw
@@ -129,13 +130,22 @@ def ending_of(kind: Any, error: BaseException) -> Ending:
     name = type(error).__name__
     message = reason_of(error).removeprefix(f"{name}: ")[:MESSAGE_CHARACTERS_MAX]
     try:
-        trace = safe_text("".join(traceback.format_exception(error))).rstrip()
+        lines = traceback.format_exception(type(error), error, _from_users_code(error.__traceback__))
+        trace = safe_text("".join(lines)).rstrip()
     except BaseException:  # formatting runs the program's code
         trace = name
     if len(trace) > TRACEBACK_CHARACTERS_MAX:
         half = TRACEBACK_CHARACTERS_MAX // 2
         trace = f"{trace[:half]}\n…\n{trace[-half:]}"
     return Ending(kind, error=(name, message, trace), module=type(error).__module__)
+
+
+def _from_users_code(trace: TracebackType | None) -> TracebackType | None:
+    """Skip the frames in which the worker calls the task. If there are no others, they stay."""
+    first = trace
+    while first is not None and str(first.tb_frame.f_globals.get("__name__")).startswith("millpond."):
+        first = first.tb_next
+    return first or trace
 
 
 def time_limit_ending(seconds: float | None) -> Ending:
