@@ -196,6 +196,8 @@ async def test_jobs_like_a_failed_one_are_retried_and_others_cancelled_or_purged
         assert count(gateway, f"{path}/bulk?action=purge&id={jobs[1].id}") == 1
         assert ids("state=failed") == [jobs[3].id]
         assert count(gateway, f"{path}/bulk?action=purge&id={jobs[1].id}&dry_run=true") == 0
+        assert [each["id"] for each in gateway.ok("GET", f"{path}/jobs?state=failed")["jobs"]] == [jobs[3].id]
+        block_until(lambda: gateway.ok("GET", f"{path}/counts")["counts"]["failed"] == 1)
         assert ids("state=scheduled") == sorted(later)
         cancel = f"{path}/bulk?action=cancel&state=scheduled"
         (counted,) = (it["counted"] for it in steps(gateway, f"{cancel}&dry_run=true", "POST") if it["count"])

@@ -26,6 +26,8 @@ from millpond.wire.errors import InvalidConfig
 
 PEEK_MAX: Final = 10_000
 """The most messages that are read in each place of a queue, and the most jobs of one list."""
+FIND_TOGETHER: Final = 50
+"""How many dead letters a list looks for at once."""
 
 _PLACES: Final[dict[State | None, tuple[Place, ...]]] = {
     None: ("scheduled", "ready", "leased", "waiting", "dead"),
@@ -77,20 +79,21 @@ async def list_jobs(
             views = _newest([*views, *await _in_queue(port, lane, place, wanted, limit)], limit)
     if state in (None, "scheduled", *FINAL):
         async for statuses, rest_before_ms in _without_messages(port, wanted):
-            views = _newest([*views, *map(View, statuses)], limit)
+            views = await _with_unpurged(port, views, statuses, limit)
             if len(views) == limit and views[-1].status.call.enqueued_ms > (rest_before_ms or 1 << 62):
                 break
     return await jobs.described(views)
 
 
 async def count_jobs(jobs: Jobs, queue: str | None) -> dict[State, int]:
-    """Count the jobs in each state. Unfinished ones are counted by their queues, without their statuses."""
+    """Count the jobs in each state. Unfinished and failed ones are counted by their queues."""
     counts, port = dict.fromkeys(STATES, 0), jobs.port
     for lane in await port.lanes():
         if queue not in (None, queue_of(lane)):
             continue
         places = await port.count(lane)
         counts["queued"] += places["ready"] + places["leased"] + places["waiting"]
+        counts["failed"] += places["dead"]
         looked: tuple[Place, ...] = ("scheduled", "leased", "waiting")
         for place in looked:
             for found in await port.peek(lane, place, PEEK_MAX) if places.get(place, 1) else ():
@@ -100,8 +103,20 @@ async def count_jobs(jobs: Jobs, queue: str | None) -> dict[State, int]:
     counts["queued"] = max(0, counts["queued"])
     async for statuses, _ in _without_messages(port, Filter((), None, queue, None)):
         for status in statuses:
-            counts[View(status).state] += 1
+            counts[View(status).state] += status.phase != "failed"
     return counts
+
+
+async def _with_unpurged(port: Port, views: list[View], statuses: list[Status], limit: int) -> list[View]:
+    """Return the newest of both. A failed job counts only while it has its message."""
+    views = _newest([*views, *(View(it) for it in statuses if it.phase != "failed")], limit)
+    failed = sorted((it for it in statuses if it.phase == "failed"), key=lambda it: _position(it.call))
+    while failed and (len(views) < limit or _position(failed[-1].call) > _position(views[-1].status.call)):
+        failed, part = failed[:-FIND_TOGETHER], failed[-FIND_TOGETHER:]
+        found = await port.together([port.find(it.call.lane, it.call.message_key) for it in part])
+        kept = (View(it) for it, at in zip(part, found, strict=True) if at and at.place != "settled")
+        views = _newest([*views, *kept], limit)
+    return views
 
 
 async def _in_queue(port: Port, lane: str, place: Place, wanted: Filter, limit: int) -> list[View]:

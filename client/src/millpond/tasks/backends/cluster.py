@@ -177,8 +177,13 @@ class ClusterPort(RealPort):
     async def count(self, lane: str) -> dict[Place, int]:
         with suppress(UnknownTopic, UnknownGroup):
             queue = await self._client.admin.describe_queue(self._topic(lane), self._topic(lane))
-            return {"ready": queue.ready, "leased": queue.leased, "waiting": queue.waiting}
-        return {"ready": 0, "leased": 0, "waiting": 0}
+            return {
+                "ready": queue.ready,
+                "leased": queue.leased,
+                "waiting": queue.waiting,
+                "dead": queue.dead,
+            }
+        return {"ready": 0, "leased": 0, "waiting": 0, "dead": 0}
 
     # --- keys -------------------------------------------------------------------------------------------
 

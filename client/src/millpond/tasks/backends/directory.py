@@ -140,7 +140,7 @@ class DirectoryPort(RealPort):
     async def count(self, lane: str) -> dict[Place, int]:
         queue = self._queue(lane)
         found = await self._in_thread(lambda: queue.describe(GROUP))
-        return {"ready": found.ready, "leased": found.leased, "waiting": found.waiting}
+        return {"ready": found.ready, "leased": found.leased, "waiting": found.waiting, "dead": found.dead}
 
     # --- keys -------------------------------------------------------------------------------------------
 

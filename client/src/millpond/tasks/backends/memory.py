@@ -220,7 +220,7 @@ class MemoryPort:
         ]
 
     async def count(self, lane: str) -> dict[Place, int]:
-        places: tuple[Place, ...] = ("ready", "leased", "waiting")
+        places: tuple[Place, ...] = ("ready", "leased", "waiting", "dead")
         return {place: len(await self.peek(lane, place, len(self.messages))) for place in places}
 
     # --- keys -------------------------------------------------------------------------------------------
