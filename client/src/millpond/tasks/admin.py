@@ -66,7 +66,13 @@ class JobCalls:
 
     async def counts(self, *, queue: str | None = None) -> dict[State, int]:
         """Count the jobs in each state. This reads all kept results, and is not of one instant."""
-        return await count_jobs(self._jobs, queue)
+        return (await count_jobs(self._jobs, queue, None))[0]
+
+    async def counts_within(self, limit: int, *, queue: str | None = None) -> tuple[dict[State, int], bool]:
+        """Count as `counts` does, but begin no further page after `limit` records. Also return whether all
+        were read. If not, there may be more jobs that are done, cancelled, expired, or wait for a batch.
+        """
+        return await count_jobs(self._jobs, queue, limit)
 
     async def cancel(self, id: str) -> State:  # noqa: A002 - as above
         """Cancel a job, as `Job.cancel` does."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from datetime import datetime
 from typing import Annotated, Any, Final
 
@@ -153,15 +154,17 @@ class Jobs(msgspec.Struct, kw_only=True):
 
 
 class CountJobs(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """Which jobs to count: by default those of all queues."""
+    """Which jobs to count: by default those of all queues. After `limit` results, no page is begun."""
 
     queue: str | None = None
+    limit: Annotated[int, msgspec.Meta(ge=1)] | None = None
 
 
 class JobCounts(msgspec.Struct, kw_only=True):
-    """The number of jobs in each state."""
+    """The number of jobs in each state. Unless it is `complete`, more may be done, cancelled or expired."""
 
     counts: dict[str, int]
+    complete: bool
 
 
 class ShowJob(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -255,9 +258,10 @@ async def list_jobs(gateway: Gateway, call: Call) -> Jobs:
 
 
 async def count_jobs(gateway: Gateway, call: Call) -> JobCounts:
-    """Count the jobs of an app by state. This reads all kept results."""
-    counts = await (await tasks_of(gateway, call)).counts(queue=call.query.queue)
-    return JobCounts(counts={str(state): count for state, count in counts.items()})
+    """Count the jobs of an app by state. Without a `limit`, this reads all kept results."""
+    tasks, limit = await tasks_of(gateway, call), call.query.limit or sys.maxsize
+    counts, complete = await tasks.counts_within(limit, queue=call.query.queue)
+    return JobCounts(counts={str(state): count for state, count in counts.items()}, complete=complete)
 
 
 async def show_job(gateway: Gateway, call: Call) -> Job:

@@ -5,12 +5,13 @@ Memory is bounded by the size of a page, however many results are kept.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
 from typing import Final, NamedTuple
 
 from millpond._core.tasks.call import Call, queue_of
 from millpond._core.tasks.jobs import TOGETHER, Jobs, call_in, known_of
-from millpond._core.tasks.port import Place, Port
+from millpond._core.tasks.port import History, Place, Port
 from millpond._core.tasks.status import (
     FINAL,
     JOB,
@@ -78,15 +79,17 @@ async def list_jobs(
         for place in _PLACES.get(state, ()) if queue in (None, queue_of(lane)) else ():
             views = _newest([*views, *await _in_queue(port, lane, place, wanted, limit)], limit)
     if state in (None, "scheduled", *FINAL):
-        async for statuses, rest_before_ms in _without_messages(port, wanted):
+        async for statuses, page in _without_messages(port, wanted):
             views = await _with_unpurged(port, views, statuses, limit)
-            if len(views) == limit and views[-1].status.call.enqueued_ms > (rest_before_ms or 1 << 62):
+            if len(views) == limit and views[-1].status.call.enqueued_ms > (page.rest_before_ms or 1 << 62):
                 break
     return await jobs.described(views)
 
 
-async def count_jobs(jobs: Jobs, queue: str | None) -> dict[State, int]:
-    """Count the jobs in each state. Unfinished and failed ones are counted by their queues."""
+async def count_jobs(jobs: Jobs, queue: str | None, limit: int | None) -> tuple[dict[State, int], bool]:
+    """Count the jobs in each state, and say whether all were counted. Unfinished and failed ones are counted
+    by their queues. For the others, no further page is begun after `limit` records.
+    """
     counts, port = dict.fromkeys(STATES, 0), jobs.port
     for lane in await port.lanes():
         if queue not in (None, queue_of(lane)):
@@ -101,10 +104,14 @@ async def count_jobs(jobs: Jobs, queue: str | None) -> dict[State, int]:
                 if (call := call_in(found)) is not None:
                     counts[View(Status(call), found).state] += 1
     counts["queued"] = max(0, counts["queued"])
-    async for statuses, _ in _without_messages(port, Filter((), None, queue, None)):
-        for status in statuses:
-            counts[View(status).state] += status.phase != "failed"
-    return counts
+    read = 0
+    async with aclosing(_without_messages(port, Filter((), None, queue, None))) as pages:
+        async for statuses, page in pages:
+            for status in statuses:
+                counts[View(status).state] += status.phase != "failed"
+            if limit is not None and (read := read + len(page.writes)) >= limit and page.cursor is not None:
+                return counts, False
+    return counts, True
 
 
 async def _with_unpurged(port: Port, views: list[View], statuses: list[Status], limit: int) -> list[View]:
@@ -137,12 +144,12 @@ async def _in_queue(port: Port, lane: str, place: Place, wanted: Filter, limit: 
     return views
 
 
-async def _without_messages(port: Port, wanted: Filter) -> AsyncIterator[tuple[list[Status], int | None]]:
-    """Yield pages of the jobs that have ended or are held, each with `History.rest_before_ms`."""
+async def _without_messages(port: Port, wanted: Filter) -> AsyncGenerator[tuple[list[Status], History], None]:
+    """Yield pages of the jobs that have ended or are held, each with the records that it was made of."""
     cursor: list[int] | None = None
     phase = b"" if wanted.state in (None, "scheduled") else f'"phase":"{wanted.state}"'.encode()
     while True:
-        writes, cursor, rest_before_ms = await port.history(cursor)
+        writes, cursor, _ = page = await port.history(cursor)
         now_ms, statuses = port.now_ms(), []
         doubtful: dict[tuple[str, int], Status] = {}
         for key, (value, version) in writes:
@@ -159,7 +166,7 @@ async def _without_messages(port: Port, wanted: Filter) -> AsyncIterator[tuple[l
         current = await port.get([key for key, _ in doubtful]) if doubtful else []
         for ((_, version), status), stored in zip(doubtful.items(), current, strict=True):
             statuses += [status] if stored.version == version else []
-        yield statuses, rest_before_ms
+        yield statuses, page
         if cursor is None:
             return
 

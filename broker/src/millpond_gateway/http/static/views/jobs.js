@@ -10,7 +10,8 @@ const ACTIONS = {
   scheduled: ["cancel"], queued: ["cancel"], running: ["cancel"], retrying: ["cancel"],
   done: [], failed: ["retry", "purge"], cancelled: ["retry"], expired: ["retry"],
 };
-const RECOUNT_MAX = 5000; // counting reads every kept result, so more jobs than this are counted only once
+const RESULTS_MAX = 10_000; // counting reads the kept results, so it stops after this many, and then repeats less often
+const FROM_RESULTS = ["done", "cancelled", "expired"];
 
 export const capitalized = (word) => word[0].toUpperCase() + word.slice(1);
 
@@ -39,11 +40,11 @@ export function JobActions({ app, job, small }) {
 }
 
 function States({ app, state, filter }) {
-  const every = (found) => (Object.values(found.counts).reduce((sum, each) => sum + each) <= RECOUNT_MAX ? REFRESH_MS : 0);
-  const counts = useData(url`/v1/apps/${app}/counts`, { queue: filter.queue }, { every }).data?.counts;
+  const every = (found) => (found.complete ? 1 : 6) * REFRESH_MS;
+  const { counts, complete } = useData(url`/v1/apps/${app}/counts`, { queue: filter.queue, limit: RESULTS_MAX }, { every }).data ?? {};
   return html`<nav class="pills" aria-label="States">${["", ...Object.keys(ACTIONS)].map((each) => html`
     <a href=${href(["tasks", app], { tab: "jobs", ...filter, state: each })} aria-current=${each === state ? "true" : undefined}>
-      ${capitalized(each || "all")}${each && counts && !filter.task && html` <b>${count(counts[each])}</b>`}
+      ${capitalized(each || "all")}${each && counts && !filter.task && html` <b>${count(counts[each])}${!complete && FROM_RESULTS.includes(each) && "+"}</b>`}
     </a>`)}</nav>`;
 }
 
