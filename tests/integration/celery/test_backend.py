@@ -4,12 +4,13 @@ import pickle
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from celery import exceptions
+from celery import exceptions, signals
 from celery.app.task import Context
 
 from millpond.celery.address import Address
 from millpond.celery.chords import Chord
 from millpond.celery.session import session_of
+from millpond.errors import ClientClosed
 from tests.integration.celery.project import make_app
 from tests.support.waiting import block_until
 
@@ -91,3 +92,10 @@ def test_a_member_that_dies_before_it_starts_the_body_does_so_when_it_comes_agai
         assert chord.join("b", 1, b"B") == [b"A", b"B"]
 
     session_of(Address.parse(url)).with_table("results", check)
+
+
+def test_a_child_of_the_pool_closes_its_client_before_it_ends(url):
+    session = session_of(Address.parse(url))
+    signals.worker_process_shutdown.send(sender=None, pid=0, exitcode=0)
+    with pytest.raises(ClientClosed):
+        session.client.admin.list_topics()

@@ -26,6 +26,16 @@ def _allow_mingle(**_: Any) -> None:
     Mingle.compatible_transports = {*Mingle.compatible_transports, SCHEME}
 
 
+def _end_child(**_: Any) -> None:
+    """Send the last events of a pool's child, and end the client's thread.
+
+    Celery looks for the exit status as soon as the child's descriptors are closed. A child with threads
+    often has none yet, and would be replaced only five seconds later.
+    """
+    disconnect()
+
+
 TRANSPORT_ALIASES[SCHEME] = "millpond.celery.transport:Transport"
 BACKEND_ALIASES[SCHEME] = "millpond.celery.backend:Backend"
 signals.worker_init.connect(_allow_mingle)
+signals.worker_process_shutdown.connect(_end_child)
