@@ -83,3 +83,11 @@ def kill_own_process():
 
 if "CELERY_TEST_URL" in os.environ:
     app = make_app(os.environ["CELERY_TEST_URL"])
+    app.conf.beat_schedule = {
+        "tick": {
+            "task": f"{__name__}.echo",
+            "schedule": 0.2,
+            "args": ["tick"],
+            "options": {"task_id": "tick"},
+        }
+    }

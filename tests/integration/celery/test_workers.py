@@ -49,6 +49,20 @@ def test_a_pool_without_processes_runs_tasks_and_acknowledges_them_all(with_work
     assert (queue.ready, queue.leased, queue.waiting, queue.dead) == (0, 0, 0, 0)
 
 
+def test_beat_sends_from_its_own_child_of_a_worker(with_worker, tmp_path):
+    with with_worker("--pool=solo", "--without-mingle", "--beat", f"--schedule={tmp_path}/beat") as app:
+        assert app.AsyncResult("tick").get(timeout=WAIT_SECONDS) == "tick"
+
+
+def test_a_project_may_keep_its_rpc_backend(with_worker, monkeypatch):
+    monkeypatch.setenv("CELERY_RESULT_BACKEND", "rpc://")
+    with with_worker("--pool=solo", "--without-mingle") as app:
+        try:
+            assert [result(task(app, "add", number, 1)) for number in range(2)] == [1, 2]
+        finally:
+            app.backend.result_consumer.stop()
+
+
 def test_chains_groups_and_nested_chords_keep_their_order_and_shape(app):
     assert result(chain(task(app, "add", 1, 2), task(app, "add", 10), task(app, "add", 100))) == 113
     assert result(group([task(app, "echo", number) for number in range(12)], app=app)) == list(range(12))
