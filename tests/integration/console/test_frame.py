@@ -71,6 +71,14 @@ def test_a_lost_connection_is_shown_over_the_last_data_until_it_is_back(console)
     expect(lost).to_have_count(0)
 
 
+def test_a_list_says_when_its_figures_lack_a_broker(console, gateway):
+    page = console.open("/brokers")
+    answer = gateway.ok("GET", "/v1/summaries/queues") | {"complete": False}
+    page.route("**/v1/summaries/queues*", lambda route: route.fulfill(json=answer))
+    page.goto("/#/queues")
+    expect(page.locator("main")).to_contain_text("These figures may be too low")
+
+
 def test_unknown_addresses_and_names_say_so(console):
     console.expect_refusal(404)
     page = console.open("/no/such/%view")

@@ -7,7 +7,7 @@ import { count } from "./format.js";
 import { Icon } from "./icons.js";
 import { Fragment, html, useEffect, useLayoutEffect, useRef, useState } from "./libraries.js";
 import { Loaded, REFRESH_MS, useLoad } from "./loading.js";
-import { Empty, Spinner } from "./parts.js";
+import { Empty, Notice, Spinner } from "./parts.js";
 
 export const PAGE_ROWS = 50;
 const STEPS_MAX = 20; // for one page; each takes the gateway about a second at most
@@ -180,6 +180,9 @@ export function PagedList({ name, path, query: fixed, items, filter = "search", 
       <div class="tools">${filter && html`<${Filter} name="${name}.q" label="Filter ${name}" />`}${tools}</div>
       <${Loaded} of=${result}>${({ rows }) => html`
         <${Fragment}>
+          ${page.answer.complete === false && html`<${Notice} tone="warn">
+            These figures may be too low: a broker does not answer in time, or runs an earlier version.
+          <//>`}
           ${loading && isShort && html`
             <div class="searching">
               <${Spinner}>Searching… ${searched}<//>

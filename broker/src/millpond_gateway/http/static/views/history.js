@@ -24,7 +24,7 @@ export function History({ topic, group, charts }) {
       const first = Math.max(0, Math.min(firstKnown, times.length - POINTS_MIN));
       const seconds = times.slice(first).map((ms) => ms / 1000);
       return html`
-        ${complete === false && html`<${Notice} tone="warn">The charts lack the share of a broker that does not answer.<//>`}
+        ${complete === false && html`<${Notice} tone="warn">The charts lack the share of a broker that does not answer, or runs an earlier version.<//>`}
         <div class="charts">
           ${charts.map((name) => CHARTS[name]).map(([title, format, lines]) => html`
             <${Chart} title=${title} format=${format} times=${seconds}
