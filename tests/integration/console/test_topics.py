@@ -126,6 +126,21 @@ def test_a_message_is_sent_only_by_the_button_of_its_dialog(console, gateway):
     assert (sent["key"], sent["headers"]["source"]) == ("customer-7", "a: b")
 
 
+def test_a_message_that_is_sent_again_after_a_lost_answer_is_written_once(console, gateway):
+    topic = gateway.topic()
+    console.expect_refusal("ERR_FAILED")
+    page = console.open(f"/topics/{topic}", token=console.token("read topic:*", f"write topic:{topic}"))
+    page.get_by_role("button", name="Send a message").click()
+    page.route(f"**/v1/topics/{topic}/messages", lambda route: (route.fetch(), route.abort()), times=1)
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_label("Value").fill("once")
+    dialog.get_by_role("button", name="Send").click()
+    expect(dialog.get_by_role("alert")).to_contain_text("may or may not")
+    dialog.get_by_role("button", name="Send").click()
+    expect(dialog).to_have_count(0)
+    assert len(gateway.ok("GET", f"/v1/topics/{topic}/partitions/0/messages")["messages"]) == 1
+
+
 def test_avro_is_shown_decoded(console, gateway, name):
     schema = {"type": "record", "name": "Order", "fields": [{"name": "city", "type": "string"}]}
     gateway.ok("POST", "/v1/topics", {"name": name, "partitions": 1, "config": {"schema": "required"}})

@@ -1,5 +1,5 @@
 // The dialog that writes one message to a topic.
-import { api, Dialog, Field, html, parseExactly, url } from "../frame/index.js";
+import { api, Dialog, Field, html, parseExactly, url, useMemo } from "../frame/index.js";
 
 function jsonOf(text) {
   try {
@@ -28,9 +28,13 @@ function headersOf(text) {
 }
 
 export function Send({ topic, close }) {
+  const keys = useMemo(() => new Map(), []); // by message, so one that is sent again after a lost answer is written once
   async function submit({ key, partition, format, value, headers }) {
     const message = { key: key || null, value: valueOf(format, value), headers: headersOf(headers), partition: partition ? Number(partition) : null };
-    return (await api("POST", url`/v1/topics/${topic.name}/messages`, { body: [message] })).results[0];
+    const text = JSON.stringify(message);
+    if (!keys.has(text)) keys.set(text, crypto.getRandomValues(new Uint32Array(4)).join("-"));
+    const options = { body: [message], headers: { "Idempotency-Key": keys.get(text) } };
+    return (await api("POST", url`/v1/topics/${topic.name}/messages`, options)).results[0];
   }
   return html`
     <${Dialog} title="Send a message to ${topic.name}" label="Send" close=${close} explicit submit=${submit}
