@@ -92,7 +92,9 @@ class Session:
         self._streams: dict[int, Stream] = {}
         self._sending: dict[Stream, None] = {}
         """The streams that have something to send, including those that have no id yet."""
-        self._is_flush_due = self._has_heard = self._has_pinged = False
+        self._is_flush_due = False
+        self._heard_at = self.loop.time()
+        self._is_ping_unanswered = False
         self._connecting = tasks.start(self._connect(address, tls), "connect")
         self._connecting.add_done_callback(self._close_unless_connected)
         self._timer = self.loop.call_later(CONNECT_SECONDS, self.close, "timed out")
@@ -125,14 +127,15 @@ class Session:
             self.close("interrupted")
 
     def _keep_alive(self) -> None:
-        if self._has_pinged and not self._has_heard:
+        if self._is_ping_unanswered:
             self.close("no answer to a ping")
             return
-        self._has_pinged, self._has_heard = not self._has_heard, False
-        if self._has_pinged:
+        wait_s = self._heard_at + KEEPALIVE_SECONDS - self.loop.time()
+        if wait_s <= 0:
+            self._is_ping_unanswered, wait_s = True, KEEPALIVE_SECONDS
             self._h2.ping(bytes(8))
             self._flush_soon()
-        self._timer = self.loop.call_later(KEEPALIVE_SECONDS, self._keep_alive)
+        self._timer = self.loop.call_later(wait_s, self._keep_alive)
 
     def close(self, reason: str) -> None:
         """Close the connection, and end all streams with this reason. Closing again does nothing."""
@@ -220,7 +223,7 @@ class Session:
         if not self._is_ready and bytes(data[:5]) == b"HTTP/":
             self.close("an http1.x server answers")
             return
-        self._has_heard = True
+        self._heard_at, self._is_ping_unanswered = self.loop.time(), False
         try:
             for event in self._h2.receive_data(bytes(data)):
                 self._handle(event)
