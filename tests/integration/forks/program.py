@@ -35,7 +35,7 @@ def in_child(work, *arguments):
             assert inherited
             assert not inherited & connections()
             work(*arguments)
-        except BaseException:
+        except BaseException:  # whatever it is, the child must not return into its parent's code
             traceback.print_exc()
             os._exit(1)
         os._exit(0)

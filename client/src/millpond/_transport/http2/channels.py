@@ -42,7 +42,10 @@ class Channel:
         codec = request_serializer, response_deserializer
 
         def begin(
-            request: Any = None, *, timeout: float | None, metadata: Iterable[tuple[str, str | bytes]]
+            request: Any = None,
+            *,
+            timeout: float | None = None,
+            metadata: Iterable[tuple[str, str | bytes]] = (),
         ) -> Call:
             if self._session is None or self._session.is_lost:
                 context = None if self._tls is None else self._tls.context
