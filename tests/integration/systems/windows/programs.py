@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 import threading
+import traceback
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -175,7 +176,9 @@ def import_everything(_topic):
         try:
             importlib.import_module(found.name)
         except ModuleNotFoundError as error:
-            if error.name in sys.stdlib_module_names:  # and not the package of an extra
+            # Celery's billiard chooses its imports by `sys.platform`, which the simulation cannot change.
+            is_billiard = "billiard" in Path(traceback.extract_tb(error.__traceback__)[-1].filename).parts
+            if error.name in sys.stdlib_module_names and not is_billiard:  # nor the package of an extra
                 raise
         except millpond.errors.InvalidRequest as error:
             print(found.name, error.reason)
