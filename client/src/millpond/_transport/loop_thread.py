@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar
 
 from millpond import _system
 from millpond._transport import process
+from millpond._transport.locks import reentrant_lock
 from millpond._transport.own_loop import OwnLoop
 from millpond._transport.tasks import Tasks
 from millpond._transport.thread_logs import ThreadLogs, fill_level_caches
@@ -32,7 +33,7 @@ CALLS_END_SECONDS: Final = 1.0
 that, gRPC prints an error and keeps every later loop of the process alive.
 """
 
-_guard = threading.RLock()
+_guard = reentrant_lock()
 _shared: LoopThread | None = None
 
 
@@ -240,7 +241,7 @@ def _after_fork() -> None:
     if _shared is not None:
         _shared.forked = True
         _shared._logs.thread = None  # noqa: SLF001 - a thread of the child may get the same id
-    _shared, _guard = None, threading.RLock()  # another thread may have held the lock
+    _shared, _guard = None, reentrant_lock()  # another thread may have held the lock
 
 
 _system.at_fork(after_in_child=_after_fork)

@@ -26,6 +26,7 @@ from millpond._core.producer.sender import Sender, SenderOptions
 from millpond._core.producer.transaction import TransactionWrites
 from millpond._core.retry import Deadline
 from millpond._transport.connection import Connection
+from millpond._transport.locks import reentrant_lock
 from millpond._transport.own_loop import clock_of
 from millpond._transport.producer.delivery import resolve
 from millpond._transport.producer.stream import ProduceStreams
@@ -71,7 +72,7 @@ class Pipeline:
         self.accumulator.on_settled = self._on_batch_settled
         self.accumulator.check_waiter = connection.check_place
         self.sender = Sender(sending, self.accumulator, jitter=random.random, new_producer_id=new_producer_id)
-        self.lock: AbstractContextManager[Any] = threading.RLock()
+        self.lock: AbstractContextManager[Any] = reentrant_lock()
         """Reentrant, since a signal handler may send while the thread that it interrupted holds it."""
         self.follow: Callable[[ClusterView], None] = _ignore_view
         """Called with each new view before the sender gets it. Set before `start`."""
