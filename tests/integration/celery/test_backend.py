@@ -64,6 +64,19 @@ def test_a_repeated_member_starts_the_body_neither_early_nor_again(app):
     assert bodies(app) == [[0, 1, 2]]
 
 
+def test_a_caller_gets_the_exception_of_a_member_that_fails_while_it_waits(app, monkeypatch):
+    backend, wait_for = app.backend, app.backend.wait_for
+
+    def fail_and_wait(*args, **options):
+        backend.mark_as_failure("member", ValueError("no ink"))
+        backend.mark_as_failure("body", exceptions.ChordError("a member has failed"))
+        return wait_for(*args, **options)
+
+    monkeypatch.setattr(backend, "wait_for", fail_and_wait)
+    with pytest.raises(ValueError, match="no ink"):
+        app.AsyncResult("body", parent=app.AsyncResult("member")).get(timeout=0)
+
+
 def test_members_that_end_at_once_start_the_body_once(app):
     app.backend.set_chord_size("g", 19)
     app.backend.add_to_chord("g", None)

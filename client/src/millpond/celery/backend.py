@@ -122,7 +122,10 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
         propagate: bool = True,
         **options: Any,
     ) -> Any:
-        result._maybe_set_cache(self.wait_for(result.id, timeout, **options))  # noqa: SLF001 - as every backend does
+        meta = self.wait_for(result.id, timeout, **options)
+        result._maybe_set_cache(meta)  # noqa: SLF001 - as every backend does
+        if meta["status"] in states.PROPAGATE_STATES and (on_interval := options.get("on_interval")):
+            on_interval()  # raises the exception of a parent, such as the member that has failed a chord
         return result.maybe_throw(propagate=propagate, callback=callback)
 
     def wait_for(self, task_id: str, timeout: float | None = None, **options: Any) -> Meta:
