@@ -230,9 +230,12 @@ def _cancel(call: _Call) -> None:
 
 
 def _handle_loop_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    # If the program has another event loop that uses grpc.aio, both loops read the same events, and the
-    # slower one gets this error. It is harmless.
-    if not isinstance(context.get("exception"), BlockingIOError):
+    # If the program has another event loop that uses grpc.aio, both loops read the same events. The slower
+    # one gets BlockingIOError, and this one may get the last events of one that is closed. Both are harmless.
+    error = context.get("exception")
+    is_for_closed_loop = isinstance(error, RuntimeError) and str(error) == "Event loop is closed"
+    is_from_grpc = "PollerCompletionQueue" in context.get("message", "")
+    if not (isinstance(error, BlockingIOError) or (is_for_closed_loop and is_from_grpc)):
         loop.default_exception_handler(context)
 
 
