@@ -28,7 +28,7 @@ VERSIONS: Final = {
     7: "6532a6b3",
     8: "2c31163e",
     9: "20a5b580",
-    10: "ba42e0de",
+    10: "7646ad98",
 }
 """A commit with each feature level: the last one, where there is a later level."""
 KINDS: Final = ("broker", "queue")
