@@ -95,6 +95,10 @@ def _on_millpond(servers: Servers, brokers: int = 1) -> Environment:
     return {"MILLPOND_BOOTSTRAP": servers.millpond(brokers)}
 
 
+def _on_our_transport(servers: Servers) -> Environment:
+    return dict.fromkeys(("BROKER", "BACKEND"), f"millpond://{servers.millpond()}")
+
+
 def _on_redis(servers: Servers) -> Environment:
     return dict.fromkeys(("BROKER", "BACKEND"), servers.redis())
 
@@ -115,6 +119,7 @@ _DRAMATIQ: Final = f"dramatiq {APPS}.with_dramatiq --processes 2 --threads 8"
 OURS: Final = "millpond"
 CONTENDERS: Final = {
     OURS: Contender("millpond", _on_millpond, _MILLPOND),
+    "Celery on millpond": Contender("celery", _on_our_transport, _CELERY, workers=2),
     "Celery on Redis": Contender("celery", _on_redis, _CELERY, workers=2),
     "Celery on RabbitMQ": Contender("celery", _on_rabbitmq, _CELERY, workers=2),
     "Dramatiq on Redis": Contender("dramatiq", _on_redis, _DRAMATIQ),

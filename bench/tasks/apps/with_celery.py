@@ -4,6 +4,7 @@ import os
 
 from celery import Celery, group
 
+import millpond.celery  # noqa: F401 - registers the scheme millpond://
 from bench.tasks.apps import WAIT_SECONDS
 
 app = Celery("bench", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
