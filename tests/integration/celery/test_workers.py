@@ -84,6 +84,13 @@ def test_a_result_that_is_too_large_is_a_failure(app):
         result(task(app, "too_large"))
 
 
+def test_arguments_that_are_too_large_fail_the_call_or_the_task_before_them(app):
+    with pytest.raises(EncodeError, match="bytes"):
+        task(app, "echo", "x" * 2_000_000).delay()
+    with pytest.raises(EncodeError, match="bytes"):
+        result(task(app, "too_large") | task(app, "echo"))
+
+
 def test_a_task_retries_from_its_child(app):
     assert result(task(app, "succeed_at_third_attempt")) == 2
 

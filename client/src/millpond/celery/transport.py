@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from amqp.protocol import queue_declare_ok_t
-from kombu.exceptions import ChannelError
+from kombu.exceptions import ChannelError, EncodeError
 from kombu.transport import virtual
 from kombu.utils import json, uuid
 
@@ -21,7 +21,7 @@ from millpond.celery.exchanges import DEFAULT, Routes, TemporaryQueue
 from millpond.celery.feeds import Feed, Inbox, QueueFeed, TapFeed, Window
 from millpond.celery.queues import Arrival, Settle, Verdict
 from millpond.celery.session import TEMPORARY_ERRORS, Session, log, reach, session_of
-from millpond.errors import InvalidConfig, UnknownTopic
+from millpond.errors import InvalidConfig, RecordTooLarge, UnknownTopic
 
 MALFORMED: Final = (AttributeError, LookupError, TypeError, ValueError)
 """What kombu and Celery raise for a message that lacks a part, or has one of the wrong type."""
@@ -184,10 +184,13 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
         body, encoding = self.encode_body(body, None if isinstance(body, str) else "base64")
         properties["delivery_info"].update(exchange=exchange, routing_key=routing_key)
         message = {**message, "body": body, "properties": {**properties, "body_encoding": encoding}}
-        if not exchange and routing_key in self._declared:
-            queues.send(self._session, routing_key, message)
-        else:
-            exchanges.publish(self._session, exchange or DEFAULT, routing_key or "", message)
+        try:
+            if not exchange and routing_key in self._declared:
+                queues.send(self._session, routing_key, message)
+            else:
+                exchanges.publish(self._session, exchange or DEFAULT, routing_key or "", message)
+        except RecordTooLarge as error:  # for this error, Celery fails the task whose successor it was
+            raise EncodeError(str(error)) from error
 
     # --- receiving --------------------------------------------------------------------------------------
 
