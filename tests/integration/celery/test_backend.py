@@ -10,7 +10,7 @@ from celery.app.task import Context
 from millpond.celery.address import Address
 from millpond.celery.chords import Chord
 from millpond.celery.session import session_of
-from millpond.errors import ClientClosed
+from millpond.errors import ClientClosed, InvalidConfig
 from tests.integration.celery.project import make_app
 from tests.support.waiting import block_until
 
@@ -41,6 +41,11 @@ def test_a_success_is_not_overwritten(app):
     app.backend.mark_as_failure("id", ValueError("a second run"))
     assert app.AsyncResult("id").get(timeout=0) == 7
     assert pickle.loads(pickle.dumps(app.backend)).get_result("id") == 7
+
+
+def test_an_error_of_millpond_reaches_the_caller_with_its_text(app):
+    app.backend.mark_as_failure("id", InvalidConfig(key="colour", reason="is too loud"))
+    assert "is too loud" in str(app.AsyncResult("id").result)
 
 
 def test_a_result_expires(url):

@@ -19,7 +19,7 @@ from millpond import ABSENT, Entry, VersionConflict
 from millpond.celery.address import Address
 from millpond.celery.chords import Chord
 from millpond.celery.session import TEMPORARY_ERRORS, Table, log, session_of
-from millpond.errors import PartialDelivery, RecordTooLarge
+from millpond.errors import MillpondError, PartialDelivery, RecordTooLarge
 
 T = TypeVar("T")
 Meta = dict[str, Any]
@@ -54,6 +54,13 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
 
     def exception_safe_to_retry(self, exc: Exception) -> bool:
         return isinstance(exc, TEMPORARY_ERRORS)
+
+    def prepare_exception(self, exc: BaseException, serializer: str | None = None) -> Any:
+        """Keep the text of our own errors. In JSON, Celery keeps only `args`, and they have none."""
+        prepared = super().prepare_exception(exc, serializer)
+        if isinstance(exc, MillpondError) and isinstance(prepared, dict):
+            prepared["exc_message"] = [str(exc)]
+        return prepared
 
     # --- keys -------------------------------------------------------------------------------------------
 
