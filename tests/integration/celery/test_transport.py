@@ -47,6 +47,12 @@ def test_each_temporary_queue_gets_what_was_sent_since_it_was_bound(connection):
     assert second(connection.default_channel).get().payload == 2
 
 
+def test_a_reply_may_be_larger_than_a_task(connection):
+    replies = Queue("replies", Exchange("reply"), "me", exclusive=True)
+    Producer(connection).publish(["x" * 3_000_000], exchange="reply", routing_key="me", declare=[replies])
+    assert len(receive(connection, replies, 1)[0].payload[0]) == 3_000_000
+
+
 def test_a_cancelled_consumer_keeps_its_messages_until_its_channel_closes(connection, admin, name):
     queue = Queue("jobs")
     for number in range(5):

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from millpond import Record
 from millpond.celery import queues
 from millpond.celery.session import Session, log
-from millpond.errors import UnknownTopic
+from millpond.errors import InvalidConfig, UnknownTopic
 
 T = TypeVar("T")
 
@@ -28,6 +28,8 @@ DEFAULT: Final = ""
 """The exchange to which every queue is bound by its name."""
 TOPIC_CONFIG: Final = {"retention_ms": 3_600_000, "segment_ms": 600_000}
 """The messages of temporary queues are of use only to those who are listening."""
+REPLY_BYTES_MAX: Final = 4_000_000
+"""One reply has all tasks of a worker, or all that were revoked. This fits the brokers' default batch."""
 EVENT_SECONDS: Final = 5.0
 """How long a message that is not persistent, such as a heartbeat, may hold up its sender."""
 NOT_PERSISTENT: Final = 1
@@ -126,7 +128,11 @@ def _with_topic(session: Session, exchange: str, call: Callable[[str], T]) -> T:
     try:
         return call(topic)
     except UnknownTopic:
-        session.client.admin.create_topic(topic, partitions=1, config=TOPIC_CONFIG, exist_ok=True)
+        create = partial(session.client.admin.create_topic, topic, partitions=1, exist_ok=True)
+        try:
+            create(config={**TOPIC_CONFIG, "record_bytes_max": REPLY_BYTES_MAX})
+        except InvalidConfig:  # the brokers take only smaller batches
+            create(config=TOPIC_CONFIG)
         return call(topic)
 
 
