@@ -3,6 +3,8 @@
 import socket
 
 import pytest
+from celery import Celery
+from celery.app.trace import trace_task
 from kombu import Connection, Consumer, Exchange, Producer, Queue
 
 from millpond.celery import disconnect
@@ -98,6 +100,19 @@ def test_a_cluster_that_is_away_is_a_connection_error():
         with pytest.raises(ClusterUnavailable) as raised:
             connection.transport.establish_connection()
     assert isinstance(raised.value, connection.recoverable_connection_errors)
+
+
+def test_the_successor_of_a_task_outlasts_the_timeouts_of_other_senders(url, connection):
+    with Celery(broker=f"{url}?timeout=1e-9", set_as_current=False) as app:
+        app.conf.broker_connection_timeout = 1e-9  # as if the cluster were away for longer
+
+        @app.task(shared=False)
+        def first():
+            return 7
+
+        request = {"chain": [app.signature("second")], "called_directly": False}
+        trace_task(first, "id", (), {}, request, app=app)
+    assert connection.default_channel.basic_get("celery", no_ack=True).payload[0] == [7]
 
 
 def test_tls_and_a_token_come_from_the_url_or_from_broker_use_ssl():

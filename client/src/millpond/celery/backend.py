@@ -18,14 +18,12 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 from millpond import ABSENT, Entry, VersionConflict
 from millpond.celery.address import Address
 from millpond.celery.chords import Chord
-from millpond.celery.session import TEMPORARY_ERRORS, Table, log, session_of
+from millpond.celery.session import OUTAGE_SECONDS, TEMPORARY_ERRORS, Table, log, session_of
 from millpond.errors import MillpondError, PartialDelivery, RecordTooLarge
 
 T = TypeVar("T")
 Meta = dict[str, Any]
 
-STORE_SECONDS: Final = 600.0
-"""How long the outcome of a task waits for a cluster that is away. After that, Celery gives it up."""
 RETRY_SECONDS: Final = 0.5
 CHECK_SECONDS: Final = 0.5
 """How often a caller that waits for one result looks at the others: its parents, or the rest of its group."""
@@ -69,7 +67,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
 
     def _patiently(self, call: Callable[[Table], T]) -> T:
         """Repeat a call through an outage. It has to bear being repeated after it has taken effect."""
-        until = time.monotonic() + STORE_SECONDS
+        until = time.monotonic() + OUTAGE_SECONDS
         while True:
             try:
                 return self._with_table(call)

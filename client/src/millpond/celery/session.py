@@ -25,6 +25,8 @@ TEMPORARY_ERRORS: Final[tuple[type[errors.MillpondError], ...]] = (
 )
 """The errors of a cluster that is away, or cannot take a call now."""
 TABLE_PARTITIONS: Final = {"bindings": 1, "results": 3}
+OUTAGE_SECONDS: Final = 600.0
+"""How long a task's outcome, and what it sends, wait for a cluster that is away. Then Celery gives up."""
 CLOSE_SECONDS: Final = 3.0
 """How long a process that ends waits for its last events. Everything else is durable when it is sent."""
 
