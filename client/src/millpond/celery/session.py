@@ -6,7 +6,10 @@ import atexit
 import logging
 import os
 from collections.abc import Callable
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
+
+from celery._state import get_current_worker_task
 
 from millpond import errors
 from millpond.celery.address import Address
@@ -85,6 +88,20 @@ def session_of(address: Address) -> Session:
         if (session := _sessions.setdefault(key, opened)) is not opened:
             opened.client.close()
     return session
+
+
+def is_in_task() -> bool:
+    """Whether a worker runs a task in this thread. That includes sending its retry or its successors."""
+    task = get_current_worker_task()
+    return task is not None and not task.request.is_eager
+
+
+def patient(address: Address) -> Address:
+    """Return the address for what a task sends, which would be lost if the send failed in an outage.
+
+    One long send is written once. Short ones that kombu repeats could each be written.
+    """
+    return replace(address, timeout=max(address.timeout, OUTAGE_SECONDS))
 
 
 def reach(address: Address, timeout: float | None) -> None:

@@ -10,7 +10,6 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from amqp.protocol import queue_declare_ok_t
-from celery._state import get_current_worker_task
 from kombu.exceptions import ChannelError, EncodeError
 from kombu.transport import virtual
 from kombu.utils import json, uuid
@@ -21,7 +20,7 @@ from millpond.celery.address import SCHEME, Address
 from millpond.celery.exchanges import DEFAULT, Routes, TemporaryQueue
 from millpond.celery.feeds import Feed, Inbox, QueueFeed, TapFeed, Window
 from millpond.celery.queues import Arrival, Settle, Verdict
-from millpond.celery.session import OUTAGE_SECONDS, TEMPORARY_ERRORS, Session, log, reach, session_of
+from millpond.celery.session import TEMPORARY_ERRORS, Session, is_in_task, log, patient, reach, session_of
 from millpond.errors import InvalidConfig, RecordTooLarge, UnknownTopic
 
 MALFORMED: Final = (AttributeError, LookupError, TypeError, ValueError)
@@ -91,7 +90,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
     @property
     def _session(self) -> Session:
         # Each time, since a forked child may send on its parent's channel.
-        return session_of(_patient(self._address) if _is_in_task() else self._address)
+        return session_of(patient(self._address) if is_in_task() else self._address)
 
     # --- queues and bindings ----------------------------------------------------------------------------
 
@@ -358,8 +357,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # its base has no typ
         if self._pid != os.getpid():
             self._pid, self.inbox, self._hub = os.getpid(), Inbox(), None
             self._avail_channels.clear()
-        if _is_in_task():
-            session_of(_patient(self.address))
+        if is_in_task():
+            session_of(patient(self.address))
         else:
             reach(self.address, self.client.connect_timeout or None)
         return super().establish_connection()
@@ -396,20 +395,6 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # its base has no typ
         # One for each turn of the loop: the solo pool runs the task here, and its acknowledgement waits.
         if step := self.inbox.take(0):
             step()
-
-
-def _is_in_task() -> bool:
-    """Whether a worker runs a task in this thread. That includes sending its retry or its successors."""
-    task = get_current_worker_task()
-    return task is not None and not task.request.is_eager
-
-
-def _patient(address: Address) -> Address:
-    """Return the address for what a task sends, which would be lost if the send failed in an outage.
-
-    One long send is written once. Short ones that kombu repeats could each be written.
-    """
-    return replace(address, timeout=max(address.timeout, OUTAGE_SECONDS))
 
 
 def _address_of(client: Any) -> Address:
