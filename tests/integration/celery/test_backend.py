@@ -4,8 +4,9 @@ import pickle
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from celery import exceptions, signals
+from celery import canvas, exceptions, signals
 from celery.app.task import Context
+from celery.app.trace import trace_task
 
 from millpond.celery.address import Address
 from millpond.celery.chords import Chord
@@ -88,6 +89,20 @@ def test_members_that_end_at_once_start_the_body_once(app):
     with ThreadPoolExecutor(8) as threads:
         list(threads.map(lambda index: report(app, index), range(20)))
     assert bodies(app) == [list(range(20))]
+
+
+def test_a_chord_that_follows_a_task_outlasts_the_timeouts_of_other_callers(url, app):
+    with make_app(url) as hasty:
+        hasty.conf.result_backend = f"{url}?timeout=1e-9"  # as if the cluster were away for longer
+
+        @hasty.task(shared=False, ignore_result=True)
+        def first():
+            return 7
+
+        header = [hasty.signature("a"), hasty.signature("b")]
+        successor = canvas.chord(header, hasty.signature("body"), app=hasty)
+        trace_task(first, "id", (), {}, {"chain": [successor], "ignore_result": True}, app=hasty)
+    assert bodies(app) == [7, 7]
 
 
 def test_a_frozen_chord_runs_again(app):

@@ -18,7 +18,15 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 from millpond import ABSENT, Entry, VersionConflict
 from millpond.celery.address import Address
 from millpond.celery.chords import Chord
-from millpond.celery.session import OUTAGE_SECONDS, TEMPORARY_ERRORS, Table, log, session_of
+from millpond.celery.session import (
+    OUTAGE_SECONDS,
+    TEMPORARY_ERRORS,
+    Table,
+    is_in_task,
+    log,
+    patient,
+    session_of,
+)
 from millpond.errors import MillpondError, PartialDelivery, RecordTooLarge
 
 T = TypeVar("T")
@@ -65,6 +73,10 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
     def _with_table(self, call: Callable[[Table], T]) -> T:
         return session_of(self._address).with_table("results", call)
 
+    def _write(self, call: Callable[[Table], object]) -> None:
+        """Write once. In a task, this waits out an outage: a chord's members are sent only after it."""
+        session_of(patient(self._address) if is_in_task() else self._address).with_table("results", call)
+
     def _patiently(self, call: Callable[[Table], T]) -> T:
         """Repeat a call through an outage. It has to bear being repeated after it has taken effect."""
         until = time.monotonic() + OUTAGE_SECONDS
@@ -88,9 +100,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
         return [None if entry is None else entry.value for entry in entries]
 
     def set(self, key: bytes, value: bytes | str) -> None:
-        self._with_table(
-            lambda table: table.set(ensure_bytes(key), ensure_bytes(value), ttl=self.expires or None)
-        )
+        self._write(lambda table: table.set(ensure_bytes(key), ensure_bytes(value), ttl=self.expires or None))
 
     def delete(self, key: bytes) -> None:
         self._with_table(lambda table: table.delete(ensure_bytes(key)))
@@ -218,16 +228,16 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
         group_id, results = header_result_args
-        self._with_table(lambda table: self._chord(table, group_id).begin())
+        self._write(lambda table: self._chord(table, group_id).begin())
         # Members report one by one, so the shape of nested groups has to be kept. A generator has none yet.
         if type(results) in (list, tuple) and any(isinstance(each, GroupResult) for each in results):
             self.app.GroupResult(group_id, results).save(backend=self)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        self._with_table(lambda table: self._chord(table, group_id).set_size(chord_size))
+        self._write(lambda table: self._chord(table, group_id).set_size(chord_size))
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
-        self._with_table(lambda table: self._chord(table, chord_id).add_member())
+        self._write(lambda table: self._chord(table, chord_id).add_member())
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         group_id, task_id = request.group, request.id
