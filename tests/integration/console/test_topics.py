@@ -5,6 +5,7 @@ import json
 from playwright.sync_api import expect
 
 from tests.support.browser import MARKUP
+from tests.support.waiting import block_until
 
 
 def rows_of(page):
@@ -43,6 +44,23 @@ def test_a_topic_is_changed_and_deleted_after_a_question(console, gateway, clien
     expect(page.get_by_role("heading", level=1)).to_have_text("Topics")
     assert gateway.call("GET", f"/v1/topics/{topic}").status == 404
     console.check("topics")
+
+
+def test_the_question_before_deleting_counts_priorities_and_scheduled_messages(console, gateway):
+    topic = gateway.topic()
+    sent = [{"value": "x", "priority": "high"}] * 5 + [{"value": "x", "delay": 3600}] * 2
+    gateway.ok("POST", f"/v1/topics/{topic}/messages", sent)
+
+    def figures():
+        found = gateway.ok("GET", f"/v1/summaries/topics?all=true&search={topic}")["topics"]
+        return [(each["messages"], each["scheduled"]) for each in found]
+
+    block_until(lambda: figures() == [(0, 2), (5, 0)])
+    page = console.open(f"/topics/{topic}?tab=partitions")
+    page.get_by_role("button", name="Delete").click()
+    expect(page.get_by_role("dialog")).to_contain_text(
+        f"It also deletes {topic}.high with 5 messages, 2 scheduled messages."
+    )
 
 
 def test_awkward_messages_stay_text_and_keep_their_digits(console, gateway):

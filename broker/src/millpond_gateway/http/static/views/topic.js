@@ -1,6 +1,7 @@
 // One topic: its size, its messages, its partitions and its settings.
 import {
-  Action, api, Badge, bytes, count, Dialog, Field, go, href, html, List, Loaded, Notice, Page, plural, Stats, Tabs, url, useData, useRights, useTab,
+  Action, api, Badge, bytes, count, Dialog, Field, go, href, html, List, Loaded, Notice, Page, plural, Stats, steps, Tabs, url, useData, useRights,
+  useTab,
 } from "../frame/index.js";
 import { History } from "./history.js";
 import { Messages } from "./messages.js";
@@ -45,14 +46,30 @@ function AddPartitions({ topic, close }) {
     <//>`;
 }
 
+// What is deleted with a topic: its companions, such as its priorities and dead letters, and its scheduled messages.
+async function deletedWith(name, signal) {
+  const found = [];
+  let [scheduled, isWhole] = [0, true];
+  for await (const { topics, complete } of steps("GET", "/v1/summaries/topics", { query: { all: true, limit: 1000 }, signal })) {
+    isWhole &&= complete;
+    for (const each of topics.filter((topic) => topic.name === name || topic.owner === name)) {
+      scheduled += each.scheduled;
+      if (each.name !== name) found.push(`${each.name} with ${plural(each.messages, "message")}`);
+    }
+  }
+  if (scheduled) found.push(plural(scheduled, "scheduled message"));
+  return [found.length > 0 && `It also deletes ${found.join(", ")}.`, !isWhole && "A broker did not answer, so there may be more."].filter(Boolean).join(" ");
+}
+
 // Counts anew, since the numbers on the page may be old.
 async function askToDelete(name, signal) {
   const { partitions } = await api("GET", url`/v1/topics/${name}`, { signal });
   const isKnown = partitions.every((partition) => messagesIn(partition) !== null);
   const messages = `${isKnown ? "" : "at least "}${plural(sum(partitions, messagesIn), "message")}`;
+  const others = await deletedWith(name, signal);
   return {
     title: `Delete ${name}?`,
-    body: html`This deletes <b>${messages}</b> (${sizeOf(partitions)}) in ${plural(partitions.length, "partition")}. It cannot be undone.`,
+    body: html`This deletes <b>${messages}</b> (${sizeOf(partitions)}) in ${plural(partitions.length, "partition")}. ${others} It cannot be undone.`,
     label: "Delete the topic",
     typed: name,
   };
