@@ -81,6 +81,12 @@ def kill_own_process():
     os.kill(os.getpid(), signal.SIGKILL)
 
 
+@shared_task(bind=True)
+def store_success_and_die(self, value):
+    self.backend.store_result(self.request.id, value, "SUCCESS")
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
 if "CELERY_TEST_URL" in os.environ:
     app = make_app(os.environ["CELERY_TEST_URL"])
     app.conf.beat_schedule = {

@@ -193,3 +193,8 @@ def test_a_task_that_kills_its_process_ends_as_a_dead_letter(app, admin):
     killer = task(app, "kill_own_process").delay()
     assert "requeued" in block_until(lambda: dead_reason(app, admin, killer.id))
     assert admin.find_message(*queue_of(app), key=killer.id.encode()).attempts == 2
+
+
+def test_a_member_that_dies_between_its_result_and_its_count_starts_the_body(app):
+    header = [task(app, "echo", 1), task(app, "store_success_and_die", 2)]
+    assert result(chord(header, task(app, "echo"), app=app)) == [1, 2]

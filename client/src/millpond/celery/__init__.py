@@ -26,6 +26,28 @@ def _allow_mingle(**_: Any) -> None:
     Mingle.compatible_transports = {*Mingle.compatible_transports, SCHEME}
 
 
+def _count_lost_members(**_: Any) -> None:
+    """Let a worker count a chord's member whose process died after it had stored its success.
+
+    Celery acknowledges such a task without a signal, and its chord would never end. Counting twice is safe.
+    """
+    from celery.worker.request import Request  # noqa: PLC0415 - as above
+
+    from millpond.celery.backend import Backend  # noqa: PLC0415 - as above
+
+    if (stored_success := getattr(Request, "_success_was_stored", None)) is None:
+        return  # without it, Celery runs the task again or fails it, and both count
+
+    def counting(request: Any) -> Any:
+        meta, backend = stored_success(request), request.task.backend
+        if meta and request.chord and isinstance(backend, Backend):
+            context = request._context  # noqa: SLF001 - what Celery itself gives to backends
+            backend.on_chord_part_return(context, meta["status"], meta["result"])
+        return meta
+
+    Request._success_was_stored = counting  # noqa: SLF001 - Celery has no hook here
+
+
 def _end_child(**_: Any) -> None:
     """Send the last events of a pool's child, and end the client's thread.
 
@@ -38,4 +60,5 @@ def _end_child(**_: Any) -> None:
 TRANSPORT_ALIASES[SCHEME] = "millpond.celery.transport:Transport"
 BACKEND_ALIASES[SCHEME] = "millpond.celery.backend:Backend"
 signals.worker_init.connect(_allow_mingle)
+signals.worker_init.connect(_count_lost_members)
 signals.worker_process_shutdown.connect(_end_child)
