@@ -430,6 +430,15 @@ def _set_signal_command() -> int | None:
     return getattr(sys.modules.get("fcntl"), "F_SETSIG", None)
 
 
+def kill_own_family() -> None:
+    """In the child of a `Family` whose parent has died: end with all that it has started. On Windows, the
+    job object does that.
+    """
+    if sys.platform != "win32":
+        with suppress(OSError):
+            os.killpg(os.getpid(), KILL)
+
+
 def join_parent(connection: str, lifeline: str) -> list[socket.socket]:
     """In the child of a `Family`: return the connection to the parent, then other sockets to keep open."""
     if sys.platform == "win32":
@@ -442,7 +451,7 @@ def join_parent(connection: str, lifeline: str) -> list[socket.socket]:
                 with suppress(OSError):  # the socket was closed, because this process is ending
                     sockets[1].setblocking(True)
                     sockets[1].recv(1)
-                    os.killpg(os.getpid(), KILL)
+                    kill_own_family()
 
             threading.Thread(target=die_with_parent, name="millpond-lifeline", daemon=True).start()
     for each in sockets:

@@ -217,6 +217,8 @@ class _Child:
         except OSError:
             data = b""
         if not data:
+            if self._leases:  # the worker has died; an ordinary exit would leave these jobs' processes behind
+                _system.kill_own_family()
             self.failed()
         for what, *items in self._frames.add(data):
             if what == "job":
