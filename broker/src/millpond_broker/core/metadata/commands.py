@@ -14,7 +14,7 @@ from millpond.wire.credentials import ScramKeys
 
 ID_BYTES: Final = 16
 """Length of the ids of clusters, topics, incarnations and proposers."""
-FEATURE_LEVEL: Final = 10
+FEATURE_LEVEL: Final = 11
 """The latest feature level whose commands this version supports.
 
 Commands above the cluster's replicated level are refused. That level is raised once all brokers support the
@@ -37,6 +37,7 @@ next one. What each level adds:
 - 10: topics can have a key index; followers answer roll calls;
   single messages of queues can be found, cancelled, and parked until their key has a slot;
   a reassignment keeps the ELR.
+- 11: replicas compare their logs after an unclean stop; a leader that nobody reaches hands over.
 """
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
