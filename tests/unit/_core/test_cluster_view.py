@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from millpond._core.cluster_view import (
     RECORD_BYTES_MAX_DEFAULT,
     BrokerView,
@@ -10,6 +12,7 @@ from millpond._core.cluster_view import (
     PartitionView,
     TopicView,
 )
+from millpond.errors import UnknownTopic
 
 CLUSTER = b"c" * 16
 
@@ -85,3 +88,12 @@ def test_a_partition_without_a_known_leader_has_none() -> None:
 def test_a_topic_has_the_size_limit_of_its_records() -> None:
     assert topic("a", 1).record_bytes_max == RECORD_BYTES_MAX_DEFAULT
     assert topic("a", 1)._replace(config={"record_bytes_max": "77"}).record_bytes_max == 77
+
+
+def test_looking_up_a_topic_that_was_deleted_meanwhile_is_a_typed_error() -> None:
+    made = ClusterUpdate(True, b"c", 1, None, (), (TopicView("a", b"id", (), 1, 1, {}),), (), 0)
+    deleted = made._replace(whole=False, version=2, topics=(), removed_topic_ids=(b"id",))
+    view = ClusterView().updated(made).updated(deleted)
+    assert view.topics.get("a") is None
+    with pytest.raises(UnknownTopic):
+        view.topics["a"]

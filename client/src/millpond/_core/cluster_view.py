@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from millpond.wire.errors import UnsupportedFormat
+from millpond.wire.errors import UnknownTopic, UnsupportedFormat
 from millpond.wire.partitioner import KEY_HASHES, KeyPlacer
 
 RECORD_BYTES_MAX_DEFAULT: Final = 1 << 20
@@ -116,6 +116,13 @@ class ClusterUpdate(NamedTuple):
     feature_level: int = 0
 
 
+class _Topics(dict[str, TopicView]):
+    """Topics by name. One may be deleted during any `await`, so a missing name is a typed error."""
+
+    def __missing__(self, name: str) -> TopicView:
+        raise UnknownTopic(topic=name)
+
+
 class ClusterView(NamedTuple):
     """The whole metadata at one version. `version` is -1 before the first update."""
 
@@ -123,7 +130,8 @@ class ClusterView(NamedTuple):
     version: int = -1
     controller_id: int | None = None
     brokers: Mapping[int, BrokerView] = MappingProxyType({})
-    topics: Mapping[str, TopicView] = MappingProxyType({})
+    topics: Mapping[str, TopicView] = MappingProxyType(_Topics())
+    """Looking up a name that is not there raises UnknownTopic."""
     batch_bytes_max: int = BATCH_BYTES_MAX_DEFAULT
     tenant: str = ""
     """The tenant of this client. Brokers prefix the names of its topics and groups: see `full_name`."""
@@ -150,7 +158,7 @@ class ClusterView(NamedTuple):
             version=update.version,
             controller_id=update.controller_id,
             brokers=MappingProxyType({broker.id: broker for broker in update.brokers}),
-            topics=MappingProxyType(topics),
+            topics=MappingProxyType(_Topics(topics)),
             batch_bytes_max=update.batch_bytes_max or BATCH_BYTES_MAX_DEFAULT,
             tenant=update.tenant,
             feature_level=update.feature_level,
