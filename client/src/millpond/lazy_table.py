@@ -150,9 +150,17 @@ class LazyTable(Openable, Generic[K, V]):
         timeout: Duration | None = None,
     ) -> V | None:
         """Replace a key's value by `change(value)` atomically, and return the new value. None stands for an
-        absent key. `change` is called again after each conflict.
+        absent key. A client's updates of one key take turns, and `change` is called again after each
+        conflict with another writer.
         """
         deadline = self._connection.deadline(timeout)
+        coded = self._coding.key(key, (await self._topic(deadline)).record_bytes_max)
+        async with self._streams.turn(self.topic, coded, deadline):
+            return await self._update(key, change, ttl, deadline)
+
+    async def _update(
+        self, key: K, change: Callable[[V | None], V | None], ttl: Duration | None, deadline: Deadline
+    ) -> V | None:
         (entry,) = await self._read([key], None, deadline)
         while True:
             value = change(None if entry is None else entry.value)

@@ -485,3 +485,27 @@ async def test_a_scheduled_key_without_room_waits_and_holds_up_no_other(client, 
         assert entry.value == b"2"
         await producer.schedule(name, None, key=b"a", delay=0.1)
     assert (await table.wait(b"new", 0, timeout=WAIT_SECONDS)).value == b"2"
+
+
+async def test_updates_of_a_client_take_turns_through_any_of_its_tables(new_table, client, name):
+    await new_table()
+    seen = []
+
+    def longer(value):
+        seen.append(len(value or b""))
+        return (value or b"") + b"."
+
+    await asyncio.gather(*(client.table(name, lazy=True).update(b"key", longer) for _ in range(40)))
+    assert seen == list(range(40))
+
+
+async def test_an_update_that_gets_no_turn_writes_nothing_and_holds_up_nobody(new_table, client, name):
+    table = await new_table()
+    async with table._streams.turn(name, b"key", client.connection.deadline(None)):
+        assert await table.update(b"other", lambda _: b"free") == b"free"
+        with pytest.raises(OperationTimeout, match="earlier updates") as late:
+            await table.update(b"key", lambda _: b"late", timeout=0.01)
+    assert late.value.outcome.name == "NOT_WRITTEN"
+    with pytest.raises(ZeroDivisionError):
+        await table.update(b"key", lambda _: 1 / 0)
+    assert await table.update(b"key", lambda old: old or b"first") == b"first"

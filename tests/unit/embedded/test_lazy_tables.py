@@ -104,3 +104,17 @@ def test_what_cannot_be_done_is_refused(directory):
         ):
             with pytest.raises(error):
                 table.set(key, value)
+
+
+def test_an_update_waits_for_that_of_another_thread_until_its_timeout(directory):
+    with embedded.open(directory, config=INDEXED) as queue, ThreadPoolExecutor(1) as thread:
+        update = queue.table(lazy=True).update
+
+        def meanwhile(_old):
+            assert thread.submit(update, b"other", lambda _: b"free").result() == b"free"
+            with pytest.raises(OperationTimeout, match="earlier updates"):
+                thread.submit(update, b"key", lambda _: b"late", timeout=0.01).result()
+            return b"first"
+
+        queue.table(lazy=True).update(b"key", meanwhile)
+        assert thread.submit(update, b"key", lambda old: old + b"!").result() == b"first!"

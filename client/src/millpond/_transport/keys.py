@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final
+from weakref import WeakValueDictionary
 
 from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.keys.router import Call, Message, Router
@@ -25,7 +26,7 @@ from millpond._transport.producer import pipeline
 from millpond._transport.stream_pump import StreamPump
 from millpond._transport.tasks import Tasks
 from millpond.v1 import keys_pb2 as pb
-from millpond.wire.errors import ClientClosed, ClusterUnavailable, MillpondError, OperationTimeout
+from millpond.wire.errors import ClientClosed, ClusterUnavailable, MillpondError, OperationTimeout, Outcome
 from millpond.wire.keys import KeyOutcome, KeyResult
 
 KEYS: Final = pb.DESCRIPTOR.services_by_name["KeyService"]
@@ -61,6 +62,24 @@ class KeyStreams:
         """The view that the router has; None before the first call."""
         self._is_send_due = False
         self._timer: asyncio.TimerHandle | None = None
+        self._turns = WeakValueDictionary[tuple[str, bytes], asyncio.Lock]()
+
+    @asynccontextmanager
+    async def turn(self, topic: str, key: bytes, deadline: Deadline) -> AsyncIterator[None]:
+        """Let one update of a key run at a time, in the order of the calls. Otherwise each write would send
+        all the others back to their start. Raises OperationTimeout.
+        """
+        lock = self._turns.setdefault((topic, key), asyncio.Lock())
+        try:
+            async with asyncio.timeout_at(deadline.at):
+                await lock.acquire()
+        except TimeoutError:
+            what = f"waiting for earlier updates of a key in topic {topic!r}"
+            raise OperationTimeout(what=what, timeout=deadline.timeout, outcome=Outcome.NOT_WRITTEN) from None
+        try:
+            yield
+        finally:
+            lock.release()
 
     async def run(self, topic: TopicView, calls: Sequence[Call], deadline: Deadline, what: str) -> None:
         """Wait until each call has its result, which is OperationTimeout at the deadline. `topic` is from the

@@ -6,11 +6,13 @@ the records that they rest on are durable.
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Final
+from weakref import WeakValueDictionary
 
 from millpond._core.retry import Deadline
 from millpond.embedded.commits import Commits
@@ -40,6 +42,21 @@ class Keys:
         self._keys_max = keys_max
         # Each with the generation of the log that it is of. A failed sync cuts the log, and voids its index.
         self._indexes = {each: (each.log.generation, KeyIndex(each.log.log_start)) for each in partitions}
+        self._turns: WeakValueDictionary[bytes, threading.RLock] = WeakValueDictionary()
+        self._turns_lock = threading.Lock()
+
+    @contextmanager
+    def turn(self, key: bytes, deadline: Deadline) -> Iterator[None]:
+        """Let one update of a key run at a time, so that threads do not conflict. Raises OperationTimeout."""
+        with self._turns_lock:
+            lock = self._turns.setdefault(key, threading.RLock())
+        if not lock.acquire(timeout=min(deadline.left_s(time.monotonic()), threading.TIMEOUT_MAX)):
+            what = "waiting for earlier updates of a key"
+            raise OperationTimeout(what=what, timeout=deadline.timeout, outcome=Outcome.NOT_WRITTEN)
+        try:
+            yield
+        finally:
+            lock.release()
 
     def indexed_end(self, partition: Partition) -> int:
         """Return how far a partition's index has got. Compaction keeps the tombstones from there on."""

@@ -112,6 +112,16 @@ class LazyTable(Generic[Key, Value]):
     ) -> Value | None:
         """Replace a key's value by `change(value)` atomically, and return the new value."""
         deadline = _deadline(timeout)
+        with self._keys.turn(self._coding.key(key, self._record_bytes_max), deadline):
+            return self._update(key, change, ttl, deadline)
+
+    def _update(
+        self,
+        key: Key,
+        change: Callable[[Value | None], Value | None],
+        ttl: Duration | None,
+        deadline: Deadline,
+    ) -> Value | None:
         (entry,) = self._read([key], deadline)
         while True:
             value = change(None if entry is None else entry.value)
