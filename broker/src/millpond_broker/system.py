@@ -62,14 +62,16 @@ class ClusterClock:
 
     def __init__(self, machine: Clock, *, is_alone: bool) -> None:
         self.machine: Final = machine
+        self.is_alone: Final = is_alone
         self.own_ms: Final = machine.now_ms
         """The machine's wall clock."""
         self.monotonic: Final = machine.monotonic
         self.boottime: Final = machine.boottime
-        self._correction = Correction(self.own_ms(), self._steady_ms(), is_alone=is_alone)
+        self._correction = Correction(self.own_ms(), self.steady_ms(), is_alone=is_alone)
         self._behind: tuple[int, int] | None = None
 
-    def _steady_ms(self) -> int:
+    def steady_ms(self) -> int:
+        """Return the time on a clock that never jumps."""
         return int(self.boottime() * 1000)
 
     def now_ms(self) -> int:
@@ -89,11 +91,11 @@ class ClusterClock:
 
     def held_ms(self) -> int:
         """Return how much longer deletions are suspended after a jump of the cluster's time."""
-        return self._correction.held_ms(self._steady_ms())
+        return self._correction.held_ms(self.steady_ms())
 
     def report(self) -> ClockReport:
         """Return the report on this clock that goes into a heartbeat."""
-        report = self._correction.report(self.own_ms(), self._steady_ms())
+        report = self._correction.report(self.own_ms(), self.steady_ms())
         if report.correction_ms > 0:
             first, last = self._behind or (report.own_ms, report.own_ms)
             self._behind = min(first, report.own_ms), max(last, report.own_ms)
@@ -109,7 +111,7 @@ class ClusterClock:
 
     def told(self, time: ClusterTime | None) -> None:
         """Adjust this clock to the cluster's time from the controller, as `Correction.told`."""
-        self._correction.told(time, self.own_ms(), self._steady_ms())
+        self._correction.told(time, self.own_ms(), self.steady_ms())
 
 
 class Blocking(Protocol):

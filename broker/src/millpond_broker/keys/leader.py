@@ -15,12 +15,13 @@ from typing import Final, Protocol
 from millpond.wire.errors import BrokerNotReady, MillpondError, Outcome, ProducerFenced
 from millpond.wire.keys import KeyOutcome, KeyResult, KeyWrite
 from millpond_broker.core.keys.admission import KeyRules
+from millpond_broker.core.keys.ages import Ages, Arrivals
 from millpond_broker.core.keys.index import KeyIndex, digest_of
 from millpond_broker.core.keys.slots import NEVER
 from millpond_broker.core.keys.writes import Round, batch_of, current, decide, tombstones
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.replication.partition import Partition
-from millpond_broker.storage.keys import OVERFLOW, catch_up, expiring_keys, is_current
+from millpond_broker.storage.keys import OVERFLOW, catch_up, expiring_keys, is_current, lifetimes
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.scan import StoredBatch
 from millpond_broker.system import ClusterClock
@@ -85,7 +86,9 @@ class _HeldResults:
 class PartitionKeys:
     """Serves one index, for as long as its partition has it. Implements `Watcher`."""
 
-    def __init__(self, partition: Partition, index: KeyIndex, clock: ClusterClock) -> None:
+    def __init__(
+        self, partition: Partition, index: KeyIndex, clock: ClusterClock, arrivals: Arrivals
+    ) -> None:
         self.partition: Final = partition
         self.index: Final = index
         self._clock = clock
@@ -94,6 +97,19 @@ class PartitionKeys:
         self._waiting: dict[bytes, dict[Read, None]] = {}
         self._expiring: Iterator[list[bytes]] | None = None
         index.watched = self._waiting
+        self._ages = Ages(arrivals, 0 if clock.is_alone else self._log_end, clock.steady_ms())
+        self._now_ms()
+
+    @property
+    def _log_end(self) -> int:
+        assert self.partition.log is not None, "it leads"
+        return self.partition.log.log_end
+
+    def _now_ms(self) -> int:
+        """Return the time of day, and notice if it has jumped."""
+        before_ms, now_ms = self._clock.steady_ms(), self._clock.now_ms()
+        self._ages.read_clocks(before_ms, now_ms, self._clock.steady_ms(), self._log_end)
+        return now_ms
 
     @property
     def has_ended(self) -> bool:
@@ -149,8 +165,19 @@ class PartitionKeys:
 
     def _delete_expired(self, keys: Iterable[bytes], now_ms: int) -> None:
         bytes_max = self.partition.options.limits.record_bytes_max
-        for batch in tombstones(self.index.expired_among(keys, now_ms), now_ms, bytes_max):
-            self.partition.append_keys(batch)
+        if due := self.index.expired_among(keys, now_ms):
+            self._extend_young(due, now_ms)
+            for batch in tombstones(self.index.expired_among(due, now_ms), now_ms, bytes_max):
+                self.partition.append_keys(batch)
+
+    def _extend_young(self, keys: Iterable[bytes], now_ms: int) -> None:
+        """Put off the expiry of keys that may be due only because another clock stamped them (rule K5)."""
+        slots, steady_ms = self.index.slots, self._clock.steady_ms()
+        found = ((digest, slots.get(digest)) for digest in map(digest_of, keys))
+        digests = {slot[0]: digest for digest, slot in found if self._ages.is_in_doubt(*slot, now_ms)}
+        for version, written_ms, expires_ms in lifetimes(digests, self.read_log):
+            if (left_ms := self._ages.left_ms(version, written_ms, expires_ms, now_ms, steady_ms)) > 0:
+                slots.put(digests[version], version, now_ms + left_ms)
 
     # --- reading ----------------------------------------------------------------------------------------
 
@@ -163,7 +190,7 @@ class PartitionKeys:
         self._look(client, reads)
 
     def _look(self, client: Client, reads: Sequence[Read]) -> None:
-        now_ms, index, results = self._clock.now_ms(), self.index, list[KeyResult]()
+        now_ms, index, results = self._now_ms(), self.index, list[KeyResult]()
         self._delete_expired((read.key for read in reads), now_ms)
         for read in reads:
             slot, is_locked = index.slots.get(read.digest), index.is_locked(read.digest)
@@ -226,7 +253,7 @@ class PartitionKeys:
     def write(self, client: Client, first_id: int, its: Round, writes: Sequence[KeyWrite]) -> None:
         """Decide a round of writes. Raises for all of them, with an unknown outcome if some were appended."""
         log, rules = self._ready()
-        partition, now_ms, arrived_at = self.partition, self._clock.now_ms(), log.log_end
+        partition, now_ms, arrived_at = self.partition, self._now_ms(), log.log_end
         rules.check_placed([write.key for write in writes], partition.name)
         if its.has_begun(log.producers):
             raise ProducerFenced(producer_id=its.writer_id, epoch=0)
@@ -283,6 +310,6 @@ class PartitionKeys:
             expiring = expiring_keys(self.index, self.read_log, now_ms)
         if expiring is None or (keys := next(expiring, None)) is None:
             return False
-        self._delete_expired(keys, self._clock.now_ms())
+        self._delete_expired(keys, self._now_ms())
         self._expiring = expiring
         return True

@@ -11,6 +11,7 @@ from typing import Final
 
 from millpond.wire.errors import InvalidConfig, MillpondError
 from millpond_broker.core.cluster.internal_topics import check_not_internal
+from millpond_broker.core.keys.ages import Arrivals
 from millpond_broker.keys.leader import PartitionKeys
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import Gauge
@@ -22,6 +23,8 @@ _log: Final = logging.getLogger(__name__)
 
 EXPIRY_SECONDS: Final = 0.25
 """How often expired keys that nobody asks for get their tombstones."""
+REPLICAS_SECONDS: Final = 2.0
+"""How often all replicas are searched for those of topics with an index."""
 
 
 class Keys:
@@ -36,11 +39,15 @@ class Keys:
         # The code of the last error in the background, so that each is logged once.
         self._troubles: dict[PartitionKeys, str] = {}
         self._added = asyncio.Event()
+        # Also of followers, which may lead next (rule K5).
+        self._arrivals: dict[Partition, Arrivals] = {}
+        self._search_at = 0.0
         partitions.on_key_index = self._add
 
     def _add(self, partition: Partition) -> None:
         assert partition.keys is not None, "it has just got its index"
-        self._led[partition] = PartitionKeys(partition, partition.keys, self._clock)
+        arrivals = self._arrivals.setdefault(partition, Arrivals())
+        self._led[partition] = PartitionKeys(partition, partition.keys, self._clock, arrivals)
         self._added.set()
 
     def find(self, topic_id: bytes, number: int) -> PartitionKeys:
@@ -57,6 +64,7 @@ class Keys:
         """Let the indexes work in turns, one step in each turn of the event loop, until cancelled."""
         while True:
             self._added.clear()
+            self._note_arrivals()
             self._led = {partition: keys for partition, keys in self._led.items() if not keys.has_ended}
             self._troubles = {keys: code for keys, code in self._troubles.items() if not keys.has_ended}
             busy, until = list(self._led.values()), self._clock.monotonic() + EXPIRY_SECONDS
@@ -64,8 +72,16 @@ class Keys:
                 busy = [keys for keys in busy if await self._step(keys)]
             if not busy:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(EXPIRY_SECONDS if self._led else None):
+                    async with asyncio.timeout(EXPIRY_SECONDS if self._arrivals else REPLICAS_SECONDS):
                         await self._added.wait()
+
+    def _note_arrivals(self) -> None:
+        if (now := self._clock.monotonic()) >= self._search_at:
+            self._search_at = now + REPLICAS_SECONDS
+            indexed = (each for each in self._partitions if each.options.keys is not None)
+            self._arrivals = {each: self._arrivals.get(each) or Arrivals() for each in indexed}
+        for partition, arrivals in self._arrivals.items():
+            arrivals.note(partition.high_watermark, self._clock.steady_ms())
 
     async def _step(self, keys: PartitionKeys) -> bool:
         try:

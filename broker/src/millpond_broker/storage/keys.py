@@ -6,9 +6,11 @@ Brokers and embedded queues share this. Each function or step does a bounded amo
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
+from millpond.wire.batch import decode_batch
+from millpond.wire.companions import EXPIRES
 from millpond.wire.slices import Slices
 from millpond_broker.core.keys.index import KeyIndex
 from millpond_broker.storage.log import Log
@@ -76,6 +78,22 @@ class RecordReader:
         found = part(self._records, position)
         self.cost_bytes += len(found) + _READ_COST_BYTES // 16
         return found
+
+
+def lifetimes(versions: Iterable[int], read: Read) -> Iterator[tuple[int, int, int]]:
+    """Yield the versions that the log has, with their records' timestamps and expiries. All must expire."""
+    left = sorted(versions, reverse=True)
+    while left:
+        wanted = {left[-1]}
+        for stored in read(left.pop() - 1, 1):
+            while left and left[-1] <= stored.batch.header.next_offset:
+                wanted.add(left.pop())
+            records = decode_batch(stored.batch)
+            for offset, at_ms, headers in zip(
+                records.offsets, records.timestamps, records.headers or (), strict=False
+            ):
+                if offset + 1 in wanted:
+                    yield offset + 1, at_ms, int(headers[EXPIRES])
 
 
 def expiring_keys(index: KeyIndex, read: Read, now_ms: int) -> Iterator[list[bytes]]:
