@@ -105,6 +105,9 @@ def newest(found: list[MessageStatus]) -> MessageStatus | None:
 
 def with_letter(found: MessageStatus | None, letters: list[MessageStatus]) -> MessageStatus | None:
     """Return the dead letter of a settled message if it has one, and else the message. Without a message,
-    return the newest dead letter: those are kept for longer.
+    return the newest dead letter: those are kept for longer. A letter can be redriven before its dead message
+    is settled, and then counts instead.
     """
+    if found is not None and found.state == "dead":
+        letters = [each for each in letters if each.state != "dead"]
     return newest([each for each in letters if found is None or each.id == found.id]) or found

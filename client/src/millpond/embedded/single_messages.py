@@ -70,7 +70,8 @@ class SingleMessages:
         """Return the message with this key. The dead letters are asked last, as on a cluster."""
         lanes = [self._find_at(group, place, key) for place in self._work.places() if place != LETTERS]
         found = newest([each for each in lanes if each is not None])
-        if (found is not None and found.state != "settled") or LETTERS not in self._work.places():
+        is_open = found is not None and found.state not in ("settled", "dead")
+        if is_open or LETTERS not in self._work.places():
             return found
         letter = self._find_at(group, LETTERS, key)
         return with_letter(found, [] if letter is None else [letter])

@@ -176,3 +176,32 @@ def test_every_promise_holds_whoever_dies_when(seed, monkeypatch):
         each.place in ("dead", "settled") or b"reminder" in each.sent.value
         for each in world.port.messages.values()
     )
+
+
+@pytest.mark.parametrize("steps", range(8))
+def test_who_looks_after_a_redrive_never_sees_the_old_failure(steps):
+    """The job runs to its end after the reader has done so many steps."""
+    world, seen = World(0), []
+    call, attempts = world.call(PLAIN), Attempts(world.jobs, "w")
+
+    def run(work):
+        for _ in work.__await__():
+            pass
+
+    async def attempt(kind):
+        message = world.port.take()
+        known = await attempts.admit(call, message)
+        await attempts.finish([Ended(call, message, known, Ending(kind), None, world.clock.now_ms)])
+
+    async def look():
+        seen.append((await world.jobs.look(call.id)).state)
+
+    run(world.jobs.send([call]))
+    run(attempt("fail"))
+    run(world.port.redrive(call.lane, call.message_key))
+    looking = look()
+    for _ in range(steps):
+        looking.send(None)
+    run(attempt("done"))
+    run(looking)
+    assert seen == ["done"]

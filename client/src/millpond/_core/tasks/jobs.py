@@ -468,12 +468,14 @@ class Jobs:
     async def _look_at_failed(self, status: Status, version: int) -> View | None:
         """Notice that the dead letter of a failed job was redriven. None: its status has changed."""
         found = await self.port.find(status.call.lane, status.call.message_key)
-        if found is None or found.place in ("dead", "settled"):
-            return View(status)
-        try:
-            return None if await self.reopen(status.call, version) else View(status)
-        except Forbidden:  # as in `_conclude`
-            return View(replace(status, phase="open"), found)
+        if found is not None and found.place not in ("dead", "settled"):
+            try:
+                if await self.reopen(status.call, version):
+                    return None
+            except Forbidden:  # as in `_conclude`
+                return View(replace(status, phase="open"), found)
+        # A redriven job may have run to its end since its status was read.
+        return View(status) if (await self.read(status.call.id)).version == version else None
 
     async def reopen(self, call: Call, version: int) -> bool:
         """Try to open a job again for its redriven message. False: another job has its unique key."""

@@ -55,7 +55,7 @@ async def find(
     while names != (names := lanes(topic, connection.view.topics)):
         answers = await _ask(connection, names, group, key, deadline)
         found = newest([_status_of(connection, *each) for each in answers.items()])
-        if found is not None and found.state != "settled":
+        if found is not None and found.state not in ("settled", "dead"):
             return found
         await catch_up(connection, deadline)  # the first message of a priority has created a topic
         await connection.topic(topic, deadline)
