@@ -294,7 +294,6 @@ class Broker:
             metadata=metadata, broker_id=broker_id, incarnation=incarnation, clock=clock, streams=streams
         )
         controller = Controller(host, digests)
-        heartbeats = Heartbeats(host, controller.beat, lease=lease, digests=digests)
         partitions = ReplicaManager(
             ReplicaManagerOptions(
                 broker_id=options.broker_id,
@@ -316,6 +315,10 @@ class Broker:
             troubles=self.troubles,
             cleaning=self._cleaning,
             lacks_descriptors=self._files.is_short_of_descriptors,
+        )
+        logs, unreached = partitions.log_reports, partitions.unreached
+        heartbeats = Heartbeats(
+            host, controller.beat, lease=lease, digests=digests, logs=logs, unreached=unreached
         )
         peer_requests.follow(metadata, controller, partitions)
         if streams is not None:
@@ -378,6 +381,7 @@ class Broker:
         while True:
             self._files.look(self.options.data_dir)
             self.troubles.look(partitions, partitions.syncer, self._files)
+            self.troubles.check_peers(partitions.unreached())
             self.troubles.check_clock_skew(
                 self._clock, is_serving=self.phase is Phase.RUNNING and self.is_in_touch()
             )

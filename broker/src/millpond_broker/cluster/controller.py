@@ -191,6 +191,7 @@ class _ControllerTerm:
         before = self._sessions.open.get(heartbeat.broker_id)
         heard = self._sessions.heard(heartbeat, self._now_ms())
         is_news = before is None or not before.is_heard or before.feature_level != heartbeat.feature_level
+        is_news |= before is not None and tuple(before.logs.values()) != heartbeat.logs
         if is_news or heard is HeartbeatResult.FENCED or self._followed.feature_level < FEATURE_LEVEL:
             self._wake.set()
         return heard

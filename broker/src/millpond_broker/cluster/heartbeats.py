@@ -18,6 +18,7 @@ from millpond.wire.errors import BrokerNotReady, OperationTimeout
 from millpond_broker.cluster.controller import ControllerHost
 from millpond_broker.cluster.image_digest import Digests
 from millpond_broker.cluster.readiness import Readiness
+from millpond_broker.core.cluster.comparison import LogReport
 from millpond_broker.core.cluster.sessions import Heartbeat, HeartbeatResult
 from millpond_broker.core.metadata.apply import BrokerImage, BrokerState, MetadataImage
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL
@@ -141,8 +142,14 @@ class Heartbeats:
         *,
         lease: Lease,
         digests: Digests,
+        logs: Callable[[], tuple[LogReport, ...]] = tuple,
+        unreached: Callable[[], tuple[int, ...]] = tuple,
     ) -> None:
-        """`beat_here` passes a heartbeat to the controller on this broker."""
+        """`beat_here` passes a heartbeat to the controller on this broker. `logs` and `unreached` return
+        those fields of a `Heartbeat`.
+        """
+        self._logs = logs
+        self._unreached = unreached
         # The metadata version that all other live brokers have, according to the last answer.
         self._everywhere = 0
         # Each event is used once: it is set by the next answer and then replaced.
@@ -251,6 +258,8 @@ class Heartbeats:
             feature_level=FEATURE_LEVEL,
             loop_lag_ms=int(lag_seconds * 1000),
             clock=self._clock.report(),
+            logs=self._logs(),
+            unreached=self._unreached(),
         )
         beat = HeartbeatRequest(heartbeat, self._digests.of(image))
         sent_at = self._clock.boottime()

@@ -34,6 +34,11 @@ PAUSE_SECONDS_MIN: Final = 0.05
 PAUSE_SECONDS_MAX: Final = 0.5
 """The pause between attempts. It doubles each time, so a leader that is back is followed within half a
 second."""
+UNREACHED_SECONDS: Final = 3.0
+"""After attempts to connect have failed for so long, the controller is told (rule 51). A broker that has died
+is fenced by then, and the leader of one that lives has not dropped its followers yet."""
+UNFOLLOWED_PAUSE_SECONDS: Final = 1.0
+"""The pause between attempts that only find out whether a former leader can be reached again."""
 TAKEN_BYTES_MAX: Final = 256 << 10
 """The received bytes after which credit is returned: a small part of a partition's share of the window."""
 TAKEN_BYTES_MIN: Final = 16 << 10
@@ -75,6 +80,10 @@ class StreamToLeader:
         self._retry_now = asyncio.Event()
         # Whether any message has come on this stream.
         self._has_heard = False
+        # When the first of the failed attempts began; None if the last attempt succeeded.
+        self._failing_since: float | None = None
+        self.is_unreached = False
+        """Whether attempts have failed for UNREACHED_SECONDS. They go on even if the broker leads nothing."""
 
     def __len__(self) -> int:
         return len(self._followings)
@@ -95,14 +104,14 @@ class StreamToLeader:
         """Keep a stream to the leader open until cancelled."""
         pause = PAUSE_SECONDS_MIN
         while True:
-            while not self._followings:
+            while not self._followings and self._failing_since is None:
                 self._retry_now.clear()
                 await self._retry_now.wait()
             if await self._run_one_stream():
                 pause = PAUSE_SECONDS_MIN
             self._retry_now.clear()
             with suppress(TimeoutError):
-                async with asyncio.timeout(pause):
+                async with asyncio.timeout(pause if self._followings else UNFOLLOWED_PAUSE_SECONDS):
                     await self._retry_now.wait()
             pause = min(2 * pause, PAUSE_SECONDS_MAX)
 
@@ -110,12 +119,18 @@ class StreamToLeader:
         """Open a stream and use it until it breaks. Return whether any message was received."""
         address, me = self._address(), self._me()
         if address is None or me is None:
+            self._failing_since, self.is_unreached = None, False
             return False
+        now = asyncio.get_running_loop().time
+        since = now() if self._failing_since is None else self._failing_since
         try:
             stream = await self._streams.open(self.leader, address, Purpose.REPLICATION, OPEN_SECONDS_MAX)
         except PeerUnreachable as error:
-            event(_log, logging.INFO, "leader_not_reached", leader=self.leader, error=str(error))
+            if self._followings:
+                event(_log, logging.INFO, "leader_not_reached", leader=self.leader, error=str(error))
+            self._failing_since, self.is_unreached = since, now() - since >= UNREACHED_SECONDS
             return False
+        self._failing_since, self.is_unreached = None, False
         self._has_heard = False
         try:
             stream.send(Hello(me.broker_id, me.broker_epoch, self._next_number()))

@@ -1,11 +1,13 @@
-"""What the recovered logs show about the previous stop of this broker; part of its registration (rule 15)."""
+"""What this broker tells the controller about its logs after a stop (rules 15 and 50)."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Self
 
+from millpond_broker.core.cluster.comparison import EPOCHS_MAX, LogReport
 from millpond_broker.core.metadata.commands import TruncationReport
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.replication.partition import Key, Partition
@@ -17,6 +19,18 @@ def partitions_relying_on(image: MetadataImage, broker_id: int) -> Iterator[tupl
         for number, state in enumerate(topic.partitions):
             if broker_id in state.isr or broker_id in state.elr:
                 yield (topic_id, number), topic
+
+
+def log_report(partition: Partition, partition_epoch: int) -> LogReport | None:
+    """Return what a replica has, for a comparison; None if it leads, or if its log is not fit to lead."""
+    log = partition.log
+    if log is None or log.failure or log.corruption or partition.has_lost or partition.leader is not None:
+        return None
+    begun = [] if log.last_epoch is None else [at for at in log.epochs.entries() if at[0] <= log.last_epoch]
+    ends = {before[0]: after[1] for before, after in pairwise(begun[-EPOCHS_MAX:])}
+    if log.last_epoch is not None:
+        ends[log.last_epoch] = log.log_end
+    return LogReport(*partition.key, partition_epoch, log.log_start, log.log_end, tuple(ends.items()))
 
 
 @dataclass(frozen=True, slots=True)

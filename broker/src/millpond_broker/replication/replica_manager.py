@@ -12,6 +12,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import starmap
 from typing import Final
 
 from millpond.wire.errors import (
@@ -25,6 +26,7 @@ from millpond.wire.errors import (
     UnknownTopic,
 )
 from millpond.wire.record import TopicPartition
+from millpond_broker.core.cluster.comparison import LogReport
 from millpond_broker.core.cluster.internal_topics import shown_name
 from millpond_broker.core.keys.admission import KeyRules
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage, PartitionImage, TopicImage
@@ -34,6 +36,7 @@ from millpond_broker.core.metadata.commands import (
     TRANSACTIONS_LEVEL,
     TruncationReport,
 )
+from millpond_broker.core.metadata.replicas import running
 from millpond_broker.core.metadata.topic_changes import changed_topics
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.replication.follower import Follower
@@ -58,7 +61,7 @@ from millpond_broker.replication.leader_stream import CatchUpThrottle, StreamsTo
 from millpond_broker.replication.log_tasks import Clear, Delete, LogWork, Mend, Open, Truncate, Work
 from millpond_broker.replication.mender import Mender
 from millpond_broker.replication.partition import Key, Partition, PartitionOptions, State
-from millpond_broker.replication.recovered import Recovered, partitions_relying_on
+from millpond_broker.replication.recovered import Recovered, log_report, partitions_relying_on
 from millpond_broker.replication.repair import ReplicaRepair
 from millpond_broker.replication.scrubber import Scrubber, ScrubOptions
 from millpond_broker.replication.troubles import Troubles
@@ -150,6 +153,8 @@ class ReplicaManager:
             state_of=self._state_of,
         )
         self._held: dict[Key, Partition] = {}
+        # The partitions that have unverified members, with their partition epochs.
+        self._compared: dict[Partition, int] = {}
         self._upkeep = self._make_upkeep()
         self._mender, self.scrubber = self._make_mender(), self._make_scrubber()
         throttle = CatchUpThrottle(options.catch_up_bytes_per_second, clock)
@@ -245,6 +250,17 @@ class ReplicaManager:
         if broker is None or broker.incarnation != self._options.incarnation:
             return None
         return Member(broker.broker_id, broker.epoch)
+
+    def log_reports(self) -> tuple[LogReport, ...]:
+        """Return the logs that the controller may have to compare with those of other brokers (rule 50)."""
+        at_rest = (each for each in self._compared.items() if not self._work.is_due(each[0]))
+        return tuple(filter(None, starmap(log_report, at_rest)))
+
+    def unreached(self) -> tuple[int, ...]:
+        """Return the running brokers to which this one cannot connect as a follower (rule 51)."""
+        return tuple(
+            at for at, link in self._leaders.items() if link.is_unreached and at in running(self._image)
+        )
 
     # --- lifecycle ------------------------------------------------------------------------------------
 
@@ -409,6 +425,10 @@ class ReplicaManager:
         options = self._options_for(topic.config, KeyRules.of(topic.config, len(topic.partitions)))
         partition.configure(shown_name(topic), options, log_options_of(topic.config))
         partition.floor = max(partition.floor, dict(state.floors).get(me, 0))
+        if state.unverified:
+            self._compared[partition] = state.partition_epoch
+        else:
+            self._compared.pop(partition, None)
         if self._work.is_due(partition):
             if not self._follows_same_epoch(partition, state):
                 self._stand_by(partition, state)
@@ -638,6 +658,7 @@ class ReplicaManager:
         if isinstance(work, Delete):
             if self._held.get(partition.key) is partition:
                 del self._held[partition.key]
+            self._compared.pop(partition, None)
         elif log is not None and log.failure is None and partition.state is not State.CLOSED:
             if isinstance(work, Open | Mend) and self._me() is not None:
                 partition.has_lost |= log.recovery.may_have_lost or partition.missing is not None

@@ -43,6 +43,7 @@ class Troubles:
         # Partitions that are led here with too few in-sync replicas, and the number of checks in a row that
         # found it.
         self._few: dict[Key, int] = {}
+        self._unreached: dict[int, int] = {}  # likewise, by broker id
         self._current: tuple[Trouble, ...] = ()
 
     @property
@@ -78,6 +79,16 @@ class Troubles:
         if seen != self._seen:
             self._seen = seen
             self._update()
+
+    def check_peers(self, unreached: Iterable[int]) -> None:
+        """Report the running brokers that this one cannot connect to (rule 51), unless they have only just
+        come back.
+        """
+        self._unreached = {each: self._unreached.get(each, 0) + 1 for each in sorted(unreached)}
+        if names := [f"broker {each}" for each, looks in self._unreached.items() if looks > FEW_LOOKS_MIN]:
+            self.report(TroubleKind.PEER_UNREACHABLE, reason=", ".join(names))
+        else:
+            self.clear(TroubleKind.PEER_UNREACHABLE)
 
     def check_clock_skew(self, clock: ClusterClock, *, is_serving: bool) -> None:
         """Check whether this machine's clock disagrees with the others, or has jumped (rule 45)."""

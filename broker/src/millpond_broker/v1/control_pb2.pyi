@@ -153,7 +153,7 @@ class ControlFact(_message.Message):
     def __init__(self, name: _Optional[str] = ..., text: _Optional[str] = ..., number: _Optional[int] = ...) -> None: ...
 
 class ControlBeat(_message.Message):
-    __slots__ = ("broker_id", "broker_epoch", "applied_index", "feature_level", "loop_lag_ms", "digest", "clock")
+    __slots__ = ("broker_id", "broker_epoch", "applied_index", "feature_level", "loop_lag_ms", "digest", "clock", "logs", "unreached")
     BROKER_ID_FIELD_NUMBER: _ClassVar[int]
     BROKER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -161,6 +161,8 @@ class ControlBeat(_message.Message):
     LOOP_LAG_MS_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     CLOCK_FIELD_NUMBER: _ClassVar[int]
+    LOGS_FIELD_NUMBER: _ClassVar[int]
+    UNREACHED_FIELD_NUMBER: _ClassVar[int]
     broker_id: int
     broker_epoch: int
     applied_index: int
@@ -168,7 +170,33 @@ class ControlBeat(_message.Message):
     loop_lag_ms: int
     digest: bytes
     clock: ControlClock
-    def __init__(self, broker_id: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., applied_index: _Optional[int] = ..., feature_level: _Optional[int] = ..., loop_lag_ms: _Optional[int] = ..., digest: _Optional[bytes] = ..., clock: _Optional[_Union[ControlClock, _Mapping]] = ...) -> None: ...
+    logs: _containers.RepeatedCompositeFieldContainer[ControlLog]
+    unreached: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, broker_id: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., applied_index: _Optional[int] = ..., feature_level: _Optional[int] = ..., loop_lag_ms: _Optional[int] = ..., digest: _Optional[bytes] = ..., clock: _Optional[_Union[ControlClock, _Mapping]] = ..., logs: _Optional[_Iterable[_Union[ControlLog, _Mapping]]] = ..., unreached: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class ControlLog(_message.Message):
+    __slots__ = ("topic_id", "partition", "partition_epoch", "log_start", "log_end", "epoch_ends")
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    LOG_START_FIELD_NUMBER: _ClassVar[int]
+    LOG_END_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_ENDS_FIELD_NUMBER: _ClassVar[int]
+    topic_id: bytes
+    partition: int
+    partition_epoch: int
+    log_start: int
+    log_end: int
+    epoch_ends: _containers.RepeatedCompositeFieldContainer[ControlEpochEnd]
+    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., partition_epoch: _Optional[int] = ..., log_start: _Optional[int] = ..., log_end: _Optional[int] = ..., epoch_ends: _Optional[_Iterable[_Union[ControlEpochEnd, _Mapping]]] = ...) -> None: ...
+
+class ControlEpochEnd(_message.Message):
+    __slots__ = ("leader_epoch", "end")
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    leader_epoch: int
+    end: int
+    def __init__(self, leader_epoch: _Optional[int] = ..., end: _Optional[int] = ...) -> None: ...
 
 class ControlClock(_message.Message):
     __slots__ = ("own_ms", "correction_ms", "is_confirmed", "is_off", "held_ms")

@@ -6,11 +6,12 @@ are accepted by `metadata.apply` as long as the image has not changed, and refus
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from millpond_broker.core.cluster.clocks import agree
+from millpond_broker.core.cluster.comparison import is_complete, longest_log
 from millpond_broker.core.cluster.sessions import Session, time_of, time_to_store
 from millpond_broker.core.metadata.apply import (
     BrokerImage,
@@ -22,6 +23,7 @@ from millpond_broker.core.metadata.apply import (
 from millpond_broker.core.metadata.brokers import why_not_raise
 from millpond_broker.core.metadata.commands import (
     CLOCKS_LEVEL,
+    COMPARISON_LEVEL,
     FEATURE_LEVEL,
     REPLICATION_LEVEL,
     BrokerStart,
@@ -39,7 +41,11 @@ from millpond_broker.core.metadata.commands import (
     StopBroker,
     UnfenceBroker,
 )
-from millpond_broker.core.metadata.partition_transitions import next_leader, why_not_finish_reassignment
+from millpond_broker.core.metadata.partition_transitions import (
+    next_leader,
+    trusted_members,
+    why_not_finish_reassignment,
+)
 from millpond_broker.core.metadata.replicas import recovery_candidates, running
 from millpond_broker.core.metadata.topic_changes import tally
 from millpond_broker.core.metadata.topics import EPOCH_MAX
@@ -53,8 +59,8 @@ class PlanOptions:
     """How long the controller waits, and how much it changes at once. Times are in ms."""
 
     cut_grace_ms: int = 30_000
-    """How long to wait for absent members of the ISR and the ELR if others have lost records: an absent one
-    may have lost none (rule 15).
+    """How long to wait for absent replicas if the others have lost records, or have stopped uncleanly: an
+    absent one may have more (rules 15 and 50).
     """
     rebalance_after_ms: int = 10_000
     """How long a preferred leader must have been running before it gets its partitions back."""
@@ -198,9 +204,11 @@ def _plan_partition_changes(inputs: _PlanInput) -> tuple[list[Election], list[Pa
         key for key in inputs.alive if key in inputs.live and inputs.live[key].opened_at_ms <= settled_at_ms
     }
     off = _brokers_with_wrong_clocks(inputs)
-    if not off and not tally(inputs.image).unsettled:
+    unreached = {other for key in inputs.alive for other in inputs.live[key].unreached} & inputs.alive
+    if not off and not unreached and not tally(inputs.image).unsettled:
         return [], []
-    settled -= off
+    fit = inputs.alive - off - unreached
+    settled &= fit
     moves_left = inputs.options.rebalance_max
     elections: list[Election] = []
     finishes: list[PartitionSeen] = []
@@ -210,10 +218,11 @@ def _plan_partition_changes(inputs: _PlanInput) -> tuple[list[Election], list[Pa
             if max(partition.leader_epoch, seen) >= EPOCH_MAX:
                 continue
             if partition.leader is None:
-                if (choice := _choose_leader(inputs, topic, partition)) is not None:
-                    leader, kind = choice
-                    elections.append(Election(topic_id, number, leader, seen, kind))
-            elif partition.leader in off and (relief := next_leader(partition, inputs.alive - off)):
+                if (choice := _choose_leader(inputs, topic, number)) is not None:
+                    elections.append(Election(topic_id, number, choice[0], seen, choice[1]))
+            elif partition.leader in unreached and (choice := _choose_relief(inputs, topic, number)):
+                elections.append(Election(topic_id, number, choice[0], seen, choice[1]))
+            elif partition.leader in off and (relief := next_leader(partition, fit)):
                 elections.append(Election(topic_id, number, relief, seen, ElectionKind.RELIEVING))
             elif partition.adding or partition.removing:
                 if why_not_finish_reassignment(partition, topic.min_insync_of(len(partition.target))) is None:
@@ -238,12 +247,55 @@ def _can_elect_preferred_leader(partition: PartitionImage, settled: Container[in
     return partition.leader != preferred and preferred in partition.isr and preferred in settled
 
 
-def _choose_leader(
-    inputs: _PlanInput, topic: TopicImage, partition: PartitionImage
+def _choose_relief(inputs: _PlanInput, topic: TopicImage, number: int) -> tuple[int, ElectionKind] | None:
+    """Return the successor of a leader that too few of its followers reach, or None (rule 51)."""
+    partition = topic.partitions[number]
+    present = [member for member in partition.replicas if member in inputs.alive]
+
+    def copies_under(leader: int | None) -> int:
+        return sum(leader not in inputs.live[member].unreached for member in present)
+
+    copies = copies_under(partition.leader)
+    needed = max(2, topic.min_insync_of(len(partition.replicas)))
+    if copies >= needed or inputs.image.feature_level < COMPARISON_LEVEL:
+        return None
+    better = [member for member in present if copies_under(member) > copies]
+    whole = (*partition.isr, *trusted_members(partition, partition.elr))
+    if able := [member for member in better if member in whole]:
+        return max(able, key=copies_under), ElectionKind.RELIEVING
+    choice = _choose_by_comparison(inputs, topic, number)
+    return choice if choice is not None and choice[0] in better else None
+
+
+def _choose_by_comparison(
+    inputs: _PlanInput, topic: TopicImage, number: int
 ) -> tuple[int, ElectionKind] | None:
+    """Return the replica with the longest log, or None while reports are awaited (rule 50)."""
+    partition = topic.partitions[number]
+    present = [member for member in partition.replicas if member in inputs.alive]
+    reports = {
+        member: report
+        for member in present
+        if (report := inputs.live[member].logs.get((topic.topic_id, number))) is not None
+        and report.partition_epoch == partition.partition_epoch
+    }
+    eligible = reports.keys() & partition.elr
+    has_uncut = bool(eligible - {cut.broker_id for cut in partition.cuts})
+    if not has_uncut and eligible.isdisjoint(recovery_candidates(topic, partition)):
+        return None
+    has_all = is_complete(partition, reports)
+    waits_for_nobody = allows_unclean_election(topic) and len(reports) == len(present)
+    if not (has_all or waits_for_nobody or _is_grace_over(inputs, eligible)):
+        return None
+    kind = ElectionKind.COMPARED if has_all and has_uncut else ElectionKind.COMPARED_IN_DOUBT
+    return longest_log(partition, reports), kind
+
+
+def _choose_leader(inputs: _PlanInput, topic: TopicImage, number: int) -> tuple[int, ElectionKind] | None:
     """Return the next leader of a partition without one, and the kind of election (rules 14 and 15); None to
     wait.
     """
+    partition = topic.partitions[number]
     if (leader := next_leader(partition, inputs.alive)) is not None:
         return leader, ElectionKind.CLEAN
     if partition.elr and (emptied := _members_that_lost_everything(partition)).issuperset(partition.elr):
@@ -256,7 +308,14 @@ def _choose_leader(
                 return member, ElectionKind.UNCLEAN
         if others and not allows_unclean_election(topic):
             return None
-    if not partition.cuts or _is_grace_over(inputs, partition):
+    cut = [each.broker_id for each in partition.cuts]
+    if not partition.is_offline and (unverified := inputs.alive.intersection(partition.unverified)):
+        if (choice := _choose_by_comparison(inputs, topic, number)) is not None:
+            return choice
+        may_win = unverified.difference(cut) or unverified.intersection(recovery_candidates(topic, partition))
+        if may_win and not _is_grace_over(inputs, unverified):
+            return None
+    elif len(cut) in (0, len(partition.elr)) or _is_grace_over(inputs, cut):
         for member in recovery_candidates(topic, partition):
             if member in inputs.alive:
                 return member, ElectionKind.RECOVERING
@@ -268,15 +327,11 @@ def _choose_leader(
     return None
 
 
-def _is_grace_over(inputs: _PlanInput, partition: PartitionImage) -> bool:
-    """Whether all ELR members have reported their losses, or the grace period for the absent is over.
-
-    The period starts when this controller saw the last of the members that have reported.
+def _is_grace_over(inputs: _PlanInput, reporters: Iterable[int]) -> bool:
+    """Whether the wait for absent replicas is over. It starts when this controller saw the last of those that
+    have reported.
     """
-    if len(partition.cuts) == len(partition.elr):
-        return True
-    live = inputs.live
-    opened = [live[cut.broker_id].opened_at_ms for cut in partition.cuts if cut.broker_id in live]
+    opened = [inputs.live[member].opened_at_ms for member in reporters if member in inputs.live]
     return bool(opened) and inputs.now_ms - max(opened) >= inputs.options.cut_grace_ms
 
 
@@ -291,6 +346,7 @@ def unclean_leader(topic: TopicImage, partition: PartitionImage, alive: frozense
     """
     ranked = sorted(partition.cuts, key=lambda cut: cut.rank, reverse=True)
     preferred = [
+        *(member for member in partition.unverified if all(member != cut.broker_id for cut in ranked)),
         *recovery_candidates(topic, partition),
         *(cut.broker_id for cut in ranked),
         partition.last_leader,

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from millpond_broker.core.cluster.clocks import (
     FLOOR_STEP_MS,
@@ -24,6 +24,7 @@ from millpond_broker.core.cluster.clocks import (
     agreed_time,
     cluster_time,
 )
+from millpond_broker.core.cluster.comparison import LogReport
 from millpond_broker.core.metadata.commands import CLOCKS_LEVEL
 from millpond_broker.core.metadata.image import BrokerImage, BrokerState, MetadataImage
 from millpond_broker.core.metadata.replicas import members
@@ -62,6 +63,10 @@ class Heartbeat:
     loop_lag_ms: int = 0
     clock: ClockReport | None = None
     """None from brokers of versions that compare no clocks."""
+    logs: tuple[LogReport, ...] = ()
+    """Its logs of the partitions that have unverified members (rule 50)."""
+    unreached: tuple[int, ...] = ()
+    """The brokers to which it cannot connect as a follower (rule 51)."""
 
 
 class HeartbeatResult(enum.Enum):
@@ -91,6 +96,9 @@ class Session:
     is_heard: bool = False
     clock: ClockReport | None = None
     """Shifted to time 0 of the controller's monotonic clock, so that all sessions' clocks are comparable."""
+    logs: Mapping[tuple[bytes, int], LogReport] = field(default_factory=dict)
+    """By topic id and partition."""
+    unreached: tuple[int, ...] = ()
 
 
 def time_of(live: Mapping[int, Session], image: MetadataImage, now_ms: int) -> ClusterTime | None:
@@ -193,6 +201,8 @@ class Sessions:
             feature_level=heartbeat.feature_level,
             is_heard=True,
             clock=heartbeat.clock and heartbeat.clock.later(-now_ms),
+            logs={(report.topic_id, report.partition): report for report in heartbeat.logs},
+            unreached=heartbeat.unreached,
         )
         known.expires_at_ms = max(known.expires_at_ms, now_ms + self._options.session_ms)
         return HeartbeatResult.FENCED if is_fenced else HeartbeatResult.EXTENDED

@@ -27,6 +27,7 @@ class TroubleKind(enum.StrEnum):
     LOG_DAMAGED = "log_damaged"
     RECORDS_LOST = "records_lost"
     CLOCK = "clock"
+    PEER_UNREACHABLE = "peer_unreachable"
     TOO_FEW_IN_SYNC = "too_few_in_sync"
     ADDRESS_UNREACHABLE = "address_unreachable"
     CERTIFICATE = "certificate"
@@ -59,6 +60,7 @@ _DESCRIPTIONS: Final[Mapping[TroubleKind, str]] = MappingProxyType(
         TroubleKind.LOG_DAMAGED: "the log is damaged",
         TroubleKind.RECORDS_LOST: "records were lost",
         TroubleKind.CLOCK: "the clock needs attention",
+        TroubleKind.PEER_UNREACHABLE: "the peer port of a running broker cannot be reached from here",
         TroubleKind.TOO_FEW_IN_SYNC: "too few replicas are in sync to accept records with acks=all",
         TroubleKind.ADDRESS_UNREACHABLE: "the address given to clients does not lead to this broker",
         TroubleKind.CERTIFICATE: "the certificate needs attention",

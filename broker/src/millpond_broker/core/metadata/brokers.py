@@ -12,6 +12,7 @@ from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, FencedEpoch, InvalidRequest, UnsupportedFormat
 from millpond_broker.core.metadata.commands import (
+    COMPARISON_LEVEL,
     FEATURE_LEVEL,
     ID_BYTES,
     REPLICATION_LEVEL,
@@ -37,6 +38,8 @@ from millpond_broker.core.metadata.image import (
 )
 from millpond_broker.core.metadata.partition_transitions import (
     after_registration,
+    after_unclean_stop,
+    as_one_change,
     with_leader_if_possible,
     with_losses_settled,
     without_isr_member,
@@ -189,7 +192,7 @@ def _check_new_incarnation(image: MetadataImage, command: RegisterBroker, before
 def _with_reported_losses(
     image: MetadataImage, command: RegisterBroker, before: BrokerImage
 ) -> MetadataImage:
-    """Apply rule 15 to all partitions that have the newly registered broker in their ISR or ELR."""
+    """Apply rules 15 and 50 to all partitions that have the newly registered broker in their ISR or ELR."""
     reports = {(cut.topic_id, cut.partition): cut for cut in command.cuts}
     was_clean = command.previous_epoch == before.epoch
     broker_id, topics = command.broker_id, {}
@@ -199,7 +202,10 @@ def _with_reported_losses(
         for number, old in enumerate(topic.partitions):
             report = reports.get((topic_id, number))
             lost_seat = may_lose_acknowledged and (report is not None or not was_clean)
-            partitions.append(after_registration(old, broker_id, report, image.brokers, lost_seat=lost_seat))
+            is_doubted = image.feature_level >= COMPARISON_LEVEL and (report is not None or not was_clean)
+            new = after_unclean_stop(old, broker_id) if is_doubted else old
+            new = after_registration(new, broker_id, report, image.brokers, lost_seat=lost_seat)
+            partitions.append(as_one_change(old, new))
         if any(new is not old for new, old in zip(partitions, topic.partitions, strict=True)):
             topics[topic_id] = replace(topic, partitions=tuple(partitions))
     return with_topics(image, topics.values())
@@ -229,9 +235,7 @@ def unfence_broker(image: MetadataImage, index: int, command: UnfenceBroker) -> 
             return old
         after = with_losses_settled(old, brokers)
         after = with_leader_if_possible(after, alive, topic.min_insync_of(len(old.replicas)))
-        if after.partition_epoch > old.partition_epoch + 1:  # several steps count as one change
-            after = replace(after, partition_epoch=old.partition_epoch + 1)
-        return after
+        return as_one_change(old, after)
 
     return map_partitions(changed, change), Applied()
 

@@ -115,6 +115,9 @@ SINGLE_MESSAGES_LEVEL: Final = 10
 """The feature level from which single messages can be found, cancelled and parked (rules Q14 to Q16)."""
 KEPT_ELR_LEVEL: Final = 10
 """The feature level from which the start of a reassignment keeps the ELR (rule 13)."""
+COMPARISON_LEVEL: Final = 11
+"""The feature level from which logs are compared after an unclean stop (rule 50), a member of the ELR can
+relieve a leader (rule 51), and a change of `min_insync` keeps the ELR (rule 13)."""
 GROUP_NAMES_LEVEL: Final = 9
 """The feature level from which any text can name a consumer group, in rules too: older brokers would refuse
 its members.
@@ -418,9 +421,13 @@ class ElectionKind(enum.IntEnum):
     UNCLEAN = 4
     """Any running replica, because the topic allows it or an administrator has requested it."""
     RELIEVING = 5
-    """The current leader should not lead, because its clock is wrong, and this replica is in sync
-    (rule 45).
+    """The current leader should not lead, because its clock is wrong or its followers cannot reach it, and
+    this replica has all acknowledged records (rules 45 and 51).
     """
+    COMPARED = 6
+    """Members of the ELR have stopped uncleanly, and this replica has the longest log (rule 50)."""
+    COMPARED_IN_DOUBT = 7
+    """Likewise, but a replica was absent or all have lost bytes, so the epoch is marked as recovering."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -99,7 +99,7 @@ class PartitionImage:
     """The last leader, while there is none (rule 14)."""
     recovering_epoch: int | None = None
     """The latest leader epoch whose leader may have lacked acknowledged records, because it was elected as
-    RECOVERING or UNCLEAN. A replica with an older high watermark may have to truncate below it (rule 5)."""
+    RECOVERING, UNCLEAN or COMPARED_IN_DOUBT. A replica keeps a copy of what it truncates then (rule 5)."""
     adding: tuple[int, ...] = ()
     """New replicas that a reassignment is adding."""
     removing: tuple[int, ...] = ()
@@ -115,6 +115,10 @@ class PartitionImage:
     """
     is_offline: bool = False
     """The last member of ISR and ELR has damaged records, and keeps its log (rule 15)."""
+    unverified: tuple[int, ...] = ()
+    """Members of the ELR that have stopped uncleanly since they were in sync. They lead only after their logs
+    were compared with others (rule 50).
+    """
 
     def __post_init__(self) -> None:
         isr, elr, replicas = self.isr, self.elr, self.replicas
@@ -132,6 +136,8 @@ class PartitionImage:
         if self.cuts:
             assert not isr, "who is in sync cut nothing, and settles what others cut"
             assert {cut.broker_id for cut in self.cuts} <= set(elr), "until then they keep their seats"
+        for member in self.unverified:
+            assert member in elr, "who is unverified is eligible"
         assert not self.is_offline or (not isr and len(elr) == 1), "who is not the only one leaves"
 
     @property

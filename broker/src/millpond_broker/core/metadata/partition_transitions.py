@@ -2,9 +2,9 @@
 
 These are pure functions from one `PartitionImage` to the next, which the command handlers use from feature
 level 2 on. They maintain an invariant: all members of the ISR and the ELR have all acknowledged records,
-unless a loss is recorded for them. A new leader is one of these members, or its epoch is marked as
-recovering. An unchanged partition is returned as the same object, by which callers and readers detect
-changes.
+unless a loss is recorded for them or they are unverified. A new leader has the whole log of such a member, or
+its epoch is marked as recovering. An unchanged partition is returned as the same object, by which callers and
+readers detect changes.
 """
 
 from __future__ import annotations
@@ -22,12 +22,21 @@ Members = tuple[int, ...]
 
 def next_leader(old: PartitionImage, alive: Container[int], *, but: int | None = None) -> int | None:
     """Return the next leader of a clean election by rule 14: from the ISR in the order of assignment, or
-    without an ISR, from the members of the ELR without losses. `but` is excluded. None if no such replica is
+    without an ISR, from the trusted members of the ELR. `but` is excluded. None if no such replica is
     running.
     """
     if old.is_offline:
         return None
-    return _first_live_candidate(old, old.isr or _untruncated_members(old, old.elr), alive, but)
+    return _first_live_candidate(old, old.isr or trusted_members(old, old.elr), alive, but)
+
+
+def trusted_members(old: PartitionImage, members: Members) -> Members:
+    """Return those of the members that have neither reported a loss nor are unverified."""
+    return tuple([member for member in _untruncated_members(old, members) if member not in old.unverified])
+
+
+def _unverified_of(old: PartitionImage, elr: Members) -> Members:
+    return old.unverified and tuple(member for member in old.unverified if member in elr)
 
 
 def _untruncated_members(old: PartitionImage, members: Members) -> Members:
@@ -47,8 +56,8 @@ def _first_live_candidate(
 
 
 def with_clean_leader(old: PartitionImage, leader: int, min_insync: int) -> PartitionImage:
-    """Return the partition with a leader that has all acknowledged records, in the next leader epoch. Without
-    an ISR, the leader becomes the ISR.
+    """Return the partition with a leader that has all acknowledged records, in the next leader epoch. A
+    leader from outside the ISR becomes the ISR.
     """
     return _with_new_leader(old, leader, min_insync, old.partition_epoch + 1)
 
@@ -56,19 +65,33 @@ def with_clean_leader(old: PartitionImage, leader: int, min_insync: int) -> Part
 def _with_new_leader(
     old: PartitionImage, leader: int, min_insync: int, partition_epoch: int
 ) -> PartitionImage:
-    isr = old.isr or (leader,)
+    isr = old.isr if leader in old.isr else (leader,)
+    elr = _next_elr(old, isr, min_insync)
     return PartitionImage(
         leader=leader,
         leader_epoch=old.leader_epoch + 1,
         partition_epoch=partition_epoch,
         replicas=old.replicas,
         isr=isr,
-        elr=_next_elr(old, isr, min_insync),
+        elr=elr,
+        unverified=_unverified_of(old, elr),
         recovering_epoch=old.recovering_epoch,
         adding=old.adding,
         removing=old.removing,
         floors=old.floors,
     )
+
+
+def with_compared_leader(
+    old: PartitionImage, leader: int, min_insync: int, *, is_in_doubt: bool
+) -> PartitionImage:
+    """Return the partition with the leader that has won a comparison of logs (rule 50). Members that have
+    reported losses leave the ELR.
+    """
+    new = with_clean_leader(old, leader, min_insync)
+    elr = _untruncated_members(old, new.elr)
+    recovering_epoch = new.leader_epoch if is_in_doubt else old.recovering_epoch
+    return replace(new, elr=elr, unverified=_unverified_of(old, elr), recovering_epoch=recovering_epoch)
 
 
 def with_recovering_leader(old: PartitionImage, leader: int) -> PartitionImage:
@@ -140,6 +163,7 @@ def with_isr(old: PartitionImage, isr: Members, unseated: Members, min_insync: i
         replicas=old.replicas,
         isr=ordered,
         elr=elr,
+        unverified=_unverified_of(old, elr),
         recovering_epoch=old.recovering_epoch,
         adding=old.adding,
         removing=old.removing,
@@ -164,7 +188,7 @@ def without_isr_member(
     leader, epoch, last = old.leader, old.leader_epoch, old.last_leader
     if leader is None or leader == broker_id:
         last = last if leader is None else leader
-        leader = _first_live_candidate(old, isr or _untruncated_members(old, elr), alive)
+        leader = _first_live_candidate(old, isr or trusted_members(old, elr), alive)
     if leader is not None and leader != old.leader:
         epoch, last = epoch + 1, None
         if not isr:
@@ -177,6 +201,7 @@ def without_isr_member(
         replicas=old.replicas,
         isr=isr,
         elr=elr,
+        unverified=_unverified_of(old, elr),
         last_leader=last,
         recovering_epoch=old.recovering_epoch,
         adding=old.adding,
@@ -209,13 +234,15 @@ def _taken_offline(old: PartitionImage, broker_id: int) -> PartitionImage:
         removing=old.removing,
         floors=old.floors,
         cuts=_truncations_of(old, (broker_id,)),
+        unverified=_unverified_of(old, (broker_id,)),
         is_offline=True,
     )
 
 
 def with_cleared_elr(old: PartitionImage) -> PartitionImage:
-    """Clear the ELR after a change of the minimum ISR (rule 13). Without an ISR the ELR stays: nothing is
-    committed until a member leads again, and no other replica has all acknowledged records.
+    """Clear the ELR after a change of the minimum ISR, below feature level 11 (rule 13). Without an ISR the
+    ELR stays: nothing is committed until a member leads again, and no other replica has all acknowledged
+    records.
     """
     if not old.isr or not old.elr:
         return old
@@ -241,10 +268,25 @@ def _remove_from_elr(old: PartitionImage, members: Container[int]) -> PartitionI
         old,
         elr=elr,
         cuts=_truncations_of(old, elr),
+        unverified=_unverified_of(old, elr),
         last_leader=last,
         is_offline=False,
         partition_epoch=old.partition_epoch + 1,
     )
+
+
+def after_unclean_stop(old: PartitionImage, broker_id: int) -> PartitionImage:
+    """Mark a member of the ELR as unverified, unless there is no other log to compare with (rule 50)."""
+    if broker_id not in old.elr or broker_id in old.unverified or len(old.replicas) == 1:
+        return old
+    unverified = tuple(sorted((*old.unverified, broker_id)))
+    return replace(old, unverified=unverified, partition_epoch=old.partition_epoch + 1)
+
+
+def as_one_change(old: PartitionImage, new: PartitionImage) -> PartitionImage:
+    """Count several steps from `old` to `new` as one partition epoch."""
+    epoch = old.partition_epoch + 1
+    return replace(new, partition_epoch=epoch) if new.partition_epoch > epoch else new
 
 
 def after_registration(
@@ -287,6 +329,7 @@ def after_registration(
         removing=old.removing,
         floors=old.floors,
         cuts=cuts,
+        unverified=old.unverified,
         is_offline=False,  # the broker has just recovered, and reports again if its log is still damaged
     )
 
@@ -294,10 +337,10 @@ def after_registration(
 def _has_registered_intact_member(
     old: PartitionImage, cuts: tuple[Truncation, ...], brokers: Mapping[int, BrokerImage]
 ) -> bool:
-    """Whether an ELR member that lost no records has registered, and was not fenced since."""
-    cut = [entry.broker_id for entry in cuts]
+    """Whether a trusted ELR member has registered, and was not fenced since."""
+    doubted = [*(entry.broker_id for entry in cuts), *old.unverified]
     for member in old.elr:
-        if member not in cut and (broker := brokers.get(member)) is not None and not broker.is_lost:
+        if member not in doubted and (broker := brokers.get(member)) is not None and not broker.is_lost:
             return True
     return False
 

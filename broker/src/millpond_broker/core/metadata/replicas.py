@@ -24,6 +24,7 @@ from millpond.wire.errors import (
 )
 from millpond_broker.core.metadata.commands import (
     CLOCKS_LEVEL,
+    COMPARISON_LEVEL,
     KEPT_ELR_LEVEL,
     AlterPartitions,
     Election,
@@ -48,8 +49,10 @@ from millpond_broker.core.metadata.image import (
 from millpond_broker.core.metadata.partition_transitions import (
     after_resignation,
     next_leader,
+    trusted_members,
     why_not_finish_reassignment,
     with_clean_leader,
+    with_compared_leader,
     with_isr,
     with_reassignment_finished,
     with_reassignment_started,
@@ -143,8 +146,8 @@ def give_up_partitions(
 
 
 def elect_leaders(image: MetadataImage, _index: int, command: ElectLeaders) -> tuple[MetadataImage, Applied]:
-    """Elect leaders, each according to the kind of election (rules 14 and 15)."""
-    alive = running(image)
+    """Elect leaders, each according to the kind of election (rules 14, 15, 50 and 51)."""
+    alive, can_compare = running(image), image.feature_level >= COMPARISON_LEVEL
 
     def change(topic: TopicImage, old: PartitionImage, item: Election) -> PartitionImage:
         leader, min_insync = item.leader, topic.min_insync_of(len(old.replicas))
@@ -152,9 +155,15 @@ def elect_leaders(image: MetadataImage, _index: int, command: ElectLeaders) -> t
             raise InvalidRequest(reason=f"leader {leader} of replicas {old.replicas}")
         _check_eligible(image, leader, None)
         if item.kind == ElectionKind.RELIEVING and image.feature_level >= CLOCKS_LEVEL:
-            if old.leader in (None, leader) or leader not in old.isr:
+            eligible = trusted_members(old, old.elr) if can_compare else ()
+            if old.leader in (None, leader) or leader not in (*old.isr, *eligible):
                 raise InvalidRequest(reason=f"broker {leader} cannot relieve {old.leader}")
             return with_clean_leader(old, leader, min_insync)
+        if item.kind in (ElectionKind.COMPARED, ElectionKind.COMPARED_IN_DOUBT) and can_compare:
+            if not old.unverified or old.is_offline or leader == old.leader:
+                raise InvalidRequest(reason="there are no logs to compare")
+            is_in_doubt = item.kind == ElectionKind.COMPARED_IN_DOUBT
+            return with_compared_leader(old, leader, min_insync, is_in_doubt=is_in_doubt)
         if why := _why_not_elected(alive, topic, old, item):
             raise InvalidRequest(reason=why)
         if item.kind in (ElectionKind.CLEAN, ElectionKind.PREFERRED):

@@ -164,6 +164,7 @@ def _rarely_set_fields(state: PartitionImage) -> dict[str, Any]:
         "cuts": [[cut.broker_id, cut.last_epoch, cut.end] for cut in state.cuts] or None,
         "floors": [list(floor) for floor in state.floors] or None,
         "is_offline": True if state.is_offline else None,
+        "unverified": list(state.unverified) or None,
     }
     return {key: value for key, value in values.items() if value is not None}
 
@@ -198,6 +199,7 @@ def _to_partition(values: Sequence[Any]) -> PartitionImage:
         cuts=tuple(Truncation(*cut) for cut in rare.get("cuts", ())),
         floors=tuple((member, epoch) for member, epoch in rare.get("floors", ())),
         is_offline=rare.get("is_offline", False),
+        unverified=tuple(rare.get("unverified", ())),
     )
 
 

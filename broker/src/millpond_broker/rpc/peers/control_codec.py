@@ -12,6 +12,7 @@ from google.protobuf.message import DecodeError
 
 from millpond.wire.errors import ErrorCode, InternalError
 from millpond_broker.core.cluster.clocks import ClockReport
+from millpond_broker.core.cluster.comparison import LogReport
 from millpond_broker.core.cluster.sessions import Heartbeat, HeartbeatResult
 from millpond_broker.core.groups.lag import Lag
 from millpond_broker.core.metadata.commands import Envelope, Undecodable
@@ -167,6 +168,7 @@ def _decode_envelope(data: bytes) -> Envelope:
 
 
 _CLOCK: Final = Mapper().conversion(ClockReport, pb.ControlClock.DESCRIPTOR)
+_LOG: Final = Mapper().conversion(LogReport, pb.ControlLog.DESCRIPTOR)
 
 
 def _encode_heartbeat(m: HeartbeatRequest) -> pb.ControlBeat:
@@ -179,6 +181,8 @@ def _encode_heartbeat(m: HeartbeatRequest) -> pb.ControlBeat:
         loop_lag_ms=h.loop_lag_ms,
         digest=m.digest,
         clock=None if h.clock is None else _CLOCK.encode(h.clock),
+        logs=map(_LOG.encode, h.logs),
+        unreached=h.unreached,
     )
 
 
@@ -190,6 +194,8 @@ def _decode_heartbeat(m: pb.ControlBeat) -> HeartbeatRequest:
         feature_level=m.feature_level,
         loop_lag_ms=m.loop_lag_ms,
         clock=_CLOCK.decode(m.clock) if m.HasField("clock") else None,
+        logs=tuple(map(_LOG.decode, m.logs)),
+        unreached=tuple(m.unreached),
     )
     return HeartbeatRequest(heartbeat, m.digest)
 
