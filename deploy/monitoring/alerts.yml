@@ -99,7 +99,7 @@ groups:
           description: If it goes on like in the last hour. Its partitions then refuse records with STORAGE_FULL.
 
       - alert: MillpondStorageTrouble
-        expr: millpond_trouble{kind=~"open_files|disk_hangs|log_failed|log_damaged|records_lost"} > 0
+        expr: millpond_trouble{kind=~"open_files|disk_hangs|log_failed|log_damaged|records_lost|records_set_aside"} > 0
         labels: {severity: critical}
         annotations:
           runbook_url: docs/operate/runbook.md#disks

@@ -515,7 +515,9 @@ class World:
         self.waiting.discard(batch)
 
     def _do(self, broker: Broker, turn: FollowerEffects) -> None:
-        if turn.trouble in (FollowerFault.WOULD_LOSE_COMMITTED, FollowerFault.CONTRADICTION):
+        if turn.sets_aside:
+            raise Violation(f"{broker.broker_id} would lose what was committed")
+        if turn.trouble is FollowerFault.CONTRADICTION:
             raise Violation(f"{broker.broker_id} stops: {turn.trouble.value}")
         if turn.trouble is FollowerFault.BEGINS_ANEW:
             broker.reports = True

@@ -41,10 +41,10 @@ class FollowerHost(Protocol):
     def request_sync(self, partition: Partition) -> None:
         """Schedule a sync, or the repair of a log that failed."""
 
-    def cut(self, partition: Partition, offset: int) -> None:
+    def cut(self, partition: Partition, offset: int, *, sets_aside: bool) -> None:
         """Truncate the log in another thread, then call `log_ready`."""
 
-    def empty(self, partition: Partition, offset: int) -> None:
+    def empty(self, partition: Partition, offset: int, *, sets_aside: bool) -> None:
         """Delete all records in another thread, so the log starts at the offset; then call `log_ready`."""
 
     def cannot_write(self, partition: Partition) -> None:
@@ -275,10 +275,10 @@ class Following:
             self._send_to_leader(turn)
         if turn.cut_to is not None:
             event(_log, logging.INFO, "log_cut", log=str(partition.name), offset=turn.cut_to)
-            self._host.cut(partition, turn.cut_to)
+            self._host.cut(partition, turn.cut_to, sets_aside=turn.sets_aside)
         if turn.empty_at is not None:
             event(_log, logging.WARNING, "log_emptied", log=str(partition.name), offset=turn.empty_at)
-            self._host.empty(partition, turn.empty_at)
+            self._host.empty(partition, turn.empty_at, sets_aside=turn.sets_aside)
         if turn.begin_later:
             self._send_position_later()
         if turn.trouble is not None:

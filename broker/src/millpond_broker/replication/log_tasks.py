@@ -23,6 +23,7 @@ from millpond_broker.storage.inventory import Inventory, KnownEnd
 from millpond_broker.storage.log import Log, LogOptions
 from millpond_broker.storage.mending import Mending
 from millpond_broker.storage.missing import Missing, go_on, inventory_entry_of, open_log
+from millpond_broker.storage.set_aside import copies_in, set_aside
 from millpond_broker.system import Blocking
 
 _log: Final = logging.getLogger(__name__)
@@ -45,6 +46,8 @@ class Truncate:
     """Truncate the log at the offset (rule 4)."""
 
     offset: int
+    sets_aside: bool = False
+    """Copy the records first (rule 5)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +55,8 @@ class Clear:
     """Delete all records and start at the offset (rules 4 and 15)."""
 
     offset: int
+    sets_aside: bool = False
+    """As in `Truncate`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -262,6 +267,8 @@ class LogWork:
             await self._mend(partition, log, work.mending)
             return
         try:
+            if isinstance(work, Truncate | Clear) and work.sets_aside:
+                await self._set_aside(partition, log, work.offset)
             match work:
                 case Reopen():
                     await self._disk.run(log.reopen)
@@ -277,14 +284,29 @@ class LogWork:
         finally:
             partition.log = log
 
+    async def _set_aside(self, partition: Partition, log: Log, offset: int) -> None:
+        if (path := await self._disk.run(lambda: set_aside(self._files, log, offset))) is not None:
+            fields = {"from_offset": offset, "next_offset": log.log_end, "file": str(path)}
+            event(_log, logging.ERROR, "records_set_aside", log=str(partition.name), **fields)
+            await self.find_set_aside(partition)
+
+    async def find_set_aside(self, partition: Partition) -> None:
+        """Look which copies of cut records a partition has (rule 5)."""
+        partition.set_aside = await self._disk.run(
+            lambda: copies_in(self._files, self.directory_of(partition))
+        )
+
     async def _open(self, partition: Partition, options: LogOptions) -> None:
         where, name = self.directory_of(partition), partition.name
         # The result is kept here, so that a log is closed properly even if this task is cancelled.
         opened: list[tuple[Log, Missing | None]] = []
+
+        def open_it() -> tuple[Path, ...]:
+            opened.append(open_log(self._files, self.inventory, where, name, options))
+            return copies_in(self._files, where)
+
         try:
-            await self._disk.run(
-                lambda: opened.append(open_log(self._files, self.inventory, where, name, options))
-            )
+            partition.set_aside = await self._disk.run(open_it)
         finally:
             if opened:
                 partition.opened(opened[0][0])

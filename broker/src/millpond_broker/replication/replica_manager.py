@@ -642,13 +642,13 @@ class ReplicaManager:
         else:
             self._place_again(partition.key)
 
-    def cut(self, partition: Partition, offset: int) -> None:
+    def cut(self, partition: Partition, offset: int, *, sets_aside: bool) -> None:
         """Truncate the log at the offset."""
-        self._work.ask(partition, Truncate(offset))
+        self._work.ask(partition, Truncate(offset, sets_aside))
 
-    def empty(self, partition: Partition, offset: int) -> None:
+    def empty(self, partition: Partition, offset: int, *, sets_aside: bool) -> None:
         """Delete all records of the log, which then starts at the offset."""
-        self._work.ask(partition, Clear(offset))
+        self._work.ask(partition, Clear(offset, sets_aside))
 
     # --- logs -----------------------------------------------------------------------------------------
 

@@ -71,6 +71,9 @@ class Troubles:
             log, leader = partition.log, partition.leader
             if log is None or log.corruption is not None or log.failure is not None or partition.lost_records:
                 seen += _log_problems(partition)
+            if partition.set_aside:
+                label = _partition_label(partition.name)
+                seen.append(Problem(TroubleKind.RECORDS_SET_ASIDE, label, f"see {partition.set_aside[0]}"))
             if leader is not None and not leader.in_sync.has_enough:
                 few[partition.key] = looks = self._few.get(partition.key, 0) + 1
                 if looks > FEW_LOOKS_MIN:

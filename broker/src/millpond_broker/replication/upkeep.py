@@ -79,6 +79,8 @@ class Upkeep:
                     self._log_failed(partition)
                 elif partition.state is State.OFFLINE:
                     self._place_again(partition.key)
+            if partition.set_aside:
+                await self._work.find_set_aside(partition)
             if self._clock.monotonic() >= turn_until:
                 await asyncio.sleep(0)
                 turn_until = self._clock.monotonic() + TURN_SECONDS

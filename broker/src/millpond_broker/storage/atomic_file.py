@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import errno
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 from millpond_broker.storage.files import Files
 
 
-def write_beside(files: Files, path: Path, data: bytes) -> None:
+def write_beside(files: Files, path: Path, data: bytes | Iterator[bytes]) -> None:
     """Write the new content of `path` to a file beside it, durably. Raises OSError, also for a short write;
     the file at `path` is not changed.
     """
@@ -18,10 +19,13 @@ def write_beside(files: Files, path: Path, data: bytes) -> None:
         files.unlink(beside)
     file = files.open(beside, create=True)
     try:
-        if file.write_at(0, [data]) != len(data):
-            raise OSError(errno.ENOSPC, "short write", str(beside))
+        position = 0
+        for part in data if isinstance(data, Iterator) else [data]:
+            if file.write_at(position, [part]) != len(part):
+                raise OSError(errno.ENOSPC, "short write", str(beside))
+            position += len(part)
         file.sync()
-    except OSError:
+    except Exception:  # also of the iterator; re-raised
         with suppress(OSError):  # frees the space; otherwise the next attempt removes the file
             files.unlink(beside)
         raise

@@ -9,7 +9,7 @@ resulting `Position`. Each leader epoch has a new machine, which starts with the
     FOLLOWING  a session is open: pushes are appended and acknowledged
     CUTTING    the log is being truncated or emptied; nothing is sent before that is durable (rule 41)
     LEAVING    the log is damaged, but the metadata still rely on it (rule 15)
-    STOPPED    continuing would delete committed records, so an administrator is needed (rule 5)
+    STOPPED    the leader contradicts itself, so nothing more is taken from it in this epoch
 
 The log is truncated only according to leader epochs, never to the high watermark (rules 3 to 5).
 """
@@ -84,8 +84,6 @@ class FollowerFault(enum.Enum):
     """The follower's log is empty after a trim that the leader does not know of, and starts where the leader
     has no batch boundary. Handled like BAD_BYTES.
     """
-    WOULD_LOSE_COMMITTED = "would lose what was committed"
-    """The leader requests a truncation below the high watermark of this replica (rule 5)."""
     CONTRADICTION = "the leader contradicts itself"
     """The leader's messages are inconsistent: an answer would have no effect, or the epochs of batches
     decrease."""
@@ -105,6 +103,8 @@ class FollowerEffects:
     """Truncate the log durably, then call `cut`."""
     empty_at: int | None = None
     """Delete all records durably and start at this offset, then call `cut`."""
+    sets_aside: bool = False
+    """Before either, copy the records that go: they are committed, or may be (rule 5)."""
     trim_to: int | None = None
     """Trim the log to this start, then call `trimmed`."""
     state: Statement | None = None
@@ -133,8 +133,8 @@ class Follower:
         last_session: int = 0,
     ) -> None:
         """`may_cut_committed` means that the high watermark is older than an election that may have lost
-        records, so that rule 5 does not apply. `last_session` is that of an earlier machine of the same
-        leader epoch.
+        records, so that any record to cut may have been acknowledged (rule 5). `last_session` is that of an
+        earlier machine of the same leader epoch.
         """
         self.state = FollowerState.IDLE
         # The partition epoch of the current metadata, and the one at the last statement.
@@ -281,7 +281,7 @@ class Follower:
         """Handle an answer that says the two logs have no range to compare (rule 4)."""
         position = self.position
         if position.last_epoch is None and answer.starts_at != position.log_end:
-            if self._loses_committed(answer.starts_at):
+            if answer.starts_at < self.high_watermark and not self._may_cut_committed:
                 # Other brokers rely on what this log claims to have, and will have again later. If it were
                 # elected before that, it would assign offsets twice. So leave the ISR and the ELR first, as
                 # in rule 15.
@@ -295,9 +295,7 @@ class Follower:
             self._enter(FollowerState.IDLE)
             return self._state_position()  # one of the two logs has changed in the meantime
         if answer.log_end < position.log_start:
-            if self._loses_committed(answer.log_end):
-                return self._stop(FollowerFault.WOULD_LOSE_COMMITTED)
-            return self._empty_log(answer.starts_at)
+            return self._empty_log(answer.starts_at, sets_aside=True)
         return self._truncate_to(answer.log_end)
 
     def pushed(self, push: Push, batches: Batches | None) -> FollowerEffects:
@@ -408,20 +406,16 @@ class Follower:
         )
 
     def _truncate_to(self, offset: int) -> FollowerEffects:
-        if self._loses_committed(offset):
-            return self._stop(FollowerFault.WOULD_LOSE_COMMITTED)
         if offset >= self.position.log_end:
             return self._stop(FollowerFault.CONTRADICTION)  # else it would repeat forever
         self._enter(FollowerState.CUTTING)
-        return FollowerEffects(cut_to=offset)
+        return FollowerEffects(
+            cut_to=offset, sets_aside=offset < self.high_watermark or self._may_cut_committed
+        )
 
-    def _loses_committed(self, offset: int) -> bool:
-        """Whether a truncation would delete committed records (rule 5)."""
-        return offset < self.high_watermark and not self._may_cut_committed
-
-    def _empty_log(self, offset: int) -> FollowerEffects:
+    def _empty_log(self, offset: int, *, sets_aside: bool = False) -> FollowerEffects:
         self._enter(FollowerState.CUTTING)
-        return FollowerEffects(empty_at=offset)
+        return FollowerEffects(empty_at=offset, sets_aside=sets_aside)
 
     def _stop(self, trouble: FollowerFault) -> FollowerEffects:
         self._enter(FollowerState.STOPPED)
