@@ -258,7 +258,8 @@ class Invariants:
         leader = partition.leader
         if leader.term.leader_epoch != state.leader_epoch:
             return
-        missing = {*state.isr, *state.elr} - leader.in_sync.maximal
+        eligible = () if leader.in_sync.committed.has_elr else state.elr  # else it commits nothing
+        missing = {*state.isr, *eligible} - leader.in_sync.maximal
         if missing:
             told = f"{topic.name}-{key[1]}: {sorted(missing)} of {state}"
             raise Anomaly("maximal-isr", f"{told} is not in {sorted(leader.in_sync.maximal)}")

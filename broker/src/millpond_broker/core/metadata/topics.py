@@ -23,6 +23,7 @@ from millpond.wire.errors import (
 from millpond.wire.names import check_topic_name
 from millpond_broker.core.metadata.commands import (
     COMPACTION_GUARDS_LEVEL,
+    COMPARISON_LEVEL,
     ID_BYTES,
     REPLICATION_LEVEL,
     AddPartitions,
@@ -122,8 +123,8 @@ def check_may_grow(topic: TopicImage) -> None:
 def set_topic_config(
     image: MetadataImage, _index: int, command: SetTopicConfig
 ) -> tuple[MetadataImage, Applied]:
-    """Change settings, all or none; `flush` cannot be changed. A change of the minimum ISR clears the ELRs in
-    the same step (rule 13). Another `key_hash` moves keys as growth does, unless the command says otherwise.
+    """Change settings, all or none; `flush` cannot be changed. Another `key_hash` moves keys as growth does,
+    unless the command says otherwise.
     """
     topic = _topic(image, command.topic_id)
     config_set = _merge_settings(image, topic.config_set, command.set, command.unset)
@@ -148,8 +149,9 @@ def set_topic_config(
     if command.min_insync is not None and command.min_insync != topic.min_insync:
         if not 1 <= command.min_insync <= replicas:
             raise InvalidRequest(reason=f"min_insync {command.min_insync} of {replicas} replicas")
-        partitions = tuple(map(with_cleared_elr, topic.partitions))
-        changed = replace(changed, min_insync=command.min_insync, partitions=partitions)
+        changed = replace(changed, min_insync=command.min_insync)
+        if image.feature_level < COMPARISON_LEVEL:
+            changed = replace(changed, partitions=tuple(map(with_cleared_elr, topic.partitions)))
     return with_topics(image, [changed]), Applied()
 
 

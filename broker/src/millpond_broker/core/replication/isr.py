@@ -45,6 +45,8 @@ class Committed:
     min_insync: int
     """The effective minimum ISR: that of the topic, limited to the number of replicas."""
     brokers: Mapping[int, IsrEligibility]
+    has_elr: bool = False
+    """Whether replicas outside the ISR may be elected, so that nothing may be committed (rule 13)."""
 
     @classmethod
     def of(cls, topic: TopicImage, state: PartitionImage, image: MetadataImage) -> Committed:
@@ -60,6 +62,7 @@ class Committed:
             isr=frozenset(state.isr),
             min_insync=topic.min_insync_of(len(state.replicas)),
             brokers=brokers,
+            has_elr=bool(state.elr),
         )
 
 
@@ -162,15 +165,19 @@ class InSync:
         leaving: Collection[int],
         unseated: Collection[int],
         now_ms: int,
+        *,
+        clears_elr: bool = False,
     ) -> WantedIsr | None:
-        """Return the ISR to request from the controller, if a change is needed and none is in progress."""
+        """Return the ISR to request from the controller, if a change is needed and none is in progress. With
+        `clears_elr`, even an unchanged one is requested.
+        """
         if self._pending is not None:
             return None
         if self._joining_from_ms is not None and now_ms < self._joining_from_ms:
             joining = ()
         isr = self.committed.isr
         assert self.me.broker_id not in leaving, "a leader resigns otherwise"
-        if not joining and not leaving:
+        if not joining and not leaving and not clears_elr:
             return None
         members = [*joining, *(self._member_with_epoch(member) for member in isr - set(leaving))]
         wanted = WantedIsr(

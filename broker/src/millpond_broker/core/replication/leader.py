@@ -391,15 +391,20 @@ class Leader(Generic[W]):
         # Usually no replica joins or leaves; lagging members are only checked in a tick.
         if wanted is None and (is_moving or is_tick):
             wanted = self._wanted_isr(now_ms, is_tick=is_tick)
-        has_enough = self.in_sync.has_enough
-        if has_enough and before < ends.own_end and (end := self._committed_end()) > before:
+        may_commit = has_enough = self.in_sync.has_enough
+        if has_enough and self.in_sync.committed.has_elr:
+            # The minimum was lowered. The ELR stays for as long as this leader has nothing to commit (rule 13).
+            may_commit = False
+            if wanted is None and (before < ends.log_end or self._for_roll_call.heap):
+                wanted = self.in_sync.want((), (), (), now_ms, clears_elr=True)
+        if may_commit and before < ends.own_end and (end := self._committed_end()) > before:
             ends.high_watermark = end
         ends.check()
         has_moved = ends.high_watermark > before
         committed = self._for_high_watermark.reached(ends.high_watermark) if has_moved else []
         if self._for_log_start:
             committed += self._pop_log_start_waiters()
-        if self._for_roll_call.heap and has_enough:
+        if self._for_roll_call.heap and may_commit:
             committed += self._for_roll_call.reached(self._answered_roll_call())
         return LeaderEffects(
             has_moved,
