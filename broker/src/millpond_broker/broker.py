@@ -46,6 +46,7 @@ from millpond_broker.peers.port import Peer, PeerStreams, Purpose
 from millpond_broker.queues.service import WorkQueues
 from millpond_broker.queues.worker_stream import WorkSession
 from millpond_broker.replication.cleaner import Cleaning
+from millpond_broker.replication.confirming import Confirmations
 from millpond_broker.replication.lag import Counter
 from millpond_broker.replication.partition import Bounds
 from millpond_broker.replication.replica_manager import ReplicaManager, ReplicaManagerOptions
@@ -166,6 +167,7 @@ class Broker:
         self._backlog = Backlog(options.produce)
         # The fields below are None until `run` sets them.
         self._partitions: ReplicaManager | None = None
+        self._confirmations: Confirmations | None = None
         self._metadata: Metadata | None = None
         self._feed: Feed | None = None
         self._topics: Topics | None = None
@@ -294,28 +296,7 @@ class Broker:
             metadata=metadata, broker_id=broker_id, incarnation=incarnation, clock=clock, streams=streams
         )
         controller = Controller(host, digests)
-        partitions = ReplicaManager(
-            ReplicaManagerOptions(
-                broker_id=options.broker_id,
-                incarnation=incarnation,
-                limits=options.limits,
-                logs_at_once=1 if self._logs is None else LOGS_AT_ONCE,
-                scrub=options.scrub,
-            ),
-            self._files,
-            directory,
-            group_commit,
-            syncs=self._syncs,
-            disk=self._logs or self._disk,
-            clock=self._clock,
-            metrics=self.metrics,
-            metadata=metadata,
-            has_lease=lease.holds,
-            streams=streams,
-            troubles=self.troubles,
-            cleaning=self._cleaning,
-            lacks_descriptors=self._files.is_short_of_descriptors,
-        )
+        partitions = self._make_replicas(directory, group_commit, metadata, incarnation, lease)
         logs, unreached = partitions.log_reports, partitions.unreached
         heartbeats = Heartbeats(
             host, controller.beat, lease=lease, digests=digests, logs=logs, unreached=unreached
@@ -329,6 +310,7 @@ class Broker:
         metadata.subscribe(feed.publish)
         end_following = metadata.subscribe(partitions.follow)
         self._partitions, self._feed = partitions, feed
+        self._confirmations = Confirmations(partitions, metadata)
         self._controller, self._heartbeats = controller, heartbeats
         self._topics = Topics(
             metadata,
@@ -346,6 +328,38 @@ class Broker:
         self._features = features = self._make_features(metadata, partitions)
         peer_requests.serve_features(features.answer)
         return _Parts(partitions, controller, member, peer_requests, end_following, features)
+
+    def _make_replicas(
+        self,
+        directory: DataDirectory,
+        group_commit: GroupCommit,
+        metadata: Metadata,
+        incarnation: bytes,
+        lease: Lease,
+    ) -> ReplicaManager:
+        options = self.options
+        return ReplicaManager(
+            ReplicaManagerOptions(
+                broker_id=options.broker_id,
+                incarnation=incarnation,
+                limits=options.limits,
+                logs_at_once=1 if self._logs is None else LOGS_AT_ONCE,
+                scrub=options.scrub,
+            ),
+            self._files,
+            directory,
+            group_commit,
+            syncs=self._syncs,
+            disk=self._logs or self._disk,
+            clock=self._clock,
+            metrics=self.metrics,
+            metadata=metadata,
+            has_lease=lease.holds,
+            streams=self._peers,
+            troubles=self.troubles,
+            cleaning=self._cleaning,
+            lacks_descriptors=self._files.is_short_of_descriptors,
+        )
 
     def _make_features(self, metadata: Metadata, partitions: ReplicaManager) -> Features:
         return Features(
@@ -570,6 +584,10 @@ class Broker:
         self.check_running()
         assert part is not None, "the broker is running"
         return part
+
+    def confirmations(self) -> Confirmations:
+        """Return what confirms that this broker still leads. Raises BrokerNotReady."""
+        return self._require_running(self._confirmations)
 
     def offsets(
         self, topic_id: bytes, number: int, timestamp: int | None, *, is_committed: bool = False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from typing import Any, Final
 
 import grpc
@@ -10,6 +11,7 @@ import grpc
 from millpond.v1 import offsets_pb2
 from millpond.wire.errors import InvalidRequest, MillpondError
 from millpond_broker.broker import Broker
+from millpond_broker.replication.partition import Key
 from millpond_broker.rpc.calls import unary
 from millpond_broker.rpc.convert import error_detail
 from millpond_broker.rpc.gate import topics_admitted
@@ -35,19 +37,37 @@ class OffsetService:
     async def _list_offsets(self, request: offsets_pb2.ListOffsetsRequest) -> offsets_pb2.ListOffsetsResponse:
         if len(request.queries) > QUERIES_MAX:
             raise InvalidRequest(reason=f"{len(request.queries)} queries exceed the limit of {QUERIES_MAX}")
+        refused = await self._admit_and_confirm(request.queries)
         answers = []
         left = WRITTEN_MAX
         for query in request.queries:
+            if (error := refused.get((query.topic_id, query.partition))) is not None:
+                answers.append(offsets_pb2.PartitionOffsets(error=error_detail(error)))
+                continue
             answers.append(self._answer_query(query, max(0, left)))
             left -= len(query.written)
             await asyncio.sleep(0)  # a look-up by time reads from disk: let other tasks run
         return offsets_pb2.ListOffsetsResponse(offsets=answers)
 
+    async def _admit_and_confirm(
+        self, queries: Iterable[offsets_pb2.OffsetQuery]
+    ) -> dict[Key, MillpondError]:
+        """Return the errors of partitions that the caller may not see, or whose end may be old (rule 24)."""
+        keys = dict.fromkeys((query.topic_id, query.partition) for query in queries)
+        admit, refused = topics_admitted(), {}
+        for key in keys:
+            try:
+                if admit is not None:
+                    admit(key[0])
+                self._broker.check_running()
+            except MillpondError as error:
+                refused[key] = error
+        admitted = [key for key in keys if key not in refused]
+        return refused | (await self._broker.confirmations().confirm(admitted) if admitted else {})
+
     def _answer_query(self, query: offsets_pb2.OffsetQuery, written_max: int) -> offsets_pb2.PartitionOffsets:
         timestamp = query.timestamp if query.HasField("timestamp") else None
         try:
-            if (admit := topics_admitted()) is not None:
-                admit(query.topic_id)
             asked = query.topic_id, query.partition
             stable, offset = self._broker.offsets(*asked, timestamp, is_committed=True)
             bounds = stable

@@ -1,7 +1,7 @@
 """Copies of records that a replica had to cut, although they may have been acknowledged (rule 5).
 
-A copy is a file in the log's directory, with a line of JSON for each record, as `millpond produce --input json`
-reads it. It stays until an administrator removes it, or the log is deleted.
+A copy is a file in the log's directory, with a line of JSON for each record, as `millpond produce --input
+json` reads it. It stays until an administrator removes it, or the log is deleted.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ def copies_in(files: Files, directory: Path) -> tuple[Path, ...]:
 
 
 def set_aside(files: Files, log: Log, offset: int) -> Path | None:
-    """Copy the records from `offset` on, except aborted ones, durably. Return the file, or None if there are no
-    records. Raises as `Log.read`. If the copy cannot be written, the log fails and keeps its records.
+    """Copy the records from `offset` on, except aborted ones, durably. Return the file, or None if there are
+    no records. Raises as `Log.read`. If the copy cannot be written, the log fails and keeps its records.
     """
     offset = max(offset, log.log_start)
     if next(_lines_from(log, offset), None) is None:

@@ -393,7 +393,8 @@ class Leader(Generic[W]):
             wanted = self._wanted_isr(now_ms, is_tick=is_tick)
         may_commit = has_enough = self.in_sync.has_enough
         if has_enough and self.in_sync.committed.has_elr:
-            # The minimum was lowered. The ELR stays for as long as this leader has nothing to commit (rule 13).
+            # The minimum was lowered. The ELR stays for as long as this leader has nothing to commit (rule
+            # 13).
             may_commit = False
             if wanted is None and (before < ends.log_end or self._for_roll_call.heap):
                 wanted = self.in_sync.want((), (), (), now_ms, clears_elr=True)
