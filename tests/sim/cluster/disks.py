@@ -180,3 +180,15 @@ class Disks:
                 elif any(log.directory in lacked for _, log in self._logs(key, (host.broker_id,))):
                     world.count("lacked room")
                     self._lacking[key] = now, state.partition_epoch
+
+
+def forgettable(log: Log) -> list[tuple[Path, int]]:
+    """The places at which a log can end without a trace of what followed: its last batches, which no
+    checkpoint counts yet.
+    """
+    last = log._segments.last
+    first = max(log._checkpoint.current.durable_end, last.base_offset)
+    with suppress(OSError, LogDamaged, SimulatedCrash):  # other faults are at work
+        batches = log._segments.batches_from(first) if first < log.log_end else ()
+        return [(last.path, each.position) for each in batches if each.batch.header.base_offset >= first]
+    return []

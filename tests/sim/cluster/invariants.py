@@ -7,7 +7,8 @@ high watermark are compared once on each replica, and again, all of them, on eac
     monotone-hw             the high watermark does not move back within an epoch
     log-matching            below its high watermark a replica has what was committed there
     leader-completeness     a new leader has everything that was committed before it
-    isr-reaches-hw          so has every registered member of ISR and ELR that is there, and cut nothing
+    isr-reaches-hw          so has every registered member of ISR and ELR that is there, and cut nothing;
+                            one whose disk forgot is marked as unverified
     maximal-isr             the leader of the latest epoch counts whoever the controller may elect
     acknowledged            what is acknowledged to all is committed
     uncommitted-read        what a reader is given is committed
@@ -241,6 +242,8 @@ class Invariants:
         for member in (*state.isr, *state.elr):
             partition = self._registered(image, member, key)
             if member in cut or partition is None or partition.log is None:
+                continue
+            if member in state.unverified and (member, key) in self._world.forgetful:
                 continue
             log = partition.log
             # Who is not sound says so, and takes no part until it has left.

@@ -16,7 +16,7 @@ from millpond._core.consumer import fetcher
 from millpond._core.producer import batch as pending_batch
 from millpond._core.producer import partition_queue
 from millpond_broker.cluster import heartbeats
-from millpond_broker.core.cluster import clocks
+from millpond_broker.core.cluster import clocks, planner
 from millpond_broker.core.metadata import partition_transitions
 from millpond_broker.core.replication import follower, follower_progress, leader
 from millpond_broker.core.replication import isr as in_sync
@@ -25,6 +25,7 @@ from millpond_broker.core.storage import producer_state
 from millpond_broker.replication import full_disk, mender, partition, replica_manager, scrubber
 from millpond_broker.storage import group_commit, missing
 from tests.sim.cluster.disks import ROT, STAYS_FULL
+from tests.sim.cluster.firewall import BLOCKED
 from tests.sim.cluster.nemesis import Mix
 from tests.sim.cluster.run import Plan, Report, Run, run
 
@@ -358,6 +359,25 @@ MUTANTS: Final = (
         found_by=19,
         kinds=("remove", "power all"),
         every_seconds=0.4,
+    ),
+    Mutant(
+        "after a power loss, the first eligible replica leads whatever it has (rule 50)",
+        planner,
+        "longest_log",
+        lambda state, reports: next(member for member in state.elr if member in reports),
+        ("isr-reaches-hw", "leader-completeness"),
+        found_by=0,
+        kinds=("forget",),
+        every_seconds=2.0,
+    ),
+    Mutant(
+        "a leader that no follower reaches goes on leading (rule 51)",
+        planner,
+        "_choose_relief",
+        lambda *_: None,
+        ("unreached",),
+        found_by=0,
+        kinds=(BLOCKED,),
     ),
     Mutant(
         "a follower cuts to its high watermark (rule 5)",

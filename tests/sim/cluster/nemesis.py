@@ -16,7 +16,8 @@ from millpond_broker.core.metadata.commands import AlterPartitions
 from millpond_broker.peers.port import Purpose
 from millpond_broker.storage.directory import remove_log
 from millpond_broker.storage.log import Log
-from tests.sim.cluster.disks import ROT, STAYS_FULL, Disks
+from tests.sim.cluster.disks import ROT, STAYS_FULL, Disks, forgettable
+from tests.sim.cluster.firewall import BLOCKED, block
 from tests.sim.cluster.metadata import Ambush
 from tests.sim.cluster.process import BrokerHost
 from tests.sim.cluster.topics import CHANGES
@@ -32,6 +33,7 @@ NETWORK: Final = (
     "slow links",
     "break",
     "stall",
+    BLOCKED,
 )
 PROCESSES: Final = (
     "kill",
@@ -56,7 +58,7 @@ OTHERS: Final = (
     "wrong clock",
     "client dies",
 )
-OF_ONE_REPLICA: Final = ("flip", "truncate", "remove")
+OF_ONE_REPLICA: Final = ("flip", "truncate", "remove", "forget")
 """They spoil what was synced. Of each partition only one replica is ever struck, its victim: what is below
 the high watermark is on another one at least, since a minimum of two is in sync: nothing may be lost to them.
 """
@@ -72,6 +74,7 @@ SEGMENTS_STRUCK: Final = 0.7
 """Of the bits that turn; the others are anywhere in a log's directory."""
 STALL_SECONDS: Final = (0.5, 3.0, 13.0)
 """The longest is longer than a member of the ISR may lag."""
+BLOCKED_SECONDS: Final = (2.0, 5.0, 9.0)
 DAY_MS: Final = 86_400_000
 FAR_SECONDS: Final = 0.15
 """One way between two regions."""
@@ -123,6 +126,8 @@ class Nemesis:
             "slow links": self._slow_links,
             "break": self._break,
             "stall": self._stall,
+            BLOCKED: lambda host: block(world, host, self.random.choice(BLOCKED_SECONDS), mix.kinds),
+            "forget": lambda _host: self._forget(),
             "kill": lambda host: host.kill(),
             "power": lambda host: host.kill(power=True),
             "power all": self._power_all,
@@ -407,6 +412,21 @@ class Nemesis:
         if files:
             name = self.random.choice(list(files))
             host.disk.cut(log.directory / name, self.random.randrange(files[name]))
+
+    def _forget(self) -> None:
+        """The power fails everywhere, and disks lack the last writes that they have confirmed."""
+        for host in self.world.hosts.values():
+            held = host.broker._partitions if host.broker is not None else None
+            victims = [] if host.disk._crashed else self._victims(host)
+            places = {
+                each.key: forgettable(each.log) for each in held or () if each.log and each.log in victims
+            }
+            host.kill(power=True)
+            for key, found in places.items():
+                if found and host.disk.exists(found[0][0]):
+                    self.world.count("forgot")
+                    self.world.forgetful.add((host.broker_id, key))
+                    host.disk.cut(*self.random.choice(found))
 
     def _remove(self) -> None:
         """A log is gone, or a segment of one: while its broker runs, or before its next start."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Final
@@ -66,6 +66,8 @@ class End:
         """Who is at the other end, as that one says."""
         self.other: End
         self.is_over = False
+        self.has_opened = False
+        """Whether its process has opened the connection."""
         self.gives_up_at: float | None = None
         self.under_way: deque[tuple[float, Any, int]] = deque()
         """Sent by the other end, and not here yet: (arrives at, message, bytes)."""
@@ -178,6 +180,8 @@ class Network:
         self.on_sent: Callable[[End, Any], None] = lambda _end, _message: None
         self.hosts_of: dict[Owner, int] = {}
         """Where processes run, or ran."""
+        self.blocked: set[tuple[int, int]] = set()
+        """The (source, target) between which no connection opens. Those in the other direction work."""
         self._hosts: dict[int, Host] = {}
         self._links: dict[tuple[int, int], Link] = {}
         self._ends: dict[End, None] = {}
@@ -242,7 +246,11 @@ class Network:
         try:
             async with asyncio.timeout(seconds):
                 await asyncio.sleep(self._trip(source, target))
-                while not self.reaches(source, target) or self._is_silent(target):
+                while (
+                    not self.reaches(source, target)
+                    or self._is_silent(target)
+                    or (source, target) in self.blocked
+                ):
                     await asyncio.sleep(0.02)
                 host = self._hosts[target]
                 await asyncio.sleep(self._trip(target, source))
@@ -256,6 +264,7 @@ class Network:
         near = End(self, owner, source, target, kind)
         far = End(self, host.owner, target, source, kind)
         near.other, far.other = far, near
+        near.has_opened = True
         meet(near, far)
         self._ends[near] = self._ends[far] = None
         self.loop.call_soon(self._serve, far, handler, context=host.owner.context)
@@ -344,6 +353,14 @@ class Network:
         self.note(f"mend {source}>{target}", None)
         self._go_on(source, target)
 
+    def block(self, target: int, sources: Collection[int]) -> None:
+        """Break the connections that these hosts have opened to the target, and drop their attempts."""
+        self.note(f"block {target}", None)
+        self.blocked.update((source, target) for source in sources)
+        for end in list(self._ends):
+            if end.has_opened and (end.host_id, end.peer_id) in self.blocked:
+                self.break_off(end)
+
     def stall(self, source: int, target: int, kind: str) -> None:
         """Hold back what is sent on connections of that kind, and nothing else; "" ends that."""
         self._links[source, target].stalled_kind = kind
@@ -356,7 +373,8 @@ class Network:
                 end.plan()
 
     def mend_all(self) -> None:
-        """Every link."""
+        """Every link and port."""
+        self.blocked.clear()
         for pair, link in self._links.items():
             if link.is_cut or link.stalled_kind:
                 link.stalled_kind = ""

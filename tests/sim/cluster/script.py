@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 
 from millpond.client import Client
+from millpond_broker.core.cluster.internal_topics import topic_id_of
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL
+from millpond_broker.core.metadata.image import PartitionImage
+from millpond_broker.replication.partition import Partition
 from tests.sim.cluster.sdk import SdkProcess, installed
 from tests.sim.cluster.world import World, running
 
@@ -40,3 +44,36 @@ def play(story: Callable[[World, Client], Awaitable[None]], brokers: int = 3, vo
 def leaders(world: World, topic: str) -> set[int | None]:
     """The brokers that lead the partitions of a topic."""
     return {each.leader for each in world.image.topics[world.image.topic_ids[topic]].partitions}
+
+
+def state_of(world: World, topic: str, number: int = 0) -> PartitionImage:
+    """A partition in the latest metadata."""
+    return world.image.topics[topic_id_of(world.image, topic) or b""].partitions[number]
+
+
+def replica(world: World, broker_id: int, topic: str, number: int = 0) -> Partition:
+    """A partition on a running broker."""
+    broker = world.hosts[broker_id].broker
+    assert broker is not None, "it runs"
+    return broker._running_replicas().find(topic_id_of(world.image, topic) or b"", number)
+
+
+def troubles(world: World, kind: str) -> dict[int, str]:
+    """The texts of this kind of trouble, by the brokers that report it."""
+    brokers = {key: host.broker for key, host in world.hosts.items() if host.broker is not None}
+    return {
+        key: each.text for key, at in brokers.items() for each in at.troubles.current if each.kind == kind
+    }
+
+
+async def within(seconds: float, holds: Callable[[], object]) -> None:
+    """Wait until it holds, which must be within so much virtual time."""
+    async with asyncio.timeout(seconds):
+        while not holds():
+            await asyncio.sleep(0.05)
+
+
+async def values_of(client: Client, topic: str) -> list[bytes | None]:
+    """All that a topic has."""
+    async with client.consumer(topic, stop="end") as consumer:
+        return [record.value async for record in consumer]

@@ -76,6 +76,8 @@ class World:
         """Between two rounds of the scrubbers of brokers that start from now on; None for the usual."""
         self.is_mended: Callable[[], bool] = lambda: True
         """Whether all damage is gone that the brokers have to find by themselves."""
+        self.forgetful: set[tuple[int, tuple[bytes, int]]] = set()
+        """The replicas, as (broker, partition), whose disks have forgotten confirmed writes."""
         self.network = Network(loop, Random(f"network {seed}"), self.note)
         if seed % CODECS_EVERY == 0:
             self.network.passed = through_codecs

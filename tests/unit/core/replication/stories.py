@@ -338,6 +338,8 @@ class FollowerStory(_Story):
     def turn(self, turn: FollowerEffects) -> None:
         if turn.append:
             self.say("appends")
+        if turn.sets_aside:
+            self.say("sets aside")
         if turn.cut_to is not None:
             self.say(f"cuts to {turn.cut_to}")
         if turn.empty_at is not None:

@@ -102,7 +102,7 @@ def test_the_high_watermark_is_no_reason_to_cut() -> None:
     )
 
 
-def test_a_cut_below_its_high_watermark_is_refused() -> None:
+def test_a_cut_below_its_high_watermark_sets_the_records_aside() -> None:
     """Rule 5."""
     follower_story(
         """
@@ -110,12 +110,8 @@ def test_a_cut_below_its_high_watermark_is_refused() -> None:
         > begin
             states at 10 after epoch 0, durable 10, session 1
         > diverge 0 7
-            would lose what was committed
-            is stopped
-        > begin
-            is stopped
-        > push 10 12
-            is stopped
+            sets aside
+            cuts to 7
         """
     )
 
@@ -128,6 +124,7 @@ def test_after_an_election_that_may_have_lost_records_a_follower_lowers_its_high
         > begin
             states at 10 after epoch 0, durable 10, session 1
         > diverge 0 7
+            sets aside
             cuts to 7
         > cut 7
         > look
@@ -186,7 +183,7 @@ def test_a_trimmed_log_that_has_to_begin_earlier_leaves_before_it_does() -> None
 
 
 def test_out_of_range_past_the_leaders_end_is_cut_to_it() -> None:
-    """Rule 4; unless that would lose what was committed (rule 5)."""
+    """Rule 4; what was committed is set aside (rule 5)."""
     follower_story(
         """
         > follow 10 hw=8
@@ -200,8 +197,8 @@ def test_out_of_range_past_the_leaders_end_is_cut_to_it() -> None:
         > range 0 9 session=2
             states at 9 after epoch 0, durable 9, session 3
         > range 0 7 session=3
-            would lose what was committed
-            is stopped
+            sets aside
+            cuts to 7
         """
     )
 

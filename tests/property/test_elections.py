@@ -1,0 +1,186 @@
+"""Whole simulated brokers with a disk that forgets, or a blocked port (rules 5, 13, 24, 50 and 51)."""
+
+import asyncio
+import json
+from pathlib import Path
+
+import pytest
+
+from millpond.errors import MillpondError
+from tests.sim.cluster.disks import forgettable
+from tests.sim.cluster.script import play, replica, state_of, troubles, values_of, within
+
+VALUES = [b"%d" % number for number in range(6)]
+
+
+async def fill(client, **settings):
+    await client.admin.create_topic("orders", partitions=1, **settings)
+    await send(client, *VALUES)
+
+
+async def send(client, *values):
+    async with client.producer(delivery_timeout=60) as producer:
+        for value in values:
+            await producer.send("orders", value)
+
+
+def lose_power(world, *forgetful):
+    """The disks of these brokers forget the last record."""
+    places = {broker: forgettable(replica(world, broker, "orders").log)[-1] for broker in forgetful}
+    for host in world.hosts.values():
+        host.kill(power=True)
+    for broker, place in places.items():
+        world.hosts[broker].disk.cut(*place)
+
+
+def start(world, *brokers):
+    for broker in brokers:
+        world.hosts[broker].start()
+
+
+def avoid_the_controller(world):
+    """Return the replicas for a partition whose leader is not the controller."""
+    return sorted(world.hosts, key=lambda broker: broker == world.voters.leader)
+
+
+async def led_beside_the_controller(world, client):
+    await client.admin.reassign("orders", {0: avoid_the_controller(world)})
+    await client.admin.elect_leaders()
+    await asyncio.sleep(1)
+    return state_of(world, "orders").leader
+
+
+@pytest.mark.parametrize("min_insync", [1, 2])
+@pytest.mark.parametrize("forgetful", [1, 2, 3])
+@pytest.mark.parametrize("late_seconds", [0, 10, 100])
+def test_one_disk_that_forgets_costs_no_record(forgetful, min_insync, late_seconds):
+    async def story(world, client):
+        await fill(client, min_insync=min_insync)
+        lose_power(world, forgetful)
+        late = forgetful % 3 + 1
+        start(world, *world.hosts.keys() - {late})
+        await asyncio.sleep(late_seconds)
+        if late_seconds == 100 and min_insync == 2:
+            assert state_of(world, "orders").leader is not None, "the wait for an absent one has a bound"
+        start(world, late)
+        await within(15, world.is_whole)
+        assert await values_of(client, "orders") == VALUES
+        assert not troubles(world, "records_set_aside")
+
+    play(story)
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+def test_the_last_whole_copy_is_set_aside_when_it_comes_too_late(has_room, monkeypatch):
+    async def story(world, client):
+        await fill(client)
+        await send(client, b"\xff")
+        await client.admin.elect_leaders()
+        lose_power(world, 1, 2)
+        start(world, 1, 2)
+        await send(client, b"later")
+        disk = world.hosts[3].disk
+        with monkeypatch.context() as patch:
+            start(world, 3)
+            if not has_room:
+                free = disk.free_bytes
+                patch.setattr(disk, "free_bytes", lambda path: 10 if "orders" in path.name else free(path))
+                await within(20, lambda: troubles(world, "log_failed"))
+                await send(client, b"others go on")
+                assert 3 not in state_of(world, "orders").isr
+        await within(20, lambda: world.is_whole() and troubles(world, "records_set_aside"))
+        world.hosts[3].kill(power=True)
+        start(world, 3)
+        await within(20, lambda: world.is_whole() and troubles(world, "records_set_aside"))
+        path = Path(troubles(world, "records_set_aside")[3].rpartition("see ")[2])
+        file = disk.open(path)
+        (kept,) = map(json.loads, file.read_at(0, file.size()).splitlines())
+        file.close()
+        assert (kept["offset"], kept["value"]) == (6, {"base64": "/w=="})
+        disk.unlink(path)
+        await within(5, lambda: not troubles(world, "records_set_aside"))
+
+    play(story)
+
+
+async def alone_in_sync(world, client):
+    """Let the followers fall behind. Return the leader."""
+    leader = state_of(world, "orders").leader
+    for other in world.hosts.keys() - {leader}:
+        world.network.stall(leader, other, "replication")
+    await values_of(client, "orders")  # the roll call stays unanswered
+    await within(15, lambda: state_of(world, "orders").isr == (leader,))
+    return leader
+
+
+@pytest.mark.parametrize("min_insync", [1, 3])
+def test_a_change_of_min_insync_forgets_no_whole_copy(min_insync):
+    async def story(world, client):
+        await fill(client)
+        leader = await alone_in_sync(world, client)
+        await client.admin.alter_topic("orders", min_insync=min_insync)
+        assert await values_of(client, "orders") == VALUES, "ends are told although too few are in sync"
+        world.hosts[leader].kill()
+        await within(10, lambda: state_of(world, "orders").leader not in (None, leader))
+
+    play(story)
+
+
+def test_a_leader_that_commits_alone_has_no_eligible_replicas_left():
+    async def story(world, client):
+        await fill(client)
+        await alone_in_sync(world, client)
+        await client.admin.alter_topic("orders", min_insync=1)
+        await send(client, b"only here")
+        assert not state_of(world, "orders").elr
+
+    play(story)
+
+
+@pytest.mark.parametrize("followers", ["in sync", "eligible", "unverified"])
+def test_a_leader_that_nobody_reaches_hands_over_until_it_is_reached(followers):
+    async def story(world, client):
+        await fill(client)
+        leader = await led_beside_the_controller(world, client)
+        others = sorted(world.hosts.keys() - {leader})
+        if followers != "in sync":
+            await alone_in_sync(world, client)
+        for other in others if followers == "unverified" else ():
+            world.hosts[other].kill()
+            start(world, other)
+            await within(10, lambda other=other: other in state_of(world, "orders").unverified)
+        while world.voters.leader in (None, leader):
+            world.voters.depose()
+            await asyncio.sleep(3)
+        assert state_of(world, "orders").leader == leader
+        world.network.block(leader, others)
+        for other in others:
+            world.network.stall(leader, other, "")
+        await within(8, lambda: state_of(world, "orders").leader in others)
+        epoch = state_of(world, "orders").leader_epoch
+        await send(client, b"next")
+        await asyncio.sleep(60)
+        assert state_of(world, "orders").leader_epoch == epoch
+        assert sorted(troubles(world, "peer_unreachable")) == others
+        world.network.mend_all()
+        await within(10, lambda: state_of(world, "orders").leader == leader)
+        assert await values_of(client, "orders") == [*VALUES, b"next"]
+
+    play(story)
+
+
+def test_a_leader_that_was_replaced_tells_no_end_during_the_rest_of_its_lease():
+    async def story(world, client):
+        await fill(client)
+        leader = await led_beside_the_controller(world, client)
+        for other in world.hosts.keys() - {leader}:
+            world.network.break_between(leader, other)
+            world.network.cut(leader, other)
+        await within(1, lambda: state_of(world, "orders").leader != leader)
+        stale = replica(world, leader, "orders")
+        assert stale.offsets(None), "it still has its lease"
+        refused = await world.hosts[leader].broker.confirmations().confirm([stale.key])
+        assert isinstance(refused[stale.key], MillpondError)
+        assert refused[stale.key].retriable
+
+    play(story)
