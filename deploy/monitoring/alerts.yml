@@ -115,13 +115,13 @@ groups:
           description: Its log and /readyz say by how much. An hour after a jump, retention goes by the new time.
 
       - alert: MillpondAddressUnreachable
-        expr: millpond_trouble{kind="address_unreachable"} > 0
+        expr: millpond_trouble{kind=~"address_unreachable|peer_unreachable"} > 0
         for: 1m
         labels: {severity: warning}
         annotations:
           runbook_url: docs/operate/runbook.md#brokers-and-replicas
-          summary: "{{ $labels.instance }} cannot be reached at the address that it advertises"
-          description: Clients connect to that address and fail. Correct broker.advertise.
+          summary: "{{ $labels.instance }} reports that an advertised address cannot be reached"
+          description: Its /readyz says whose. Correct broker.advertise, or the other broker's cluster.peer_advertise or firewall.
 
       - alert: MillpondCertificate
         expr: millpond_trouble{kind="certificate"} > 0

@@ -21,7 +21,7 @@ async def fill(client, **settings):
 async def send(client, *values):
     async with client.producer(delivery_timeout=60) as producer:
         for value in values:
-            await producer.send("orders", value)
+            await producer.send("orders", value, headers={"trace": b"t"})
 
 
 def lose_power(world, *forgetful):
@@ -75,7 +75,6 @@ def test_the_last_whole_copy_is_set_aside_when_it_comes_too_late(has_room, monke
     async def story(world, client):
         await fill(client)
         await send(client, b"\xff")
-        await client.admin.elect_leaders()
         lose_power(world, 1, 2)
         start(world, 1, 2)
         await send(client, b"later")
@@ -97,6 +96,7 @@ def test_the_last_whole_copy_is_set_aside_when_it_comes_too_late(has_room, monke
         (kept,) = map(json.loads, file.read_at(0, file.size()).splitlines())
         file.close()
         assert (kept["offset"], kept["value"]) == (6, {"base64": "/w=="})
+        assert kept["headers"] == [["trace", "t"]]
         disk.unlink(path)
         await within(5, lambda: not troubles(world, "records_set_aside"))
 

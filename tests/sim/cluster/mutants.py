@@ -366,7 +366,7 @@ MUTANTS: Final = (
         "longest_log",
         lambda state, reports: next(member for member in state.elr if member in reports),
         ("isr-reaches-hw", "leader-completeness"),
-        found_by=0,
+        found_by=1,
         kinds=("forget",),
         every_seconds=2.0,
     ),

@@ -161,10 +161,8 @@ class ReplicaManager:
         self._followers = StreamsToFollowers(
             self._held.get, throttle, lambda: any(broker.rack for broker in self._image.brokers.values())
         )
-        self.push, self.announce_high_watermark = (
-            self._followers.push,
-            self._followers.announce_high_watermark,
-        )
+        self.push = self._followers.push
+        self.announce_high_watermark = self._followers.announce_high_watermark
         self._image: MetadataImage = EMPTY
         # One stream for each broker that was ever followed.
         self._leaders: dict[int, StreamToLeader] = {}

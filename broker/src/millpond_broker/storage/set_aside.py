@@ -78,7 +78,7 @@ def _objects(batch: Batch, offset: int) -> list[dict[str, object]]:
             "timestamp": record.timestamp,
             "key": _text(record.key),
             "value": _text(record.value),
-            "headers": [[name, _text(value)] for name, value in record.headers],
+            "headers": [[name, _text(value)] for name, value in record.headers.multi_items()],
         }
         for record in records
         if record.offset >= offset

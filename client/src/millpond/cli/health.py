@@ -387,6 +387,8 @@ _TROUBLE_TEXTS: Final = {
         "whose clock is wrong, or has jumped",
         'set it right; see "Clocks" in the runbook',
     ),
+    "records_set_aside": "send again what is needed (millpond produce TOPIC --input json FILE), and remove the file",
+    "peer_unreachable": "check the firewall and cluster.peer_advertise of the broker that cannot be reached",
     "address_unreachable": (
         "that cannot be reached at the address that they advertise",
         "correct broker.advertise in their configuration: clients are sent there",
