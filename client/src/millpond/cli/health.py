@@ -387,8 +387,14 @@ _TROUBLE_TEXTS: Final = {
         "whose clock is wrong, or has jumped",
         'set it right; see "Clocks" in the runbook',
     ),
-    "records_set_aside": "send again what is needed (millpond produce TOPIC --input json FILE), and remove the file",
-    "peer_unreachable": "check the firewall and cluster.peer_advertise of the broker that cannot be reached",
+    "records_set_aside": (
+        "that had records which the leader lacks",
+        'see "Records were set aside" in the runbook',
+    ),
+    "peer_unreachable": (
+        "that cannot connect to another broker",
+        "check the firewall and cluster.peer_advertise of that broker",
+    ),
     "address_unreachable": (
         "that cannot be reached at the address that they advertise",
         "correct broker.advertise in their configuration: clients are sent there",
