@@ -28,6 +28,7 @@ from millpond_broker.cluster.heartbeats import Heartbeats, Lease
 from millpond_broker.cluster.image_digest import Digests
 from millpond_broker.cluster.membership import Membership
 from millpond_broker.cluster.peer_requests import AnswerBootstrap, PeerRequests, VoterRole
+from millpond_broker.cluster.readiness import features_enabled
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, Command, RegisterBroker
 from millpond_broker.features import Features
@@ -265,6 +266,7 @@ class Broker:
                 owned.append(tasks.create_task(self._voters.regain(), name="vote"))
                 if (me := member.registered()) is not None and me.regains_vote:
                     await asyncio.wait(owned[-1:], timeout=REGAIN_SECONDS_MAX)
+                await until_stopped(stopping, features_enabled(member.metadata))
                 self.phase = Phase.RUNNING
                 member.heartbeats.readiness.joined()
                 owned += await self._admin_token.provide(tasks, member.metadata, stopping)

@@ -12,6 +12,7 @@ import pytest
 from millpond.v1 import metadata_pb2, produce_pb2
 from millpond.wire.batch import Producer
 from millpond.wire.errors import DirectoryInUse
+from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from tests.sim.disk import SimFiles
 from tests.support.raw_client import RawClient, batch, code_of, detail_of, drain
 from tests.support.served_broker import DiskOnThread, serving
@@ -120,6 +121,14 @@ async def test_a_stop_answers_what_is_under_way_and_refuses_what_comes(tmp_path:
         await served.ended
     async with serving(tmp_path / "data") as served, RawClient(served.address) as client:
         assert await client.read(topic, 0, 1) == [b"a"]
+
+
+async def test_a_new_broker_has_all_features_when_it_is_ready(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("millpond_broker.cluster.readiness.FEATURES_SECONDS_MAX", 60)
+    async with serving(tmp_path / "data") as served:
+        assert served.broker.metadata().feature_level == FEATURE_LEVEL
 
 
 async def test_a_directory_has_one_broker(tmp_path: Path) -> None:

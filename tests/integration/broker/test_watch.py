@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 
 import grpc
 import pytest
@@ -12,6 +13,7 @@ from millpond.errors import BrokerNotReady
 from millpond.v1 import metadata_pb2
 from millpond_broker.rpc.metadata import LOST_SECONDS, NEVER_SECONDS, POLL_SECONDS, ControllerContact
 from tests.support.served_broker import Served
+from tests.support.waiting import WAIT_SECONDS
 
 METADATA = metadata_pb2.DESCRIPTOR.services_by_name["MetadataService"]
 
@@ -47,7 +49,10 @@ async def test_a_metadata_watch_learns_that_its_broker_lost_the_controller(
     link = Link(served.address, "tests", lambda: None)
     watch = link.watch(METADATA, "Watch", metadata_pb2.WatchRequest())
     assert (await watch.read()).HasField("changed")
-    assert (await watch.read()).ByteSize() == 0, "a sign of life"
+    async with asyncio.timeout(WAIT_SECONDS):
+        while (await watch.read()).ByteSize():  # until a sign of life; a stalled broker registers again
+            pass
+    monkeypatch.setattr("millpond_broker.rpc.metadata.NEVER_SECONDS", math.inf)  # only the loss can end it
     monkeypatch.setattr(served.broker, "is_in_touch", lambda: False)
 
     async def read_on() -> None:
@@ -55,6 +60,6 @@ async def test_a_metadata_watch_learns_that_its_broker_lost_the_controller(
             await watch.read()
 
     with pytest.raises(grpc.aio.AioRpcError) as ended:
-        await asyncio.wait_for(read_on(), NEVER_SECONDS - POLL_SECONDS)
+        await asyncio.wait_for(read_on(), WAIT_SECONDS)
     assert isinstance(link.error_of(ended.value, "Watch"), BrokerNotReady)
     await link.close()

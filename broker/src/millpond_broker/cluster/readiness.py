@@ -7,8 +7,12 @@ suspended, it counts as out of touch for that time until the next answer.
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from typing import Final
 
+from millpond_broker.core.metadata.commands import FEATURE_LEVEL
+from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.system import Clock
 
 CURRENT_SECONDS_MAX: Final = 3.0
@@ -17,6 +21,19 @@ session (rule 39). After that, this broker does not know which brokers are alive
 UNREADY_SECONDS: Final = 5.0
 """How long a broker may be without a session before it is not ready. The time exceeds the fail-over of the
 controller, during which load balancers should not remove all brokers."""
+FEATURES_SECONDS_MAX: Final = 5.0
+"""How long a start waits for the feature level. Another broker may be older, or gone."""
+
+
+async def features_enabled(metadata: Metadata) -> None:
+    """Wait while the controller raises the feature level step by step, if this broker is the only one, or
+    completes a new cluster. The first clients would otherwise be told to upgrade their brokers.
+    """
+    image = metadata.image
+    if image.brokers.keys() >= set(image.voters) and (len(image.brokers) == 1 or not image.topics):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FEATURES_SECONDS_MAX):
+                await metadata.wait(lambda image: image.feature_level >= FEATURE_LEVEL)
 
 
 class Readiness:
