@@ -338,7 +338,9 @@ class ScheduleCoordinator:
             message = message.after(before.last_run_ms)
         if before.due_ms <= now_ms:
             return message._replace(due_ms=before.due_ms)
-        if message.number != NEW and message.due_ms <= before.last_run_ms:  # posted while this was staged
+        # That run was posted while this was staged, or by a leader whose clock was a little ahead.
+        is_trusted = message.number != NEW or before.last_run_ms <= now_ms + CLOCKS_DIFFER_MS
+        if is_trusted and message.due_ms <= before.last_run_ms:
             with suppress(InvalidRequest):  # this broker does not know the message's time zone
                 return message._replace(due_ms=next_run(message.cron, message.timezone, before.last_run_ms))
         return message
