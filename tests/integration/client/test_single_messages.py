@@ -8,9 +8,12 @@ from functools import partial
 
 import pytest
 
+import millpond
 from millpond.errors import InvalidConfig, UnknownTopic
+from millpond_broker.queues.dead_letters import DeadLetters
 from tests.integration.client import runner_functions
 from tests.integration.client.test_runner import is_alive
+from tests.support.served_broker import serving
 from tests.support.waiting import until
 
 
@@ -237,3 +240,22 @@ async def test_each_run_of_a_schedule_says_when_it_was_due(client, name):
         first = await producer.schedule(name, b"tick", every=1, id="tick")
         assert int((await take(worker)).headers["millpond-due"]) == first.at.timestamp() * 1000
         await producer.cancel(name, "tick")
+
+
+async def test_a_letter_that_is_redriven_before_its_message_is_settled_is_not_dead(tmp_path, monkeypatch):
+    post, posted = DeadLetters.post, asyncio.Event()
+
+    async def never_answered(*arguments):
+        await post(*arguments)
+        posted.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(DeadLetters, "post", never_answered)
+    async with serving(tmp_path / "data") as served, millpond.connect(served.address) as client:
+        await client.admin.create_topic("jobs", partitions=1)
+        await send(client, "jobs", b"job")
+        async with client.worker("jobs", group="g") as worker:
+            await (await take(worker)).reject("no")
+        await until(posted.is_set)
+        assert await client.admin.redrive("jobs", "g") == 1
+        assert (await client.admin.find_message("jobs", "g", key=b"job")).state == "ready"
