@@ -19,9 +19,11 @@ from random import Random
 from typing import Final, NamedTuple
 
 from tests.sim.mixed import keepers
+from tests.sim.mixed.cron import Ticker
 from tests.sim.mixed.jobs import Canceller, LimitedHand, Starts
 from tests.sim.mixed.model import Model, Team
-from tests.sim.mixed.readers import Hand, Member, Reporter, Tabler
+from tests.sim.mixed.queues import Operator, Pauses, PickyHand, Prioritizer
+from tests.sim.mixed.readers import Member, Reporter, Tabler
 from tests.sim.mixed.registers import Keyholder
 from tests.sim.mixed.stage import Program, Stage, Troupe
 from tests.sim.mixed.transactors import Transactor
@@ -86,8 +88,18 @@ def _groups(stage: Stage) -> None:
 
 
 def _queues(stage: Stage) -> None:
-    if _is_alone_too(stage):
-        _cast(stage, "hand", partial(Hand, team=stage.team("work", is_queue=True, is_transactional=False)), 1)
+    is_operated = not stage.features.isdisjoint(("letters", "pause"))
+    if _is_alone_too(stage) or is_operated:
+        team = stage.team("work", is_queue=True, is_transactional=False)
+        pauses = Pauses(stage, team)
+        _cast(stage, "hand", partial(PickyHand, team=team, pauses=pauses), 1)
+        if is_operated:
+            Operator(stage, team, pauses)
+
+
+def _priorities(stage: Stage) -> None:
+    if "restore" not in stage.features:  # the model follows the restore of one topic, without its companions
+        _cast(stage, "prioritizer", Prioritizer, 1)
 
 
 def _slots(stage: Stage) -> None:
@@ -141,6 +153,10 @@ FEATURES: Final = (
     Feature("restore", needs=("backup",)),
     Feature("keys", lambda stage: _cast(stage, "keyholder", Keyholder, 2, 3), _indexed, ("compaction",)),
     Feature("slots", _slots),
+    Feature("letters", needs=("queues",)),
+    Feature("pause", needs=("queues",)),
+    Feature("priorities", _priorities),
+    Feature("cron", Ticker),
 )
 NAMES: Final = tuple(feature.name for feature in FEATURES)
 

@@ -17,6 +17,7 @@ from millpond_broker.storage.scan import LogDamaged
 from tests.sim.cluster.world import Anomaly
 from tests.sim.mixed.judge import judge_read, judge_replica, judge_table
 from tests.sim.mixed.model import Entry, Log, Topic
+from tests.sim.mixed.queues import inspect_letters
 from tests.sim.mixed.readers import report
 from tests.sim.mixed.stage import Phase, Program, Stage
 
@@ -53,6 +54,7 @@ class Inspector(Program):
     async def _inspect(self, client: Client) -> None:
         for topic in self.model.living():
             await self._read(client, topic)
+            await inspect_letters(self.model, client, topic)
             if "groups" in self.stage.features and not topic.is_compacted:
                 await self._look_at_lag(client, topic)
             if topic.is_compacted:

@@ -35,7 +35,8 @@ Readers, tables, backups and replicas:
                         each replica has the latest value of each key, and none of a deleted one
     not-erased          and no other, after `topic compact` or `compaction_lag_ms_max`
 
-Single keys are linearizable registers: see `registers`. Slots and cancellations are judged in `jobs`.
+Single keys are linearizable registers: see `registers`. Slots and cancellations are judged in `jobs`,
+dead letters, priorities and pauses in `queues`, and schedules that recur in `cron`.
 
 Programs name what they see themselves: see `transactors`, `readers` and `inspection`.
 """
@@ -101,7 +102,7 @@ def _wrong_with_act(model: Model, act: Act, *, is_calm: bool) -> Iterator[Anomal
         if write.table_key is not None and last_changes[write.table_key] is not write and not write.entries:
             continue
         if write.is_scheduled:
-            yield from _wrong_with_scheduled(write)
+            yield from () if write.recurs_until else _wrong_with_scheduled(write)
             continue
         visible = [entry for entry in write.entries if entry.is_visible]
         is_open = any(entry.part is not None and entry.part.is_committed is None for entry in write.entries)
@@ -153,9 +154,10 @@ def _is_due(model: Model, write: Write) -> bool:
 
 def _undone(model: Model, team: Team) -> Iterator[Anomaly]:
     for topic in model.living():
-        if topic.name not in team.topics:
+        named = topic.main if team.is_queue else topic
+        if named.name not in team.topics or named.is_deleted:
             continue
-        if team.is_queue and topic.is_compacted and team.name not in topic.image.queues:
+        if team.is_queue and named.is_compacted and team.name not in named.image.queues:
             continue  # it was compacted first, and the queue is refused
         for log in topic.logs:
             for entry in log.entries.values():

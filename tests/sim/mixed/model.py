@@ -14,6 +14,7 @@ from math import inf
 from typing import Any, Final, NamedTuple
 
 from millpond.wire.errors import MillpondError, Outcome
+from millpond.wire.record import NO_HEADERS, Headers
 from tests.sim.cluster.world import Anomaly
 
 EXPIRING: Final = (b"x0", b"x1", b"x2")
@@ -78,6 +79,8 @@ class Write:
     table_key: bytes | None = None
     """Of a change of a table in a transaction. Only the last one of each key need be written."""
     cancelled: Told = Told.NOT_DONE
+    recurs_until: float = 0.0
+    """Of a schedule, which has an entry for each run: when its program began to cancel it."""
     entries: list[Entry] = field(default_factory=list)
     """Where it is in logs, but for copies that were restored."""
 
@@ -106,6 +109,7 @@ class Entry:
     at: float
     origin: Entry | None = None
     """That of which it is a restored copy."""
+    headers: Headers = NO_HEADERS
 
     def __repr__(self) -> str:
         return f"<{self.log}@{self.offset} {self.key.decode()}: {self.write}>"
@@ -164,9 +168,16 @@ class Topic:
     restored_from: Backup | None = None
     features: set[str] = field(default_factory=set)
     """Those that have had an effect on it."""
+    owner: Topic | None = None
+    """The topic of which it holds a priority."""
 
     def __repr__(self) -> str:
         return f"{self.name}.{self.id.hex()[:4]}"
+
+    @property
+    def main(self) -> Topic:
+        """The topic that workers name to get its messages."""
+        return self.owner or self
 
     @property
     def is_deleted(self) -> bool:

@@ -14,6 +14,7 @@ from unittest.mock import patch
 
 import millpond.consumer
 import millpond.table
+from millpond._core import queue_lanes
 from millpond._core.consumer.share import Share
 from millpond._core.scopes import Scope
 from millpond._core.table_values import TableValues
@@ -32,6 +33,7 @@ from millpond.wire.errors import InvalidRequest, ProducerFenced
 from millpond.wire.keys import KeyOutcome, KeyResult
 from millpond_broker.core.groups import rebalance
 from millpond_broker.core.keys import index
+from millpond_broker.core.keys.ages import Ages
 from millpond_broker.core.keys.writes import Round
 from millpond_broker.core.metadata import topics
 from millpond_broker.core.queues import cancelling
@@ -41,7 +43,9 @@ from millpond_broker.core.storage.compaction import Compaction
 from millpond_broker.core.transactions import machine, state
 from millpond_broker.core.transactions.log import LogTransactions
 from millpond_broker.keys.leader import PartitionKeys
+from millpond_broker.queues.dead_letters import DeadLetters
 from millpond_broker.replication.partition import Partition
+from millpond_broker.schedules.coordinator import ScheduleCoordinator
 from millpond_broker.schedules.target_writer import TargetWriter
 from millpond_broker.serving import admin_topics, fetch
 from millpond_broker.storage import log
@@ -53,6 +57,7 @@ from tests.sim.mixed.stories import (
     a_week_passes,
     connections_of_programs_break,
     coordinators_die_as_they_decide,
+    leaders_change_between_clocks,
     members_come_and_go,
     story,
     the_backup_is_slow,
@@ -528,6 +533,16 @@ def _nothing_was_written(_round: Any, _producers: Any, first_id: int, count: int
 _BUSY_KEYS: Final = story(
     "keys", seconds=1, keyholders=2, keyholder_rests=0.02, keys_live=0.1, keys_are="read written", writers=0
 )
+LOCKS_BETWEEN_CLOCKS: Final = story(
+    "keys",
+    seconds=4,
+    keyholders=2,
+    keys_live=3.0,
+    deletes=0,
+    writers=0,
+    replicas=3,
+    then=leaders_change_between_clocks,
+)
 _LOCKED_KEYS: Final = story(
     "transactions",
     "keys",
@@ -541,6 +556,12 @@ _LOCKED_KEYS: Final = story(
 )
 
 KEYS: Final = (
+    Mutant(
+        "a new leader ends a time to live by its own time of day (rule K5)",
+        ("early-expiry",),
+        ((Ages, "is_in_doubt", lambda *_: False),),
+        LOCKS_BETWEEN_CLOCKS,
+    ),
     Mutant(
         "a leader answers reads without a roll call (rule K2)",
         ("stale-key",),
@@ -650,4 +671,64 @@ SLOTS: Final = (
     ),
 )
 
-MUTANTS: Final = (*TRANSACTIONS, *GROUPS, *ENDS, *COMPACTION, *PROGRAMS, *KEYS, *SLOTS)
+# --- dead letters, pauses, priorities and cron ----------------------------------------------------------
+
+
+async def _posts_twice(sound: Any, self: DeadLetters, *arguments: Any) -> None:
+    *others, posting = arguments
+    await sound(self, *arguments)
+    await sound(self, *others, posting._replace(producer_id=await self.new_producer_id(), sequence=0))
+
+
+def _never_paused(sound: Any, self: LeaseTable, settings: Any) -> None:
+    sound(self, replace(settings, is_paused=False))
+
+
+def _declared_from_now(sound: Any, self: Any, message: Any, now_ms: int) -> Any:
+    return sound(self, message, now_ms)._replace(due_ms=message.due_ms)
+
+
+TICKS_BETWEEN_CLOCKS: Final = story(
+    "cron", seconds=6, writers=0, replicas=3, ticker_rests=0.3, then=leaders_change_between_clocks
+)
+
+QUEUES: Final = (
+    Mutant(
+        "a dead message is settled without its letter (rule Q9)",
+        ("job-lost",),
+        ((DeadLetters, "post", _nothing_awaited),),
+        story("letters"),
+    ),
+    Mutant(
+        "a letter is posted again under another producer id (rule Q9)",
+        ("letter-twice",),
+        (around(DeadLetters, "post", _posts_twice),),
+        story("letters"),
+    ),
+    Mutant(
+        "a leader does not heed a pause",
+        ("paused-lease",),
+        (around(LeaseTable, "follow", _never_paused),),
+        story("pause", pauses=1, writer_rests=0.1),
+    ),
+    Mutant(
+        "workers do not find the topic of a priority (rule Q8)",
+        ("job-lost",),
+        ((queue_lanes, "companion", lambda topic, _priority: topic),),
+        story("queues", "priorities"),
+    ),
+    Mutant(
+        "a run is posted without the next one (rule S3)",
+        ("cron-ended",),
+        ((TargetWriter, "_next_runs", lambda *_: []),),
+        story("cron", writers=0),
+    ),
+    Mutant(
+        "a schedule that is declared again goes back with the coordinator's clock (rule S3)",
+        ("run-repeated",),
+        (around(ScheduleCoordinator, "_merge_declaration", _declared_from_now),),
+        TICKS_BETWEEN_CLOCKS,
+    ),
+)
+
+MUTANTS: Final = (*TRANSACTIONS, *GROUPS, *ENDS, *COMPACTION, *PROGRAMS, *KEYS, *SLOTS, *QUEUES)

@@ -6,6 +6,7 @@ register (rules K1 to K5). The log gives the order of the writes, so nothing has
     lost-update     a conditional write directly follows the version that it names
     false-conflict  a conflict, or the end of a wait, shows another version than the one named
     key-lost        a key is deleted only by a program, or because it has a time to live
+    early-expiry    and that has passed, whatever the brokers' clocks say
     expired-key     where there are no faults, nobody gets a key after its time
     missed-change   and no wait misses a change
 
@@ -34,6 +35,8 @@ SHARED: Final = tuple(b"k%d" % number for number in range(KEYS))
 """The keys that all other programs write too."""
 SLACK_SECONDS: Final = 0.3
 """Within which a message arrives where there are no faults."""
+ROUNDING_SECONDS: Final = 0.01
+"""Clocks count whole milliseconds, and a jump of a few passes unnoticed."""
 
 
 class Keyholder(Program):
@@ -99,7 +102,7 @@ class Keyholder(Program):
             call.deletes = True
             return millpond.Write(call.key, None, call.named)
         call.write = self.model.write(self.model.act(self.name), self._topic)
-        call.ttl = self.habit("keys live", None, 0.1, 0.5) if is_expiring else None
+        call.ttl = self.habit("keys live", None, 0.1, 0.5, 3.0) if is_expiring else None
         value = call.write.name.ljust(self.random.choice(VALUE_BYTES))
         return millpond.Write(call.key, value, call.named, call.ttl)
 
@@ -175,14 +178,18 @@ def _wrong_writes(
         if call is not None and call.named not in (None, _version_after(before)):
             yield Anomaly("lost-update", f"{entry} follows {before}, and names version {call.named}")
         if entry.value is None and call is None:
-            has_ttl = before is not None and before.write in by_write and by_write[before.write].ttl
+            wrote = None if before is None else by_write.get(before.write)
             in_doubt = (
                 each
                 for each in for_key
                 if each.deletes and not each.shown and each not in by_version.values()
             )
-            if not has_ttl and not any(each.began_at <= entry.at for each in in_doubt):
+            if any(each.began_at <= entry.at for each in in_doubt):
+                continue
+            if wrote is None or not wrote.ttl:
                 yield Anomaly("key-lost", f"{entry} deletes {before}")
+            elif entry.at + ROUNDING_SECONDS < wrote.began_at + wrote.ttl:
+                yield Anomaly("early-expiry", f"{entry} at {entry.at:.3f} ends the {wrote.ttl} s of {wrote}")
 
 
 def _wrong_call(

@@ -25,6 +25,7 @@ from tests.sim.cluster.sdk import installed
 from tests.sim.cluster.world import Anomaly, World, running
 from tests.sim.loop import Failed, Idle, Livelock, SimLoop
 from tests.sim.mixed import features, judge
+from tests.sim.mixed.cron import wrong_with_runs
 from tests.sim.mixed.inspection import Inspector
 from tests.sim.mixed.keepers import Founder
 from tests.sim.mixed.model import Told
@@ -35,6 +36,9 @@ RUN_SECONDS: Final = 8.0
 """Of faults."""
 CALM_EVERY: Final = 10
 """In one run of so many, no faults strike brokers."""
+CLOCKS_APART_SHARE: Final = 0.4
+SKEW_MS: Final = 3000
+"""In that share of the other runs, each broker's clock is off by up to this from the start."""
 PATIENCE_SECONDS: Final = 45.0
 """For which teams may get nothing done once faults have ended. Clocks may be half a minute apart."""
 POLL_SECONDS: Final = 0.25
@@ -80,7 +84,13 @@ class Run:
         """Raises Anomaly."""
         stage, world = self.stage, self._world
         world.note(f"features {sorted(stage.features)}, {self._nemesis.mix}")
+        clocks = Random(f"clocks {world.seed}")
+        are_apart = (
+            self._plan.mix is None and self._nemesis.mix.kinds and clocks.random() < CLOCKS_APART_SHARE
+        )
         for host in world.hosts.values():
+            if are_apart:
+                host.clock.skew_ms = clocks.randint(-SKEW_MS, SKEW_MS)
             host.start()
         self._until(START_SECONDS, world.is_ready, "brokers do not start")
         features.shape(stage)
@@ -135,6 +145,8 @@ class Run:
     def _judge(self) -> None:
         is_calm = not self._nemesis.mix.kinds and self._plan.story is None
         for anomaly in judge.wrong(self.stage.model, is_calm=is_calm):
+            raise anomaly
+        for anomaly in wrong_with_runs(self.stage.model):
             raise anomaly
         for anomaly in wrong_with_keys(self.stage.model, is_calm=is_calm):
             raise anomaly

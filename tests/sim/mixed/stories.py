@@ -140,3 +140,11 @@ def the_leader_of_the_keys_is_cut_off(stage: Stage) -> None:
                 world.loop.call_later(4.0, world.network.mend, *pair)
 
     world.loop.call_later(0.4, cut)
+
+
+def leaders_change_between_clocks(stage: Stage) -> None:
+    """The clocks are seconds apart, and one broker after the other is restarted."""
+    hosts = list(stage.world.hosts.values())
+    for turn, host in enumerate(stage.random.sample(hosts, len(hosts))):
+        host.clock.skew_ms = 4000 * host.broker_id
+        stage.world.loop.call_later(1.2 * (turn + 1), host.stop)

@@ -13,7 +13,7 @@ from typing import Any
 from unittest.mock import patch
 
 from millpond.wire.batch import Batch, decode_batch
-from millpond.wire.companions import DEAD_LETTERS
+from millpond.wire.companions import DEAD_LETTERS, companion_id
 from millpond.wire.frame import FRAME_BYTES
 from millpond.wire.header import Attributes, BatchHeader
 from millpond_broker.broker import Broker
@@ -136,6 +136,8 @@ class Watch:
         if topic is None:
             topic = self._model.topics[image.topic_id] = Topic(image.topic_id, image.name, self._model.now())
             topic.image = image
+            owners = (it for it in self._model.topics.values() if companion_id(topic.id, it.id) == topic.id)
+            topic.owner = next(owners, None)
             if image.config.restoring:
                 topic.restored_from = self._model.restoring[image.name]
                 topic.features |= {"backup", "restore"}
@@ -206,6 +208,9 @@ class Watch:
             if write is None or record.key is None or write.topic != log.topic.name:
                 raise Anomaly("phantom-write", f"{log} has {record}, which nobody has sent there")
             entry = Entry(log, record.offset, record.key, record.value, write, part, self._model.now())
+            entry.headers = record.headers
+            if log.topic.owner is not None:
+                log.topic.owner.features.add("priorities")
             log.entries[entry.offset] = entry
             log.by_key.setdefault(entry.key, []).append(entry)
             self._trace_back(entry)
@@ -223,7 +228,7 @@ class Watch:
         if backup is None or log.number >= len(backup.ends) or entry.offset >= backup.ends[log.number]:
             entry.write.entries.append(entry)
             if entry.write.is_scheduled:
-                log.topic.features.add("schedules")
+                log.topic.features.add("cron" if entry.write.recurs_until else "schedules")
             return
         entry.origin = backup.entries.get((log.number, entry.offset))
         if entry.origin is None or entry.origin.write is not entry.write:

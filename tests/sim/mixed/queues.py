@@ -1,0 +1,145 @@
+"""Programs that use dead letters, priorities and pauses of work queues (rules Q8 to Q10).
+
+letter-twice    a message has one dead letter for each group, however often it dies
+paused-lease    a message that is written while all brokers know of a pause is not begun during it
+
+The rest is `job-lost` (`judge`): a message that a worker refuses is done only once its letter is redriven,
+the messages of a priority are owed like those of their topic, and every pause ends.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any, Final
+
+from millpond._core.queue_lanes import dead_letter
+from millpond.client import Client
+from millpond.wire.companions import DEAD_LETTERS, companion
+from millpond.wire.errors import MillpondError
+from millpond.worker import Message
+from tests.sim.cluster.world import Anomaly
+from tests.sim.mixed.model import Entry, Model, Team, Told, Topic, name_of
+from tests.sim.mixed.readers import Hand
+from tests.sim.mixed.stage import Phase, Program, Stage
+from tests.sim.mixed.writers import Writing
+
+REFUSES_EVERY: Final = 4
+
+
+class Prioritizer(Writing):
+    """It sends messages of one priority, whose topic the first of them creates."""
+
+    async def once(self, client: Client) -> None:
+        topic = next(iter(self.stage.topics))
+        priority = ("critical", "high", "low", "background")[self.world.seed % 4]
+        async with client.producer() as producer:
+            while self.goes_on:
+                await self.rest(self.habit("prioritizer rests", 0.7))
+                act = self.model.act(self.name)
+                _, key, value = self.draft(act, companion(topic, priority))
+                try:
+                    await producer.send(topic, value, key=key, priority=priority, timeout=10)
+                except MillpondError as error:
+                    self.model.tell(act, Told.by(error))
+                    raise
+                self.model.tell(act, Told.DONE)
+
+
+class Pauses:
+    """Watches since when all brokers have known that a team's queues are paused."""
+
+    def __init__(self, stage: Stage, team: Team) -> None:
+        self.topics: dict[Topic, int] = {}
+        """The paused ones, each with the version of the metadata from which it is."""
+        self._known_at: dict[Topic, float] = {}
+        self._stage, self._team, self._version = stage, team, 0
+        stage.world.on_round.append(self._look)
+
+    def _look(self) -> None:
+        world, model = self._stage.world, self._stage.model
+        if self._version != world.image.version:
+            self._version = world.image.version
+            queues = {topic: topic.image.queues.get(self._team.name) for topic in model.living()}
+            paused = [topic for topic, queue in queues.items() if queue is not None and queue.is_paused]
+            self.topics = {topic: self.topics.get(topic, self._version) for topic in paused}
+            self._known_at = {topic: at for topic, at in self._known_at.items() if topic in paused}
+        for topic, version in self.topics.items():
+            feeds = (host.broker._feed for host in world.hosts.values() if host.broker is not None)
+            if topic not in self._known_at and all(feed and feed.image.version >= version for feed in feeds):
+                self._known_at[topic] = model.now()
+                topic.features.add("pause")
+
+    def begin(self, entry: Entry) -> None:
+        """A handler begins this message. Raises Anomaly."""
+        known_at = self._known_at.get(entry.log.topic.main)
+        if known_at is not None and known_at < entry.write.at:
+            raise Anomaly("paused-lease", f"{entry} is begun, though paused since {known_at:.3f}")
+
+
+class PickyHand(Hand):
+    """A worker that refuses some messages until they are redriven, and now and then once more."""
+
+    def __init__(self, stage: Stage, name: str, team: Team, pauses: Pauses) -> None:
+        self._pauses = pauses
+        super().__init__(stage, name, team)
+
+    async def _handle(self, message: Message[Any, Any]) -> None:
+        if message.is_redriven and message.value is None:
+            return  # the message was removed while its letter was being posted
+        try:
+            entry = self.model.entry(self.name, None, message) if message.is_redriven else self.given(message)
+            self._pauses.begin(entry)
+        except Anomaly as found:  # the worker would take it for a failure of the message
+            self.world.client_failed(self.owner, found)
+            return
+        if message.is_redriven:
+            entry.log.topic.main.features.add("letters")
+            self.world.count("letters redriven")
+            refuses = self.chance("refuses again", 0.2)
+        else:
+            refuses = "letters" in self.stage.features and message.offset % REFUSES_EVERY == 0
+        if refuses and self.stage.phase is Phase.BUSY:
+            message.reject("not now")
+        else:
+            await self.do(entry)
+
+
+class Operator(Program):
+    """It pauses and resumes a team's queues, and redrives their dead letters, until all is done."""
+
+    last_phase = Phase.FINISHING
+
+    def __init__(self, stage: Stage, team: Team, pauses: Pauses) -> None:
+        self._team, self._pauses = team, pauses
+        super().__init__(stage, "operator")
+
+    async def once(self, client: Client) -> None:
+        await self.rest(self.habit("operator rests", 1.0))
+        team, features = self._team, self.stage.features
+        for topic in self.model.living():
+            if (
+                team.name not in topic.image.queues
+                or topic.name not in team.topics
+                or not self.may_work(team)
+            ):
+                continue
+            if topic in self._pauses.topics:
+                await client.admin.resume_queue(topic.name, team.name)
+            elif "pause" in features and self.stage.phase is Phase.BUSY and self.chance("pauses", 0.5):
+                await client.admin.pause_queue(topic.name, team.name)
+            if "letters" in features:
+                await client.admin.redrive(topic.name, team.name)
+
+
+async def inspect_letters(model: Model, client: Client, topic: Topic) -> None:
+    """Read the dead letters of a topic at rest. Raises Anomaly."""
+    name, seen = topic.name + DEAD_LETTERS, Counter[object]()
+    if name not in client.connection.view.topics or topic.restored_from is not None:
+        return  # a restored queue may be from before a death whose letter the backup has
+    async with client.consumer(name, stop="end") as consumer:
+        async for record in consumer:
+            letter, write = dead_letter(record), model.writes.get(name_of(record.key or b"", record.value))
+            if letter is not None and write is not None and {it.log.topic for it in write.entries} == {topic}:
+                seen[letter.group, letter.id, write] += 1
+    if twice := [letter for letter, count in seen.items() if count > 1]:
+        raise Anomaly("letter-twice", f"{twice[0]}")
