@@ -142,6 +142,7 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     "AdminService/DrainBroker": lambda _: admin_pb2.DrainBrokerRequest(broker_id=1),
     "AdminService/AddVoter": lambda _: admin_pb2.AddVoterRequest(broker_id=9),
     "AdminService/SetLeaving": lambda _: admin_pb2.SetLeavingRequest(),
+    "AdminService/GiveUpDamaged": lambda made: admin_pb2.GiveUpDamagedRequest(topic_id=made.topic_id),
     "AdminService/ForgetBroker": lambda _: admin_pb2.ForgetBrokerRequest(broker_id=9),
     "AdminService/RemoveVoter": lambda _: admin_pb2.RemoveVoterRequest(broker_id=9),
     "AdminService/ListQueues": lambda _: admin_pb2.ListQueuesRequest(),

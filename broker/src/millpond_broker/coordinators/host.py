@@ -15,6 +15,7 @@ from copy import copy
 from typing import Final, Protocol
 
 from millpond.wire.batch import decode_batch
+from millpond.wire.compacted import is_lost
 from millpond.wire.errors import (
     BrokerNotReady,
     CoordinatorLoading,
@@ -258,13 +259,15 @@ class MachineHost:
             for found in self.partition.read(offset, READ_BYTES):
                 stored.add(decode_batch(found.batch))
                 offset = found.batch.header.next_offset
+                if is_lost(found.batch.header):
+                    stored.lost_to = offset
             await turn.over()
         return stored if self.is_leading else None
 
     async def _apply_stored_state(self, stored: StoredState) -> bool:
         if stored.lacks_beginning:
             if not self._is_loss_accepted:
-                raise CorruptBatch(reason=self._recovery_advice())
+                raise CorruptBatch(reason=self._recovery_advice(stored.lost_to))
             self._begins_anew = True
             return self.is_leading
         turn, codec = TimeSlice(self._clock), self.machine.codec
@@ -273,11 +276,12 @@ class MachineHost:
             await turn.over()
         return self.is_leading
 
-    def _recovery_advice(self) -> str:
+    def _recovery_advice(self, lost_to: int) -> str:
         topic, number = self.partition.name
         start = self.partition.bounds().log_start
+        what = f"has lost records before {lost_to}" if lost_to else f"begins at {start}"
         return (
-            f"{topic}-{number} begins at {start}, without a complete snapshot. To go on without the"
+            f"{topic}-{number} {what}, without a complete snapshot. To go on without the"
             f" state that is lost: millpond topic trim {topic} --partition {number} --before {start}"
         )
 

@@ -32,6 +32,8 @@ class StoredState:
 
     def __init__(self, log_start: int) -> None:
         self._log_start = log_start
+        self.lost_to = 0
+        """The end of the last records that were given up (rule 52); 0 if there are none."""
         self._snapshot_at: int | None = None
         self._snapshot: list[bytes] = []
         self._events: list[tuple[int, bytes]] = []
@@ -67,8 +69,10 @@ class StoredState:
 
     @property
     def lacks_beginning(self) -> bool:
-        """Whether the first events were lost, so that the others cannot be applied."""
-        return self._log_start > 0 and self._snapshot_at is None
+        """Whether events were lost that no snapshot replaces, so that the later ones cannot be applied."""
+        if self._snapshot_at is None:
+            return self._log_start > 0 or self.lost_to > 0
+        return self._snapshot_at < self.lost_to
 
     def records(self) -> Iterator[bytes]:
         """Yield the events that rebuild the state, in order. Raises CorruptBatch if the log lacks some."""

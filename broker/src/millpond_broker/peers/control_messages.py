@@ -150,6 +150,8 @@ class Borrow:
     topic_id: bytes
     partition: int
     offset: int
+    skips_damage: bool = False
+    """Asks for the first undamaged batches after the offset, if that is damaged (rule 52)."""
 
 
 @dataclass(frozen=True, slots=True)

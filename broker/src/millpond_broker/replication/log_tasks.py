@@ -338,6 +338,15 @@ class LogWork:
             event(
                 _log, logging.WARNING, "log_mended", log=str(partition.name), batches=mending.borrowed_batches
             )
+            for first, end in mending.given_up:
+                event(
+                    _log,
+                    logging.ERROR,
+                    "records_lost",
+                    log=str(log.directory),
+                    first_offset=first,
+                    next_offset=end,
+                )
         await self._open(partition, log.options)
         assert partition.log is not None, "it was opened"
         partition.has_lost |= partition.log.corruption is None and partition.log.log_end < log.log_end

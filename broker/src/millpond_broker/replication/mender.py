@@ -2,7 +2,8 @@
 
 A damaged replica neither leads nor follows while it is mended. If that fails and the partition has a leader,
 the replica copies the leader's log instead, and keeps its own segments until the copy has passed them (rule
-15). Without a leader, the attempts go on until a replica with the missing batches is back.
+15). Without a leader, the attempts go on until a replica with the missing batches is back, or an
+administrator gives them up (rule 52).
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from millpond.wire.errors import MillpondError, UnsupportedFormat
+from millpond.wire.errors import InvalidRequest, MillpondError, UnsupportedFormat
+from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.storage.mending import NO_LOAN, Loan
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import Borrow, Coordinated
@@ -25,7 +27,7 @@ from millpond_broker.replication.partition import Key, Partition, State
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.mending import Mending, Unmendable
-from millpond_broker.storage.salvage import lend
+from millpond_broker.storage.salvage import lend, lend_after_damage
 from millpond_broker.system import Blocking, Clock
 
 _log: Final = logging.getLogger(__name__)
@@ -44,6 +46,14 @@ class _MendingAttempts:
     log: Log
     due_at: float
     attempts: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class _Consent:
+    """An administrator's request to give up what none of the `others` can lend. `done` gets those offsets."""
+
+    others: Sequence[int]
+    done: asyncio.Future[OffsetSet]
 
 
 class Mender:
@@ -75,6 +85,7 @@ class Mender:
         self._lenders = lenders
         self._place_again = place_again
         self._cases: dict[Partition, _MendingAttempts] = {}  # at most the partitions of this broker
+        self._consents: dict[Partition, _Consent] = {}  # likewise
         self._mendings = 0
         self._wake = asyncio.Event()
 
@@ -94,6 +105,25 @@ class Mender:
             self._wake.set()
         return not can_copy or (case.attempts < ATTEMPTS_BEFORE_COPY and bool(self._lenders(partition.key)))
 
+    def may_give_up(self, partition: Partition) -> bool:
+        """Whether a call of `give_up` waits for this partition."""
+        return partition in self._consents
+
+    async def give_up(self, partition: Partition, others: Sequence[int]) -> OffsetSet:
+        """Mend the first damaged segment, without the records that none of the `others` has. Return their
+        offsets. The caller sets the time-out. Raises InvalidRequest if nothing could be changed.
+        """
+        if partition in self._consents:
+            raise InvalidRequest(reason="another request is giving up the damaged records")
+        consent = self._consents[partition] = _Consent(others, asyncio.get_running_loop().create_future())
+        try:
+            self._place_again(partition.key)
+            self._wake.set()
+            return await consent.done
+        finally:
+            del self._consents[partition]
+            self._place_again(partition.key)
+
     async def run(self) -> None:
         """Mend logs until cancelled."""
         try:
@@ -110,14 +140,16 @@ class Mender:
     async def _mend_if_due(self, partition: Partition, case: _MendingAttempts) -> None:
         if self._work.is_due(partition) or self._cases[partition] is not case:
             return
-        log = case.log
+        log, consent = case.log, self._consents.get(partition)
         if partition.log is not log or log.corruption is None or partition.state is State.CLOSED:
             del self._cases[partition]
-        elif self._can_mend_now(partition, log) and case.due_at <= self._clock.monotonic():
+            _answer(consent, OffsetSet())
+        elif self._can_mend_now(partition, log) and (consent or case.due_at <= self._clock.monotonic()):
             try:
-                await self._mend(partition, log)
+                _answer(consent, await self._mend(partition, log, consent))
             except (Unmendable, UnsupportedFormat, OSError) as error:
                 event(_log, logging.WARNING, "not_mended", log=str(partition.name), reason=str(error))
+                _answer(consent, InvalidRequest(reason=f"nothing was given up: {error}"))
             pause = AGAIN_SECONDS_MIN * 2 ** min(case.attempts, 10)
             case.due_at = self._clock.monotonic() + min(pause, AGAIN_SECONDS_MAX)
             case.attempts += 1
@@ -133,12 +165,13 @@ class Mender:
             and not self._work.is_due(partition)
         )
 
-    async def _mend(self, partition: Partition, log: Log) -> None:
-        if not self._lenders(partition.key):
+    async def _mend(self, partition: Partition, log: Log, consent: _Consent | None) -> OffsetSet:
+        """Make one attempt. Return the offsets that it gives up."""
+        if consent is None and not self._lenders(partition.key):
             raise Unmendable("no other replica runs a version that lends batches")
         await self._cleaner.forget(partition)
         if not self._can_mend_now(partition, log):
-            return
+            return OffsetSet()
         self._mendings += 1
         damage, generation = log.corruption, log.generation
         mending = Mending(self._files, log, f"{self._name}-mended-{self._mendings}")
@@ -146,7 +179,7 @@ class Mender:
             try:
                 await self._disk.run(mending.begin)
                 while (offset := await self._disk.run(mending.wanted)) is not None:
-                    await self._borrow(partition, mending, offset)
+                    await self._borrow(partition, mending, offset, consent)
             finally:
                 mending.close()
         except (Unmendable, UnsupportedFormat, OSError):
@@ -154,31 +187,51 @@ class Mender:
             raise
         if damage is None or log.generation != generation or not self._can_mend_now(partition, log):
             await self._disk.run(mending.discard)
-            return
+            return OffsetSet()
         partition.mended_at = damage.offset
         self._work.ask(partition, Mend(mending))
+        return mending.given_up
 
-    async def _borrow(self, partition: Partition, mending: Mending, offset: int) -> None:
-        reasons = []
-        for lender in self._lenders(partition.key):
+    async def _borrow(
+        self, partition: Partition, mending: Mending, offset: int, consent: _Consent | None
+    ) -> None:
+        reasons, later = [], []
+        for lender in self._lenders(partition.key) if consent is None else consent.others:
             try:
                 loan = Loan.decode(await self._others.ask(lender, Borrow(*partition.key, offset)))
+                if consent is not None:
+                    asked = Borrow(*partition.key, offset, skips_damage=True)
+                    later.append(loan if loan.framed else Loan.decode(await self._others.ask(lender, asked)))
             except MillpondError as error:
                 reasons.append(str(error))
                 continue
             if await self._disk.run(lambda loan=loan: mending.fill(loan)):  # type: ignore[misc]  # bound now
                 return
             reasons.append(f"broker {lender} has {'nothing that fits' if loan.framed else 'no sound copy'}")
-        raise Unmendable(f"offset {offset}: {'; '.join(reasons) or 'no other replica runs'}")
+        if consent is None or consent.done.done() or len(later) < len(consent.others):
+            raise Unmendable(f"offset {offset}: {'; '.join(reasons) or 'no other replica runs'}")
+        await self._disk.run(lambda: mending.give_up(later))
 
-    async def lend(self, partition: Partition | None, offset: int) -> Coordinated:
+    async def lend(self, partition: Partition | None, asked: Borrow) -> Coordinated:
         """Answer a `Borrow`, whatever the role of this replica and the state of its log."""
-        loan = NO_LOAN
+        loan, offset = NO_LOAN, asked.offset
         if partition is not None:
             directory = self._work.directory_of(partition)
             near = None if partition.log is None else partition.log.index_entry_before(offset)
             try:
-                loan = await self._disk.run(lambda: lend(self._files, directory, offset, near))
+                if asked.skips_damage:
+                    loan = await self._disk.run(lambda: lend_after_damage(self._files, directory, offset))
+                else:
+                    loan = await self._disk.run(lambda: lend(self._files, directory, offset, near))
             except (OSError, UnsupportedFormat) as error:
                 event(_log, logging.WARNING, "not_lent", log=str(partition.name), error=str(error))
         return Coordinated(loan.encode())
+
+
+def _answer(consent: _Consent | None, outcome: OffsetSet | MillpondError) -> None:
+    if consent is None or consent.done.done():
+        return
+    if isinstance(outcome, MillpondError):
+        consent.done.set_exception(outcome)
+    else:
+        consent.done.set_result(outcome)

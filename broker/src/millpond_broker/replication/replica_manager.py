@@ -156,7 +156,7 @@ class ReplicaManager:
         # The partitions that have unverified members, with their partition epochs.
         self._compared: dict[Partition, int] = {}
         self._upkeep = self._make_upkeep()
-        self._mender, self.scrubber = self._make_mender(), self._make_scrubber()
+        self.mender, self.scrubber = self._make_mender(), self._make_scrubber()
         throttle = CatchUpThrottle(options.catch_up_bytes_per_second, clock)
         self._followers = StreamsToFollowers(
             self._held.get, throttle, lambda: any(broker.rack for broker in self._image.brokers.values())
@@ -294,7 +294,7 @@ class ReplicaManager:
             tasks.create_task(self._requests.run(), name="requests")
             tasks.create_task(self._tick(), name="ticks")
             tasks.create_task(chore(self._clock, lambda: self.cleaner.run(self._held.values)), name="cleaner")
-            tasks.create_task(self._mender.run(), name="mender")
+            tasks.create_task(self.mender.run(), name="mender")
             first = int.from_bytes(self._options.incarnation)
             tasks.create_task(self.scrubber.run(self._held.values, first), name="scrubber")
             tasks.create_task(self._wait_until_broken(), name="metadata followed")
@@ -325,7 +325,7 @@ class ReplicaManager:
 
     async def lend(self, asked: Borrow) -> Coordinated:
         """Return batches to another replica that needs them to repair its log."""
-        return await self._mender.lend(self._held.get((asked.topic_id, asked.partition)), asked.offset)
+        return await self.mender.lend(self._held.get((asked.topic_id, asked.partition)), asked)
 
     async def reached(self, version: int) -> None:
         """Wait until all partitions have applied this metadata version. The caller sets the time-out."""
@@ -452,9 +452,14 @@ class ReplicaManager:
 
     def _is_being_mended(self, partition: Partition, log: Log, state: PartitionImage) -> bool:
         me = self._options.broker_id
-        if log.corruption is None or log.failure is not None or set(state.replicas) == {me}:
+        if log.corruption is None or log.failure is not None:
             return False
-        return self._mender.takes(partition, log, can_copy=state.leader not in (None, me))
+        if set(state.replicas) == {me}:
+            if not self.mender.may_give_up(partition):
+                return False
+            if partition.leader is not None:
+                self.give_up(partition, leaves=False)  # it leads again in the next epoch (rule 12)
+        return self.mender.takes(partition, log, can_copy=state.leader not in (None, me))
 
     def _follows_same_epoch(self, partition: Partition, state: PartitionImage) -> bool:
         following = partition.following

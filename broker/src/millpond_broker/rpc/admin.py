@@ -39,6 +39,7 @@ class AdminService:
             "DeleteTopic": unary(admin_pb2.DeleteTopicRequest, self._delete, CHANGE_BYTES_MAX),
             "AlterTopic": unary(admin_pb2.AlterTopicRequest, self._alter, CHANGE_BYTES_MAX),
             "ListTopicSettings": unary(admin_pb2.ListTopicSettingsRequest, self._list_topic_settings),
+            "GiveUpDamaged": unary(admin_pb2.GiveUpDamagedRequest, self._give_up_damaged, CHANGE_BYTES_MAX),
             "TrimTopic": unary(admin_pb2.TrimTopicRequest, self._trim, CHANGE_BYTES_MAX),
             "CompactTopic": unary(admin_pb2.CompactTopicRequest, self._compact, CHANGE_BYTES_MAX),
             "ReassignPartitions": unary(
@@ -112,6 +113,12 @@ class AdminService:
         before = {item.partition: item.before_offset for item in request.partitions}
         log_starts = await self._broker.topics().trim(request.topic_id, before)
         return admin_pb2.TrimTopicResponse(log_starts=log_starts)
+
+    async def _give_up_damaged(
+        self, request: admin_pb2.GiveUpDamagedRequest
+    ) -> admin_pb2.GiveUpDamagedResponse:
+        lost = await self._broker.topics().give_up_damaged(request.topic_id, request.partition)
+        return admin_pb2.GiveUpDamagedResponse(lost={part.start: part.end for part in lost})
 
     async def _compact(self, request: admin_pb2.CompactTopicRequest) -> admin_pb2.CompactTopicResponse:
         results = await self._broker.topics().compact(

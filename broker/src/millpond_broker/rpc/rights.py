@@ -88,6 +88,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "AdminService/AddVoter": _ADMINISTRATOR,
         "AdminService/RemoveVoter": _ADMINISTRATOR,
         "AdminService/SetLeaving": _ADMINISTRATOR,
+        "AdminService/GiveUpDamaged": _ADMINISTRATOR,
         "AdminService/ForgetBroker": _ADMINISTRATOR,
         "AdminService/ListQueues": MethodRights(note=_FILTERED_NOTE),
         "AdminService/AlterQueue": MethodRights(

@@ -15,6 +15,7 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from millpond.wire.batch import ANONYMOUS, Batch, Producer, decode_batch, decode_values, encode_batch
+from millpond.wire.compacted import is_lost
 from millpond.wire.compression import Codec
 from millpond.wire.errors import MillpondError, NotLeader, RecordTooLarge
 from millpond.wire.header import Attributes, BatchHeader
@@ -241,6 +242,7 @@ class ScheduledLog(MachineHost):
         while self.is_leading and offset < end:
             for found in self.partition.read(offset, READ_BYTES):
                 header = found.batch.header
+                machine.has_gap |= is_lost(header)
                 if not header.attributes & Attributes.TRANSACTIONAL:
                     machine.next_offset = header.base_offset
                     records = _values(found.batch)

@@ -19,6 +19,7 @@ from millpond.wire.errors import (
     OperationTimeout,
     UnknownTopic,
 )
+from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.cluster.admin_requests import new_partitions, new_topic
 from millpond_broker.core.cluster.companions import companions_of, new_companion, passed_on
 from millpond_broker.core.cluster.internal_topics import check_not_internal, is_internal, topic_id_of
@@ -38,6 +39,7 @@ from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.replication.cleaner import PassResult
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
+from millpond_broker.serving.admin_damage import give_up_damaged
 from millpond_broker.serving.admin_replicas import Replicas
 
 C = TypeVar("C", bound=Command)
@@ -227,6 +229,10 @@ class Topics:
             else:
                 return command
         raise AssertionError("the last plan either succeeds or raises")
+
+    async def give_up_damaged(self, topic_id: bytes, number: int) -> OffsetSet:
+        """Give up the batches of a partition that no replica has any more. See `admin_damage`."""
+        return await give_up_damaged(self._metadata.image, self._local, topic_id, number)
 
     async def trim(self, topic_id: bytes, before: Mapping[int, int]) -> dict[int, int]:
         """Delete the records before the given offsets on all in-sync replicas (rule 7). Return the new log

@@ -7,14 +7,16 @@ durable, in the steps of `replacing`. So a crash, or a hole that nobody can fill
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 
 from millpond.wire.batch import Batch
+from millpond.wire.compacted import is_lost
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.frame import FRAME_BYTES
 from millpond.wire.header import Attributes
+from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.storage.compaction import batch_without_records
 from millpond_broker.core.storage.mending import Borrower, Filling, Hole, Loan
 from millpond_broker.storage import replacing
@@ -68,7 +70,9 @@ class Mending:
         self._offset = self._written_to = self._base_offset
         self._filled_bytes = self._size_bytes = 0
         self._has_borrowed_transactions = False
+        self._has_lost_batches = False
         self.borrowed_batches = 0
+        self.given_up = OffsetSet()
 
     def begin(self) -> None:
         """Open both files. Raises Unmendable."""
@@ -168,10 +172,22 @@ class Mending:
             self._borrower = replace(self._borrower, marks=marks_of(self._checkpoint))
         return True
 
+    def give_up(self, later: Iterable[Loan]) -> None:
+        """Give up the records from the `wanted` offset on, until the next batch of these loans (rule 52)."""
+        assert self._hole is not None, "something is wanted"
+        resumes_at: list[int] = []
+        for loan in later:
+            with suppress(CorruptBatch, UnsupportedFormat):
+                resumes_at += (header.base_offset for header in parse_push(loan.framed).headers)
+        filling = self._borrower.given_up(self._hole, self._offset, resumes_at)
+        self.given_up.add(max(self._offset, self._borrower.log_start), filling.next_offset)
+        self._add_filling(filling)
+
     def _add_filling(self, filling: Filling) -> None:
         before = self._size_bytes
         for batch in filling.batches:
             self._add(batch)
+            self._has_lost_batches |= is_lost(batch.header)
         self._filled_bytes += self._size_bytes - before
         self._offset = filling.next_offset
 
@@ -196,6 +212,7 @@ class Mending:
             self._next_offset is None
             and self._hole is not None
             and self._filled_bytes != self._hole.size_bytes
+            and not self.given_up
         ):
             # Nobody knows what the last bytes were, as after a crash in an append (rule 15).
             self._checkpoint = replace(self._checkpoint, has_lost=True)
@@ -218,8 +235,9 @@ class Mending:
         files, directory = self._files, self._directory
         checkpoint = replace(self._checkpoint, clean=None, corrupt_at=self._damaged_at)
         checkpoint.write(files, directory)
-        if self._has_borrowed_transactions and any(self._borrower.marks):
+        if self._has_lost_batches or (self._has_borrowed_transactions and any(self._borrower.marks)):
             # Compaction may have removed these batches, and forgotten their abort. The markers still tell.
+            # After a loss, all replicas must go by what is left.
             forget_producers_from(files, directory, self._base_offset + 1)
         replacing.begin(files, self._segment.path, directory, self._offset)
         replacing.complete(files, directory)

@@ -11,6 +11,7 @@ to other replicas too.
 from __future__ import annotations
 
 import re
+from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -115,7 +116,22 @@ def lend(files: Files, directory: Path, offset: int, near: IndexEntry | None = N
     return NO_LOAN
 
 
-def _read_intact_batches(files: Files, path: Path, offset: int, near: IndexEntry | None) -> bytes:
+def lend_after_damage(files: Files, directory: Path, offset: int) -> Loan:
+    """Return the first intact batches at or after `offset`, past any damage. They only show where `lend` can
+    go on. Raises as `lend`.
+    """
+    bases = [base for base, size in segment_bases(files, directory).items() if size]
+    for base in bases[max(0, bisect_right(bases, offset) - 1) :]:
+        if framed := _read_intact_batches(
+            files, segment_path(directory, base), offset, None, skips_damage=True
+        ):
+            return Loan(CompactionMarks(), framed)
+    return NO_LOAN
+
+
+def _read_intact_batches(
+    files: Files, path: Path, offset: int, near: IndexEntry | None, *, skips_damage: bool = False
+) -> bytes:
     file = files.open(path)
     try:
         position = 0
@@ -126,7 +142,7 @@ def _read_intact_batches(files: Files, path: Path, offset: int, near: IndexEntry
         run = bytearray()
         for found in walk(file, 0, None, may_have_gaps=True, position=position):
             if isinstance(found, Hole):
-                if run or found.next_offset > offset:
+                if run or (found.next_offset > offset and not skips_damage):
                     break
             elif found.batch.header.next_offset > offset:
                 if run and len(run) + len(found.framed) > LOAN_BYTES_MAX:

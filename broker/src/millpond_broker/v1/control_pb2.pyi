@@ -317,14 +317,16 @@ class ControlSchemaQuery(_message.Message):
     def __init__(self, subject: _Optional[str] = ..., id: _Optional[int] = ...) -> None: ...
 
 class ControlBorrow(_message.Message):
-    __slots__ = ("topic_id", "partition", "offset")
+    __slots__ = ("topic_id", "partition", "offset", "skips_damage")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
+    SKIPS_DAMAGE_FIELD_NUMBER: _ClassVar[int]
     topic_id: bytes
     partition: int
     offset: int
-    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
+    skips_damage: bool
+    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., skips_damage: bool = ...) -> None: ...
 
 class ControlTransact(_message.Message):
     __slots__ = ("request",)

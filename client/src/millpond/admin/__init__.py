@@ -302,6 +302,21 @@ class Admin(
             offsets = {key.partition: offset for key, offset in found.items()}
         return await calls.trim_topic(self._connection, topic, offsets, deadline)
 
+    async def give_up_damaged(
+        self, name: str, *, partition: int, timeout: Duration | None = None
+    ) -> list[range]:
+        """Give up the batches that stop a partition because they are damaged in every replica.
+
+        Later records stay at their offsets, and consumers treat the lost ones as `on_gap` says. Returns the
+        lost offsets; none if no damage stops the partition. Raises InvalidRequest if a replica that may have
+        them cannot be asked.
+        """
+        deadline = self._connection.deadline(timeout)
+        await catch_up(self._connection, deadline)
+        topic = await self._connection.topic(name, deadline)
+        (number,) = _checked_partitions(topic, [partition])
+        return await calls.give_up_damaged(self._connection, topic, number, deadline)
+
     async def compact_topic(
         self,
         name: str,

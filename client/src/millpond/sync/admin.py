@@ -38,6 +38,7 @@ class Admin:
     list_topics = _as_blocking(asyncio_admin.Admin.list_topics)
     topic_settings = _as_blocking(asyncio_admin.Admin.topic_settings)
     alter_topic = _as_blocking(asyncio_admin.Admin.alter_topic)
+    give_up_damaged = _as_blocking(asyncio_admin.Admin.give_up_damaged)
     trim_topic = _as_blocking(asyncio_admin.Admin.trim_topic)
     compact_topic = _as_blocking(asyncio_admin.Admin.compact_topic)
     reassign = _as_blocking(asyncio_admin.Admin.reassign)

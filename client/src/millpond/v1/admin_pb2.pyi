@@ -124,6 +124,27 @@ class TrimTopicResponse(_message.Message):
     log_starts: _containers.ScalarMap[int, int]
     def __init__(self, log_starts: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
+class GiveUpDamagedRequest(_message.Message):
+    __slots__ = ("topic_id", "partition")
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    topic_id: bytes
+    partition: int
+    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ...) -> None: ...
+
+class GiveUpDamagedResponse(_message.Message):
+    __slots__ = ("lost",)
+    class LostEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    LOST_FIELD_NUMBER: _ClassVar[int]
+    lost: _containers.ScalarMap[int, int]
+    def __init__(self, lost: _Optional[_Mapping[int, int]] = ...) -> None: ...
+
 class CompactTopicRequest(_message.Message):
     __slots__ = ("topic_id", "partitions", "dry_run", "stable_ends")
     class StableEndsEntry(_message.Message):

@@ -84,3 +84,19 @@ def rewritten(
         record_count=count,
     )
     return seal(unchecked, BODY_SIZE.pack(len(body)) + block)
+
+
+def marked_as_lost(empty: Batch) -> Batch:
+    """Make an empty batch say that an administrator has given up the damaged records at its offsets (rule
+    52).
+
+    The mark is an attribute that means nothing without records, so older versions just skip the batch.
+    """
+    assert not empty.header.record_count, "nothing is left of them"
+    header = empty.header._replace(attributes=empty.header.attributes | Attributes.LOG_APPEND_TIME)
+    return seal(header, memoryview(empty.data)[HEADER_BYTES:])
+
+
+def is_lost(header: BatchHeader) -> bool:
+    """Whether a batch stands in place of records that were given up."""
+    return not header.record_count and bool(header.attributes & Attributes.LOG_APPEND_TIME)

@@ -118,6 +118,10 @@ KEPT_ELR_LEVEL: Final = 10
 COMPARISON_LEVEL: Final = 11
 """The feature level from which logs are compared after an unclean stop (rule 50), a member of the ELR can
 relieve a leader (rule 51), and a change of `min_insync` keeps the ELR (rule 13)."""
+GIVING_UP_LEVEL: Final = 11
+"""The feature level from which damaged batches can be given up: older coordinators would not notice (rule
+52).
+"""
 GROUP_NAMES_LEVEL: Final = 9
 """The feature level from which any text can name a consumer group, in rules too: older brokers would refuse
 its members.

@@ -132,6 +132,8 @@ class ScheduleMachine:
         them, and drops those of aborted transactions.
         """
         self.next_offset = 0
+        self.has_gap = False
+        """Whether damaged records of the log were given up (rule 52)."""
         self.live_bytes = 0
         """The size of the records of pending messages."""
         self._target_numbers: dict[tuple[bytes, int], int] = {}
@@ -377,7 +379,9 @@ class ScheduleMachine:
     def _apply_opened(self, event: e.Opened) -> None:
         batch = Batch(event, self._pop_messages(event))
         before = self.batches.get(batch.place)
-        if before is not None:  # the batch was rewritten, or is posted under another producer id
+        if before is not None and self.has_gap and before.opened.numbers != event.numbers:
+            self._apply_closed(e.Closed(*batch.place))  # that event was given up
+        elif before is not None:  # the batch was rewritten, or is posted under another producer id
             assert before.opened.numbers == event.numbers, "one batch is open for each partition"
             batch.offsets.update(before.offsets)
         self.batches[batch.place] = batch

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple, TypeVar
 
 from millpond.wire.batch import ANONYMOUS, Batch, DecodedBatch, decode_batch, seal
-from millpond.wire.compacted import delete_at_ms, keys_of, rewritten
+from millpond.wire.compacted import delete_at_ms, is_lost, keys_of, marked_as_lost, rewritten
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.header import HEADER_BYTES, RECORDS_MAX, Attributes, BatchHeader
 from millpond.wire.ranges import OffsetSet
@@ -122,7 +122,7 @@ class Compaction:
         header, rules = batch.header, self._rules
         if self._left_out is not None and self._left_out.header.leader_epoch != header.leader_epoch:
             yield from self._keep_as_empty_batch(self._left_out)
-        if header.next_offset > rules.clean_end:
+        if header.next_offset > rules.clean_end or is_lost(header):
             yield from self._pass_unchanged(batch)
             return
         if header.attributes & Attributes.CONTROL and header.next_offset > rules.settled_below:
@@ -284,6 +284,8 @@ _NOTHING: Final = DecodedBatch([], None, None, [], [])
 
 def part_of(batch: Batch, start: int, end: int) -> Batch:
     """Return the part of a joined batch from `start` to `end`. Raises as `decode_batch`."""
+    if is_lost(batch.header):
+        return marked_as_lost(batch_without_records(start, end, batch.header.leader_epoch))
     offsets = decode_batch(batch).offsets
     records = _decode_kept_records(
         batch, [index for index, offset in enumerate(offsets) if start <= offset < end]

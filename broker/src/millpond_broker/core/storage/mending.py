@@ -12,13 +12,14 @@ other side has yet to apply.
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from millpond.wire.batch import Batch
+from millpond.wire.compacted import marked_as_lost
 from millpond.wire.frame import FRAME_BYTES
-from millpond_broker.core.storage.compaction import batch_without_records, part_of
+from millpond_broker.core.storage.compaction import SPAN_MAX, batch_without_records, part_of
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 
 _MARKS: Final = struct.Struct(">QQ")
@@ -92,6 +93,16 @@ class Borrower:
         if hole.next_offset > self.log_start:
             return None
         return Filling([batch_without_records(*hole[:2], hole.epoch_before)], hole.next_offset)
+
+    def given_up(self, hole: Hole, offset: int, resumes_at: Iterable[int]) -> Filling:
+        """Return a batch in place of lost records from `offset` on (rule 52). It ends where a lender's sound
+        batches resume, or with the hole or the leader epoch.
+        """
+        first = max(offset, self.log_start)
+        ends = (*resumes_at, *(start for _, start in self.epochs.entries()), hole.next_offset)
+        end = min(offset + SPAN_MAX, *(each for each in ends if each > first))
+        epoch = self.epochs.at(first) or hole.epoch_before
+        return Filling([marked_as_lost(batch_without_records(offset, end, epoch))], end)
 
     def filling(
         self, hole: Hole, offset: int, lent: Sequence[Batch], marks: CompactionMarks

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from millpond.wire.batch import Batch, DecodedBatch, seal
-from millpond.wire.compacted import rewritten
+from millpond.wire.compacted import is_lost, rewritten
 from millpond.wire.compression import Codec
 from millpond.wire.header import HEADER_BYTES, NO_PRODUCER_ID, Attributes, BatchHeader
 from millpond.wire.ranges import OffsetSet, Range
@@ -135,7 +135,7 @@ class LogTransactions:
         """
         if header.attributes & Attributes.CONTROL:
             self.aborted.add(header.base_offset, header.next_offset)
-        elif not header.last_offset_delta:
+        elif not header.last_offset_delta and not is_lost(header):
             self._note_marker(header.base_offset)
 
     def _note_marker(self, offset: int) -> None:

@@ -38,6 +38,7 @@ from millpond._core.consumer.fetch_buffer import (
 from millpond._core.consumer.nearest import AGAIN_SECONDS, nearest
 from millpond._core.retry import Backoff
 from millpond.wire.batch import Batch, parse_batch
+from millpond.wire.compacted import is_lost
 from millpond.wire.errors import (
     BrokerNotReady,
     ClusterUnavailable,
@@ -420,6 +421,8 @@ class Fetcher:
                 continue
             if not self._check_for_gap(cursor, header, part.log_start):
                 return
+            if not header.record_count and is_lost(header) and not self._pass_lost(cursor, header, part):
+                return
             fetched = FetchedBatch(
                 cursor,
                 cursor.generation,
@@ -451,6 +454,13 @@ class Fetcher:
         if resumed_at <= cursor.fetch_offset or cursor.floating:
             return True
         return self._skip_gap_or_halt(cursor, resumed_at, 0, log_start, header.next_offset)
+
+    def _pass_lost(self, cursor: Cursor, header: BatchHeader, part: FetchedPart) -> bool:
+        """Treat records that were given up as a gap (rule 52). Returns as `_check_for_gap`."""
+        if cursor.stop_at is not None and cursor.stop_at <= header.base_offset:
+            return True
+        hidden, end = max(0, header.base_offset - cursor.fetch_offset), header.next_offset
+        return self._skip_gap_or_halt(cursor, end, hidden, end, part.high_watermark)
 
     def _skip_gap_or_halt(
         self, cursor: Cursor, resumed_at: int, hidden: int, log_start: int, log_end: int

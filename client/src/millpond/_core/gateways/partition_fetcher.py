@@ -10,12 +10,12 @@ from collections import deque
 from collections.abc import Callable, Collection
 from typing import Final
 
-from millpond._core.consumer.cursor import Cursor
+from millpond._core.consumer.cursor import Cursor, FetchedPart
 from millpond._core.consumer.fetch_buffer import FetchBuffer, Fetched, FetchedBatch, FetchedError, FetchedGap
 from millpond._core.consumer.fetcher import Fetcher
 from millpond.wire.batch import Batch
 from millpond.wire.errors import MillpondError
-from millpond.wire.header import Attributes
+from millpond.wire.header import Attributes, BatchHeader
 from millpond.wire.record import TopicPartition
 
 EMPTY_BATCHES_MAX: Final = 1000
@@ -187,3 +187,7 @@ class PartitionFetcher(Fetcher):
         for key, at in list(self._wanted_at.items()):
             if key not in wanted and (at < since or (is_full and self.ready_bytes(key))):
                 self.remove(key)
+
+    def _pass_lost(self, cursor: Cursor, header: BatchHeader, part: FetchedPart) -> bool:
+        """Pass the empty batch on. An error would make Kafka's clients start over, or skip to the end."""
+        return True

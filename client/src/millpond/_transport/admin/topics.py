@@ -18,7 +18,7 @@ from millpond._transport.connection import ATTEMPT_SECONDS, NOTHING, Connection
 from millpond._transport.convert import broker_of, topic_of
 from millpond._transport.retry import Answers, Retry
 from millpond.v1 import admin_pb2, metadata_pb2
-from millpond.wire.errors import MillpondError, NotLeader, TopicExists, UnknownTopic
+from millpond.wire.errors import InvalidRequest, MillpondError, NotLeader, TopicExists, UnknownTopic
 from millpond.wire.record import TopicPartition
 
 _log: Final = logging.getLogger("millpond")
@@ -257,6 +257,24 @@ async def trim_topic(
 
     offsets = {TopicPartition(topic.name, number): offset for number, offset in before.items()}
     return {key.partition: start for key, start in (await retry.call_leaders(offsets, trim)).items()}
+
+
+async def give_up_damaged(
+    connection: Connection, topic: TopicView, number: int, deadline: Deadline
+) -> list[range]:
+    """Ask the leader, or else the last eligible replica, to give up what is damaged everywhere."""
+    request = admin_pb2.GiveUpDamagedRequest(topic_id=topic.topic_id, partition=number)
+    retry = Retry(connection, deadline, attempt_s=math.inf, topics=[topic])
+    while True:
+        state = _current_partition(connection, topic, number)
+        if state.leader is None and len(state.elr) != 1:
+            raise InvalidRequest(reason=f"{topic.name}-{number} waits for its brokers; start them first")
+        try:
+            response = await retry.call(state.leader or state.elr[0], ADMIN, "GiveUpDamaged", request)
+        except MillpondError as error:
+            await retry.pause(error)
+        else:
+            return [range(*part) for part in sorted(response.lost.items())]
 
 
 async def compact_topic(

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import click
 
 from millpond.cli.app import CommandGroup
-from millpond.cli.output import counted, print_table
+from millpond.cli.output import counted, print_table, say
 from millpond.cli.session import CommonOptions, common, with_client
 from millpond.cli.values import TIMES, position, settings_of
 
@@ -296,6 +296,36 @@ def compact(common: CommonOptions, name: str, *, dry_run: bool, partition: int |
     for number, result in results:
         row = {"topic": name, "partition": number, "dry_run": dry_run, **result._asdict()}
         common.print_object(row)
+
+
+@command.command("give-up")
+@click.argument("name")
+@click.option(
+    "--partition", type=click.IntRange(min=0), required=True, help="The partition that has stopped."
+)
+@common
+def give_up(common: CommonOptions, name: str, partition: int) -> None:
+    """Give up records of NAME that are damaged in every replica.
+
+    The partition goes on with all other records. Prints the offsets that are lost.
+
+    Examples:
+      millpond topic give-up orders --partition 2
+    """
+
+    async def work(client: Client) -> list[range]:
+        return await client.admin.give_up_damaged(name, partition=partition)
+
+    lost = with_client(common, work)
+    if common.as_objects:
+        for part in lost:
+            common.print_object(
+                {"topic": name, "partition": partition, "first_offset": part.start, "next_offset": part.stop}
+            )
+    elif lost:
+        print_table(("FIRST-LOST", "LAST-LOST"), [(part[0], part[-1]) for part in lost])
+    else:
+        say(f"nothing was given up: no reader of {name}-{partition} has met damage that cannot be repaired")
 
 
 @command.command("trim", epilog=TIMES)

@@ -1,0 +1,53 @@
+"""An administrator's request to give up the batches of a partition that are damaged everywhere (rule 52)."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from millpond.wire.errors import BrokerNotReady, InvalidRequest, OperationTimeout, UnsupportedFormat
+from millpond.wire.ranges import OffsetSet
+from millpond_broker.core.metadata.commands import GIVING_UP_LEVEL
+from millpond_broker.core.metadata.image import MetadataImage
+from millpond_broker.replication.replica_manager import ReplicaManager
+
+GIVE_UP_SECONDS_MAX: Final = 600.0
+"""Enough to rewrite many segments on a slow disk."""
+
+
+async def give_up_damaged(
+    image: MetadataImage, local: ReplicaManager, topic_id: bytes, number: int
+) -> OffsetSet:
+    """Give up the damage that stops a partition whose last eligible replica is here. Return the offsets; none
+    if no damage stops it. Raises InvalidRequest if another replica may have them, and as
+    `ReplicaManager.find`.
+    """
+    if image.feature_level < GIVING_UP_LEVEL:
+        raise UnsupportedFormat(what="giving up damaged records needs all brokers to be upgraded")
+    await local.reached(image.version)
+    partition, me, lost = local.find(topic_id, number), local.broker_id, OffsetSet()
+    if partition.log is None or partition.log.corruption is None or topic_id not in image.topics:
+        return lost
+    state = image.topics[topic_id].partitions[number]
+    if state.replicas != (me,) and not (state.is_offline and state.elr == (me,)):
+        raise BrokerNotReady(reason="another replica is about to be tried")
+    others = [member for member in state.replicas if member != me and image.brokers[member].directory_id]
+    for member in others:
+        if image.brokers[member].is_lost:
+            raise InvalidRequest(
+                reason=f"broker {member} may have the records; start it, or give up its disk:"
+                f" millpond cluster forget {member} --lose-records"
+            )
+    try:
+        async with asyncio.timeout(GIVE_UP_SECONDS_MAX):
+            tried = None
+            while (log := partition.log) is not None and log.corruption is not None:
+                if log.corruption.offset == tried:
+                    raise InvalidRequest(reason=f"the log is still damaged: {log.corruption.reason}")
+                tried = log.corruption.offset
+                for part in await local.mender.give_up(partition, others):
+                    lost.add(*part)
+                await local.reached(image.version)
+    except TimeoutError:
+        raise OperationTimeout(what="giving up damaged records", timeout=GIVE_UP_SECONDS_MAX) from None
+    return lost

@@ -1,0 +1,169 @@
+"""Whole simulated brokers give up batches that are damaged in every replica (rule 52)."""
+
+import asyncio
+
+import pytest
+
+from millpond.errors import CorruptBatch, InvalidRequest, MillpondError, OffsetOutOfRange
+from millpond_broker.core.cluster.internal_topics import topic_id_of
+from millpond_broker.storage.segment import segment_path
+from tests.sim.cluster.script import play, replica, state_of, values_of, within
+
+VALUES = [b"%d" % number for number in range(8)]
+
+
+async def fill(client, **settings):
+    await client.admin.create_topic("orders", partitions=1, **settings)
+    async with client.producer() as producer:
+        for value in VALUES:
+            await producer.send("orders", value, key=value)
+
+
+async def damage(world, offsets_by_broker, topic="orders", number=0):
+    """Turn a bit in these batches, and restart the brokers, so that nothing is served from memory."""
+    await asyncio.sleep(2)
+    for broker, offsets in offsets_by_broker.items():
+        log = replica(world, broker, topic, number).log
+        found = {at: next(log._segments.batches_from(at)) for at in offsets}
+        for at, stored in found.items():
+            base = max(info.base_offset for info in log.segments() if info.base_offset <= at)
+            world.hosts[broker].disk.flip_bit(segment_path(log.directory, base), 8 * stored.end_position - 1)
+    await restart(world)
+
+
+async def restart(world):
+    for host in world.hosts.values():
+        host.kill()
+    for host in world.hosts.values():
+        host.start()
+    await within(30, world.is_ready)
+    await asyncio.sleep(5)
+
+
+async def meet_damage(client):
+    with pytest.raises((MillpondError, TimeoutError)):
+        async with asyncio.timeout(20):
+            await values_of(client, "orders")
+
+
+def busy_partition(world, topic):
+    count = len(world.image.topics[topic_id_of(world.image, topic)].partitions)
+    return max(range(count), key=lambda number: replica(world, 1, topic, number).log.log_end)
+
+
+@pytest.mark.parametrize("policy", ["delete", "compact"])
+@pytest.mark.parametrize(("replicas", "lost"), [(1, 3), (1, 7), (3, 0), (3, 3), (3, 7)])
+def test_the_other_records_stay_and_readers_hear_of_the_gap(policy, replicas, lost):
+    async def story(world, client):
+        await fill(client, replicas=replicas, config={"cleanup_policy": policy})
+        assert await client.admin.give_up_damaged("orders", partition=0) == []
+        await damage(world, dict.fromkeys(state_of(world, "orders").replicas, (lost,)))
+        assert await client.admin.give_up_damaged("orders", partition=0) == [range(lost, lost + 1)]
+        async with client.producer() as producer:
+            assert (await producer.send("orders", b"new", key=b"new")).offset == 8
+        await within(60, world.is_whole)
+        if policy == "compact":
+            await client.admin.compact_topic("orders")
+            async with client.table("orders") as table:
+                assert len(table) == 8
+        for _ in range(replicas):
+            async with client.consumer("orders", stop="end") as consumer:
+                assert [each.offset async for each in consumer] == [at for at in range(9) if at != lost]
+                assert consumer.records_skipped == 1
+            await client.admin.drain(state_of(world, "orders").leader)
+        async with client.consumer("orders", stop="end", on_gap="raise") as consumer:
+            with pytest.raises(OffsetOutOfRange) as gap:
+                _ = [each async for each in consumer]
+        assert (gap.value.offset, gap.value.log_start) == (lost, lost + 1)
+
+    play(story)
+
+
+def test_damage_in_a_segment_that_was_compacted_is_given_up_once_a_reader_has_met_it():
+    async def story(world, client):
+        await fill(client, config={"cleanup_policy": "compact"})
+        await client.admin.compact_topic("orders")
+        async with client.producer() as producer:
+            await producer.send("orders", b"new", key=b"new")
+        await damage(world, dict.fromkeys(world.hosts, (1,)))
+        await meet_damage(client)
+        (lost,) = await client.admin.give_up_damaged("orders", partition=0)
+        await within(60, world.is_whole)
+        assert 1 in lost
+        assert await values_of(client, "orders") == [*VALUES[: lost.start], *VALUES[lost.stop :], b"new"]
+
+    play(story)
+
+
+def test_nothing_is_given_up_that_any_replica_has_or_may_have():
+    async def story(world, client):
+        await fill(client)
+        await damage(world, {1: (2, 3, 4, 5), 2: (1, 2, 3, 4, 6), 3: (3, 4, 5, 6)})
+        other = world.hosts[min(world.hosts.keys() - state_of(world, "orders").elr)]
+        other.kill()
+        await asyncio.sleep(5)
+        with pytest.raises(InvalidRequest, match=f"broker {other.broker_id} may have"):
+            await client.admin.give_up_damaged("orders", partition=0)
+        other.start()
+        await within(30, world.is_ready)
+        assert await client.admin.give_up_damaged("orders", partition=0) == [range(3, 5)]
+        assert await values_of(client, "orders") == VALUES[:3] + VALUES[5:]
+
+    play(story)
+
+
+def test_a_transaction_that_has_lost_its_marker_holds_up_nobody():
+    async def story(world, client):
+        await client.admin.create_topic("orders", partitions=1)
+        async with client.producer(transactional_id="shop") as producer:
+            for value in VALUES[:3]:
+                async with producer.transaction():
+                    await producer.send("orders", value)
+        await damage(world, dict.fromkeys(world.hosts, (3,)))
+        assert await client.admin.give_up_damaged("orders", partition=0) == [range(3, 4)]
+        assert await values_of(client, "orders") == [b"0", b"2"]
+
+    play(story)
+
+
+def test_a_coordinator_with_a_gap_waits_until_its_state_is_given_up_too():
+    """Rule H6."""
+
+    async def story(world, client):
+        async def read():
+            async with client.consumer("orders", group="billing", stop="end") as consumer:
+                return [each.value async for each in consumer]
+
+        await fill(client)
+        await read()
+        number = busy_partition(world, "__groups")
+        await damage(world, dict.fromkeys(world.hosts, (0,)), "__groups", number)
+        assert await client.admin.give_up_damaged("__groups", partition=number)
+        await within(60, world.is_whole)
+        with pytest.raises(CorruptBatch, match="millpond topic trim __groups"):
+            await client.admin.describe_group("billing")
+        await client.admin.trim_topic("__groups", partition=number, before=0)
+        await asyncio.sleep(5)
+        assert await read() == VALUES
+        await restart(world)
+        assert await read() == []
+
+    play(story)
+
+
+@pytest.mark.parametrize("lost", [0, 2, 4, 5, 7])
+def test_the_other_scheduled_messages_are_posted_whichever_batch_is_given_up(lost):
+    async def story(world, client):
+        await client.admin.create_topic("orders", partitions=1)
+        async with client.producer() as producer:
+            for value, delay in (b"0", 1), (b"1", 3), (b"2", 60), (b"3", 60):
+                await producer.schedule("orders", value, delay=delay)
+        await asyncio.sleep(5)
+        number = busy_partition(world, "__scheduled")
+        await damage(world, dict.fromkeys(world.hosts, (lost,)), "__scheduled", number)
+        assert await client.admin.give_up_damaged("__scheduled", partition=number)
+        await asyncio.sleep(70)
+        posted = await values_of(client, "orders")
+        assert set(posted) == set(VALUES[:4]) - {VALUES[lost] if lost > 1 else None}
+
+    play(story)
