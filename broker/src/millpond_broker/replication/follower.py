@@ -167,6 +167,8 @@ class Following:
         if not turn.append:
             self._apply_effects(turn)
             return
+        if log.last_epoch is None or push.cleaned_to < log.copied_cleaned_to:
+            log.copied_cleaned_to = push.cleaned_to
         try:
             log.adopt_settled(push.settled_below)
             log.append_replica(parsed)
@@ -289,7 +291,9 @@ class Following:
         if send is None:
             return
         if turn.state is not None:
-            send(Stated(topic_id, number, replace(turn.state, write_error=self._write_error)))
+            cleaned_to = 0 if (log := self._partition.log) is None else log.copied_cleaned_to
+            stated = replace(turn.state, write_error=self._write_error, cleaned_to=cleaned_to)
+            send(Stated(topic_id, number, stated))
         if turn.acknowledge is not None:
             send(Acknowledged(topic_id, number, turn.acknowledge))
 

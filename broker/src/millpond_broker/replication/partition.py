@@ -14,7 +14,7 @@ import enum
 import logging
 from collections.abc import Callable, Sequence
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
@@ -61,6 +61,7 @@ from millpond_broker.storage.inventory import LostRange
 from millpond_broker.storage.keys import is_current
 from millpond_broker.storage.log import Log, LogOptions
 from millpond_broker.storage.missing import Missing
+from millpond_broker.storage.replica import beginning_at
 from millpond_broker.storage.scan import StoredBatch
 from millpond_broker.system import ClusterClock
 
@@ -600,6 +601,9 @@ class Partition:
             if not bytes_max:
                 return None
             data, next_offset = self._read_framed(self.log, push.from_offset, bytes_max)
+            if data and push.from_offset < push.settled_below:  # a copy, which may have begun elsewhere
+                data = beginning_at(data, push.from_offset)
+                push = replace(push, cleaned_to=self.log.compacted.cleaned_to)
         self.leader.pushed(follower, push, next_offset)
         return push, data, self.leader.due(follower) is not None
 

@@ -68,6 +68,9 @@ class Log(Health):
 
     last_append: StoredBatch | None = None
     """What `append` wrote last, if it was a single batch of at most LAST_APPEND_BYTES_MAX."""
+    copied_cleaned_to = 0
+    """All batches were copied, since the log was opened, from leaders that had compacted this far (rule 43).
+    """
     _owed_to = 0
     """What is below this offset is cleaned as soon as it may be, even if that is not worth a pass."""
     _swept_ms: int | None = None

@@ -12,10 +12,12 @@ from typing import NamedTuple
 
 from crc32c import crc32c
 
+from millpond.wire.batch import Batch
 from millpond.wire.errors import CorruptBatch
 from millpond.wire.frame import FRAME_BYTES, check_frame, pack_frame
 from millpond.wire.header import CRC_START, HEADER_BYTES, LENGTH_END, BatchHeader, check_header, parse_header
 from millpond_broker.core.replication.messages import Batches
+from millpond_broker.core.storage.compaction import part_of
 from millpond_broker.storage.files import Buffer
 from millpond_broker.storage.scan import UNCOUNTED_BYTES
 
@@ -73,6 +75,18 @@ def parse_push(data: bytes | memoryview) -> PushedBatches:
         raise CorruptBatch(reason="a push without a batch")
     bounds = Batches(headers[0].base_offset, next_offset, headers[0].leader_epoch, epoch)
     return PushedBatches(bounds, tuple(headers), tuple(views), size_bytes, has_gaps)
+
+
+def beginning_at(framed: bytes, offset: int) -> bytes:
+    """Return verified batches for a push without what the first has before `offset`. Compaction has joined it
+    from batches of which the follower has some.
+    """
+    header = parse_header(framed, FRAME_BYTES)
+    if header.base_offset >= offset:
+        return framed
+    end = FRAME_BYTES + header.size_bytes
+    rest = bytes(part_of(Batch(header, framed[FRAME_BYTES:end]), offset, header.next_offset).data)
+    return b"".join((pack_frame(rest[:CRC_START], offset, offset), rest, framed[end:]))
 
 
 def parse_restored(data: bytes, leader_epoch: int) -> PushedBatches:

@@ -52,7 +52,7 @@ class ReplicaSession(_message.Message):
     def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., session: _Optional[int] = ...) -> None: ...
 
 class ReplicaStatement(_message.Message):
-    __slots__ = ("session", "follower", "broker_epoch", "fetch_offset", "last_epoch", "durable_end", "stated_in", "log_start", "write_error")
+    __slots__ = ("session", "follower", "broker_epoch", "fetch_offset", "last_epoch", "durable_end", "stated_in", "log_start", "write_error", "cleaned_to")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     FOLLOWER_FIELD_NUMBER: _ClassVar[int]
     BROKER_EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -62,6 +62,7 @@ class ReplicaStatement(_message.Message):
     STATED_IN_FIELD_NUMBER: _ClassVar[int]
     LOG_START_FIELD_NUMBER: _ClassVar[int]
     WRITE_ERROR_FIELD_NUMBER: _ClassVar[int]
+    CLEANED_TO_FIELD_NUMBER: _ClassVar[int]
     session: ReplicaSession
     follower: int
     broker_epoch: int
@@ -71,7 +72,8 @@ class ReplicaStatement(_message.Message):
     stated_in: int
     log_start: int
     write_error: str
-    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., follower: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., fetch_offset: _Optional[int] = ..., last_epoch: _Optional[int] = ..., durable_end: _Optional[int] = ..., stated_in: _Optional[int] = ..., log_start: _Optional[int] = ..., write_error: _Optional[str] = ...) -> None: ...
+    cleaned_to: int
+    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., follower: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., fetch_offset: _Optional[int] = ..., last_epoch: _Optional[int] = ..., durable_end: _Optional[int] = ..., stated_in: _Optional[int] = ..., log_start: _Optional[int] = ..., write_error: _Optional[str] = ..., cleaned_to: _Optional[int] = ...) -> None: ...
 
 class ReplicaAcknowledgement(_message.Message):
     __slots__ = ("session", "log_end", "durable_end", "log_start", "leaves", "roll_call")
@@ -150,17 +152,19 @@ class ReplicaUnknownEpoch(_message.Message):
     def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., current_epoch: _Optional[int] = ...) -> None: ...
 
 class ReplicaPush(_message.Message):
-    __slots__ = ("session", "from_offset", "high_watermark", "log_start", "settled_below", "roll_call")
+    __slots__ = ("session", "from_offset", "high_watermark", "log_start", "settled_below", "roll_call", "cleaned_to")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     FROM_OFFSET_FIELD_NUMBER: _ClassVar[int]
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     LOG_START_FIELD_NUMBER: _ClassVar[int]
     SETTLED_BELOW_FIELD_NUMBER: _ClassVar[int]
     ROLL_CALL_FIELD_NUMBER: _ClassVar[int]
+    CLEANED_TO_FIELD_NUMBER: _ClassVar[int]
     session: ReplicaSession
     from_offset: int
     high_watermark: int
     log_start: int
     settled_below: int
     roll_call: int
-    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., from_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_start: _Optional[int] = ..., settled_below: _Optional[int] = ..., roll_call: _Optional[int] = ...) -> None: ...
+    cleaned_to: int
+    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., from_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_start: _Optional[int] = ..., settled_below: _Optional[int] = ..., roll_call: _Optional[int] = ..., cleaned_to: _Optional[int] = ...) -> None: ...

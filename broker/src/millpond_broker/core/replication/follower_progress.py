@@ -189,7 +189,7 @@ class Followers:
         # An empty log cannot begin in the middle of a batch.
         if offset not in (ends.first_offset, ends.log_end) if is_empty else offset < ends.log_start:
             return self._out_of_range(epoch, session)
-        if not is_empty and offset < follower.whole_from:
+        if not is_empty and max(offset, statement.cleaned_to) < follower.whole_from:
             return replace(self._out_of_range(epoch, session), log_start=follower.whole_from)
         if statement.last_epoch is not None:
             agreed = epochs.end_offset_for(statement.last_epoch, ends.log_end)

@@ -46,6 +46,8 @@ class Statement:
     """Why the follower's last write failed, if none has succeeded since. The leader passes it to
     producers.
     """
+    cleaned_to: int = 0
+    """All of its log was copied from leaders that had compacted this far (rule 43)."""
 
 
 # --- messages of the leader, with the leader epoch and the session of the statement -----------------------
@@ -132,6 +134,8 @@ class Push:
     """Every replica has everything below this offset, so that compaction may remove tombstones (rule 43)."""
     roll_call: int = 0
     """Unless 0, the follower acknowledges with this number at once (rule 49)."""
+    cleaned_to: int = 0
+    """How far the leader has compacted, if the batches begin before `settled_below` (rule 43)."""
 
 
 class Batches(NamedTuple):

@@ -67,6 +67,7 @@ def _encode_stated(m: Stated) -> pb.ReplicaStatement:
         durable_end=s.durable_end,
         stated_in=s.stated_in,
         write_error=s.write_error,
+        cleaned_to=s.cleaned_to,
         log_start=s.log_start,
     )
 
@@ -82,6 +83,7 @@ def _decode_stated(m: pb.ReplicaStatement) -> Stated:
         durable_end=m.durable_end,
         stated_in=m.stated_in,
         write_error=m.write_error,
+        cleaned_to=m.cleaned_to,
         log_start=m.log_start,
     )
     return Stated(_checked_topic_id(m.session.topic_id), m.session.partition, statement)
@@ -120,13 +122,21 @@ def _encode_pushed(m: Pushed) -> pb.ReplicaPush:
         log_start=p.log_start,
         settled_below=p.settled_below,
         roll_call=p.roll_call,
+        cleaned_to=p.cleaned_to,
     )
 
 
 def _decode_pushed(m: pb.ReplicaPush, data: bytes = b"") -> Pushed:
     s = m.session
     push = Push(
-        s.leader_epoch, s.session, m.from_offset, m.high_watermark, m.log_start, m.settled_below, m.roll_call
+        s.leader_epoch,
+        s.session,
+        m.from_offset,
+        m.high_watermark,
+        m.log_start,
+        m.settled_below,
+        m.roll_call,
+        m.cleaned_to,
     )
     return Pushed(_checked_topic_id(s.topic_id), s.partition, push, data)
 
