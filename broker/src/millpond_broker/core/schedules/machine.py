@@ -379,8 +379,17 @@ class ScheduleMachine:
     def _apply_opened(self, event: e.Opened) -> None:
         batch = Batch(event, self._pop_messages(event))
         before = self.batches.get(batch.place)
-        if before is not None and self.has_gap and before.opened.numbers != event.numbers:
-            self._apply_closed(e.Closed(*batch.place))  # that event was given up
+        if self.has_gap:  # the end of the batch before may be missing, and so may some messages
+            self._apply_closed(e.Closed(*batch.place))
+            known = batch.offsets | ({} if before is None else before.offsets)
+            rows = [
+                row for row in zip(event.numbers, event.due_ms, event.sizes, strict=True) if row[0] in known
+            ]
+            if not rows:
+                return
+            numbers, due_ms, sizes = zip(*rows, strict=True)
+            event = event._replace(numbers=numbers, due_ms=due_ms, sizes=sizes)
+            batch = Batch(event, {number: known[number] for number in numbers})
         elif before is not None:  # the batch was rewritten, or is posted under another producer id
             assert before.opened.numbers == event.numbers, "one batch is open for each partition"
             batch.offsets.update(before.offsets)
