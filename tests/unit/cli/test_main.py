@@ -72,6 +72,7 @@ def test_the_help_lists_exactly_the_commands_of_this_version() -> None:
         "topic alter",
         "topic compact",
         "topic reassign",
+        "topic give-up",
         "topic trim",
         "produce",
         "consume",
