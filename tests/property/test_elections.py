@@ -70,6 +70,21 @@ def test_one_disk_that_forgets_costs_no_record(forgetful, min_insync, late_secon
     play(story)
 
 
+@pytest.mark.parametrize("unlucky", [1, 2, 3])
+def test_without_syncs_the_replica_that_has_kept_most_leads(unlucky):
+    async def story(world, client):
+        await fill(client, config={"flush": "interval", "flush_interval_ms": 10_000})
+        place = forgettable(replica(world, unlucky, "orders").log)[0]
+        for host in world.hosts.values():
+            host.kill()
+        world.hosts[unlucky].disk.cut(*place)
+        start(world, *world.hosts)
+        await within(15, world.is_whole)
+        assert await values_of(client, "orders") == VALUES
+
+    play(story)
+
+
 @pytest.mark.parametrize("has_room", [True, False])
 def test_the_last_whole_copy_is_set_aside_when_it_comes_too_late(has_room, monkeypatch):
     async def story(world, client):

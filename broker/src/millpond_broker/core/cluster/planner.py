@@ -283,11 +283,14 @@ def _choose_by_comparison(
     has_uncut = bool(eligible - {cut.broker_id for cut in partition.cuts})
     if not has_uncut and eligible.isdisjoint(recovery_candidates(topic, partition)):
         return None
+    is_synced = topic.config.flush == "commit"
+    if not is_synced and trusted_members(partition, partition.elr) and not allows_unclean_election(topic):
+        return None  # even a sound disk may have lost records, and an absent member has them
     has_all = is_complete(partition, reports)
     waits_for_nobody = allows_unclean_election(topic) and len(reports) == len(present)
     if not (has_all or waits_for_nobody or _is_grace_over(inputs, eligible)):
         return None
-    kind = ElectionKind.COMPARED if has_all and has_uncut else ElectionKind.COMPARED_IN_DOUBT
+    kind = ElectionKind.COMPARED if has_all and has_uncut and is_synced else ElectionKind.COMPARED_IN_DOUBT
     return longest_log(partition, reports), kind
 
 

@@ -195,15 +195,16 @@ def _with_reported_losses(
     """Apply rules 15 and 50 to all partitions that have the newly registered broker in their ISR or ELR."""
     reports = {(cut.topic_id, cut.partition): cut for cut in command.cuts}
     was_clean = command.previous_epoch == before.epoch
+    can_compare = image.feature_level >= COMPARISON_LEVEL
     broker_id, topics = command.broker_id, {}
     for topic_id, topic in image.topics.items():
         may_lose_acknowledged = topic.config.flush == "interval"
         partitions = []
         for number, old in enumerate(topic.partitions):
             report = reports.get((topic_id, number))
-            lost_seat = may_lose_acknowledged and (report is not None or not was_clean)
-            is_doubted = image.feature_level >= COMPARISON_LEVEL and (report is not None or not was_clean)
-            new = after_unclean_stop(old, broker_id) if is_doubted else old
+            is_unclean = report is not None or not was_clean
+            new = after_unclean_stop(old, broker_id) if is_unclean and can_compare else old
+            lost_seat = may_lose_acknowledged and is_unclean and broker_id not in new.unverified
             new = after_registration(new, broker_id, report, image.brokers, lost_seat=lost_seat)
             partitions.append(as_one_change(old, new))
         if any(new is not old for new, old in zip(partitions, topic.partitions, strict=True)):

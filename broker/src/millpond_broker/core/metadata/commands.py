@@ -431,7 +431,7 @@ class ElectionKind(enum.IntEnum):
     COMPARED = 6
     """Members of the ELR have stopped uncleanly, and this replica has the longest log (rule 50)."""
     COMPARED_IN_DOUBT = 7
-    """Likewise, but a replica was absent or all have lost bytes, so the epoch is marked as recovering."""
+    """Likewise, but a replica was absent or all may have lost bytes, so the epoch is marked as recovering."""
 
 
 @dataclass(frozen=True, slots=True)
