@@ -37,7 +37,8 @@ next one. What each level adds:
 - 10: topics can have a key index; followers answer roll calls;
   single messages of queues can be found, cancelled, and parked until their key has a slot;
   a reassignment keeps the ELR.
-- 11: replicas compare their logs after an unclean stop; a leader that nobody reaches hands over.
+- 11: replicas compare their logs after an unclean stop; a leader that nobody reaches hands over;
+  queues store their workers, and groups their patterns; brokers check ordered queues before a topic grows.
 """
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
@@ -113,6 +114,10 @@ KEYS_LEVEL: Final = 10
 """The feature level from which topics can have a key index, whose reads need roll calls (rule 49)."""
 SINGLE_MESSAGES_LEVEL: Final = 10
 """The feature level from which single messages can be found, cancelled and parked (rules Q14 to Q16)."""
+HOLDERS_LEVEL: Final = 11
+"""The feature level from which queues store their workers (rule Q3), and brokers check growth (rule Q7)."""
+PATTERNS_LEVEL: Final = 11
+"""The feature level from which a group remembers its patterns (rule G10)."""
 KEPT_ELR_LEVEL: Final = 10
 """The feature level from which the start of a reassignment keeps the ELR (rule 13)."""
 COMPARISON_LEVEL: Final = 11
