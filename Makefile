@@ -367,8 +367,8 @@ CONTROL_PLANE := etcd kube-apiserver kube-controller-manager
 
 # Programs on other clients of Kafka, which tests/integration/kafka/test_programs.py runs if they are there.
 PROGRAMS := tests/integration/kafka/programs
-.kafka/go/.installed: $(wildcard $(PROGRAMS)/go/go.* $(PROGRAMS)/go/*/*.go)
-	cd $(PROGRAMS)/go && GOBIN='$(CURDIR)/.kafka/go' go install ./...
+.kafka/go/.installed: $(wildcard $(PROGRAMS)/go/*/*)
+	for module in $(PROGRAMS)/go/*/; do GOBIN='$(CURDIR)/.kafka/go' go -C "$$module" install . || exit 1; done
 	@touch $@
 
 .kafka/node/.installed: $(PROGRAMS)/node/package.json

@@ -22,6 +22,7 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 from tests.integration.kafka.deployment import Deployment, Kafka, deployed
+from tests.integration.kafka.test_records import read, write
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 BUILT: Final = Path(os.environ.get("KAFKA_JARS", ""))
@@ -262,3 +263,17 @@ def test_a_program_does_its_job_through_faults(run: Run, program: Program):
             assert [count for _, count in rows] == list(range(1, len(values) + 1))
         elif program.counts:
             assert rows[-1][1] >= len(values), "the counts were recovered from their changelog"
+
+
+@pytest.mark.parametrize("codec", ["gzip", "snappy", "lz4", "zstd"])
+def test_kafka_go_reads_each_codec_with_the_libraries_that_it_names(gateways, client, topic, codec):
+    if not (BUILT / "go/.installed").exists():
+        pytest.skip("the programs in Go are not built")
+    values, output = [b"%d " % number * 50_000 for number in range(3)], f"{topic}-copy"
+    client.admin.create_topic(output, partitions=1)
+    write(gateways[0], topic, [{"value": value} for value in values], **{"compression.type": codec})
+    with subprocess.Popen((BUILT / "go/kafka-go", gateways[0], topic, topic, output)) as copier:
+        try:
+            assert [each.value() for each in read(gateways[0], output, len(values))] == values
+        finally:
+            copier.kill()

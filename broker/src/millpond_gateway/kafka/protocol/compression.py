@@ -11,7 +11,7 @@ from typing import Final
 import cramjam
 import zstandard
 
-from millpond.gateways import Codec, compress, measure_lz4
+from millpond.gateways import measure_lz4
 from millpond_gateway.kafka.protocol.batch_limits import check_count
 
 GZIP, SNAPPY, LZ4, ZSTD = 1, 2, 3, 4
@@ -25,6 +25,10 @@ PIECES_MAX: Final = 4096
 if it is empty. Clients write one member or frame, or blocks of 32 KiB."""
 _STEP_BYTES: Final = 64 << 10
 """How much is given to a decompressor at once. It copies all that it gets beyond the end of its piece."""
+_LZ4_HEAD: Final = bytes.fromhex("04224d18 60 40 82")
+"""Begins a frame as Kafka does: independent blocks of up to 64 KiB, without checksums."""
+_LZ4_BLOCK_BYTES: Final = 64 << 10
+_LZ4_IS_UNCOMPRESSED: Final = 1 << 31
 _BUFFER_FULL: Final = "failed to write whole buffer"
 """How cramjam says that the data do not fit. It has one class for all errors."""
 
@@ -116,8 +120,18 @@ def _to_gzip(data: bytes | memoryview) -> bytes:
 
 
 def _to_lz4(data: bytes | memoryview) -> bytes:
-    # Java's clients read only blocks that do not depend on each other, as these are.
-    return compress(Codec.LZ4, bytes(data))
+    """Write a frame like Kafka's. Java's clients refuse blocks that depend on each other, and kafka-go the
+    checksums of blocks, which cramjam's own frames always have.
+    """
+    parts = [_LZ4_HEAD]
+    for at in range(0, len(data), _LZ4_BLOCK_BYTES):
+        plain = bytes(data[at : at + _LZ4_BLOCK_BYTES])
+        block = bytes(cramjam.lz4.compress_block(plain, store_size=False))
+        if len(block) < len(plain):
+            parts += len(block).to_bytes(4, "little"), block
+        else:
+            parts += (len(plain) | _LZ4_IS_UNCOMPRESSED).to_bytes(4, "little"), plain
+    return b"".join((*parts, bytes(4)))
 
 
 def _to_zstd(data: bytes | memoryview) -> bytes:

@@ -1,0 +1,11 @@
+// A module of its own, so that kafka-go gets the versions of the codecs that it names.
+module kafka-go
+
+go 1.23.0
+
+require github.com/segmentio/kafka-go v0.4.51
+
+require (
+	github.com/klauspost/compress v1.15.9 // indirect
+	github.com/pierrec/lz4/v4 v4.1.15 // indirect
+)
