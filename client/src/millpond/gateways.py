@@ -52,9 +52,11 @@ from millpond.wire.errors import MillpondError, NotLeader
 from millpond.wire.header import Attributes
 from millpond.wire.lz4_frames import measure_lz4
 from millpond.wire.mqtt_rights import covers, is_ordinary
+from millpond.wire.positions import CUT, positions_in
 from millpond.wire.record import Headers, TopicPartition
 
 __all__ = [
+    "CUT",
     "TICKETS_MAX",
     "Acks",
     "ActiveProducer",
@@ -104,6 +106,7 @@ __all__ = [
     "is_hole",
     "is_ordinary",
     "measure_lz4",
+    "positions_in",
     "read_to_end",
     "scram",
     "set_offsets",

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import asyncio
 
+import grpc
 import pytest
 
+import millpond
 from millpond._transport.gateways import writing
-from millpond.errors import BrokerNotReady, ClusterUnavailable
+from millpond.errors import BrokerNotReady, ClusterUnavailable, NotLeader, Outcome
 from millpond.testing import LocalCluster
+from millpond.v1.produce_pb2 import ProduceRequest
 from millpond.wire.batch import encode_batch
+from tests.support.scripted_broker import ScriptedBroker
+from tests.support.waiting import until
 
 
 async def test_what_waits_for_a_broker_has_a_bound(millpond_cluster, millpond_topic, monkeypatch):
@@ -36,3 +41,35 @@ async def test_a_batch_that_wants_no_acknowledgement_fails_with_its_stream():
         writer = writing.BatchWriter(client.connection)
         with pytest.raises(ClusterUnavailable):
             await writer.write(client.connection.view.topics["t"], 0, batch, "none")
+
+
+class SilentLeader(ScriptedBroker):
+    """Takes batches and answers none, as a leader does that is cut off from its followers."""
+
+    received = 0
+
+    def _more_services(self):
+        async def produce(requests, _context):
+            async for request in requests:
+                self.received += len(request.batches)
+
+        handler = grpc.stream_stream_rpc_method_handler(produce, ProduceRequest.FromString)
+        return {"ProduceService": {"Produce": handler}}
+
+
+async def test_a_batch_does_not_wait_at_a_leader_that_was_replaced():
+    batch, broker = bytes(encode_batch([b"x"], 1_700_000_000_000).data), SilentLeader(partitions=2)
+    await broker.start()
+    try:
+        async with millpond.connect(broker.address) as client:
+            writer, topic = writing.BatchWriter(client.connection), client.connection.view.topics["t"]
+            moved, kept = (writer.write(topic, partition, batch, "all") for partition in (0, 1))
+            await until(lambda: broker.received == 2)
+            broker.leaders[0], broker.version = 2, 2
+            broker.changed()
+            await until(moved.done)
+            assert isinstance(moved.exception(), NotLeader)
+            assert moved.exception().outcome is Outcome.UNKNOWN
+            assert kept.cancel(), "the other partition's leader may still answer"
+    finally:
+        await broker.stop()

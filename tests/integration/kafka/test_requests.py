@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import socket
 import struct
 from collections.abc import Iterator
@@ -9,13 +10,14 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from aiokafka.record.default_records import DefaultRecordBatchBuilder
+from aiokafka.record.default_records import DefaultRecordBatch, DefaultRecordBatchBuilder
 from kio.schema.errors import ErrorCode
 
 import millpond.sync
 from millpond.testing import LocalCluster
 from millpond_gateway.kafka.connection import UNANSWERED_MAX
 from millpond_gateway.kafka.framing import REQUEST_BYTES_MAX
+from millpond_gateway.kafka.handlers.produce import NAMED_RECORDS_MAX
 from tests.integration.kafka.raw import RawClient, part
 from tests.support.waiting import block_until
 
@@ -395,3 +397,42 @@ def test_a_fetch_tells_the_ends_of_a_new_partition_although_another_has_records(
         (ErrorCode.none, 0),
         (ErrorCode.not_leader_or_follower, -1),
     )
+
+
+@pytest.mark.parametrize(
+    ("key", "at_ms", "code"),
+    [(None, NOW_MS, ErrorCode.invalid_record), (b"k", 9 * NOW_MS, ErrorCode.invalid_timestamp)],
+)
+@pytest.mark.parametrize("bad", [[2, 5], list(range(NAMED_RECORDS_MAX + 1))], ids=["some", "too many"])
+def test_the_records_for_which_a_batch_is_refused_are_named(
+    client, kafka_cluster, name, *, key, at_ms, code, bad
+):
+    with millpond.sync.connect(kafka_cluster.bootstrap) as own:
+        own.admin.create_topic(name, partitions=1, config={"cleanup_policy": "compact"})
+    builder, wrong = DefaultRecordBatchBuilder(2, 0, 0, -1, -1, -1, 1 << 30), set(bad)
+    for index in range(bad[-1] + 2):
+        builder.append(index, *((at_ms, key) if index in wrong else (NOW_MS, b"k")), b"v", [])
+    refused = write(client, name, bytes(builder.build()))
+    assert refused.error_code is code
+    named = [each.batch_index for each in refused.record_errors]
+    assert named == (bad if len(bad) <= NAMED_RECORDS_MAX else [])
+
+
+def test_a_new_producers_second_batch_does_not_overtake_its_refused_first(client, kafka_cluster, name):
+    first, second = (batch(b"v", producer=(77, 0, sequence)) for sequence in (0, 1))
+    assert write(client, name, first).error_code is ErrorCode.unknown_topic_or_partition
+    with millpond.sync.connect(kafka_cluster.bootstrap) as own:
+        own.admin.create_topic(name, partitions=1)
+    assert write(client, name, second).error_code is ErrorCode.out_of_order_sequence_number
+    assert [write(client, name, each).base_offset for each in (first, second)] == [0, 1]
+
+
+def test_stored_lz4_is_fetched_in_kafkas_frames_without_checksums(client, kafka_cluster, topic):
+    """The library that kafka-go names reads no others."""
+    value = bytes(100_000) + random.Random(1).randbytes(200_000)
+    with millpond.sync.connect(kafka_cluster.bootstrap) as own, own.producer(compression="lz4") as producer:
+        producer.send(topic, value)
+    block_until(lambda: read(client, topic, 0, wait_ms=LONG_MS).records)
+    data = read(client, topic, 0, wait_ms=LONG_MS).records
+    assert data[61:68].hex() == "04224d18604082"
+    assert [record.value for record in DefaultRecordBatch(data)] == [value]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
+from dataclasses import replace
 from datetime import timedelta
 from itertools import cycle
 
@@ -247,3 +248,22 @@ def test_pipelined_batches_are_each_checked_for_their_partition_and_transaction(
     assert all(pipelined((0, 5, b"h"), (0, 6, b"i")))
     assert elsewhere.end(commit=True) is OK
     block_until(lambda: b"".join(sorted(committed(client, name))) == b"abcdefghi")
+
+
+@pytest.mark.parametrize("has_marker", [False, True])
+def test_a_transaction_goes_on_after_its_first_batch_was_refused(writer, connections, client, has_marker):
+    here, there = (Transactor([each], writer.topic, writer.identity) for each in connections)
+    if has_marker:
+        assert here.add() is here.end(commit=False) is OK
+    assert here.add() is OK
+    request = here.produce(0, b"first")
+    (topic,) = request["topic_data"]
+    (sound,) = topic.partition_data
+    damaged = replace(topic, partition_data=(replace(sound, records=sound.records[:-1] + b"!"),))
+    answer = here.ask(0, 9, "Produce", **request | {"topic_data": (damaged,)})
+    assert answer.responses[0].partition_responses[0].error_code is ErrorCode.corrupt_message
+    assert here.write(1, b"second") is ErrorCode.out_of_order_sequence_number
+    there.write(0, b"first")
+    here.write(1, b"second")
+    assert here.end(commit=True) is OK
+    assert committed(client, writer.topic) == [b"first", b"second"]

@@ -70,8 +70,9 @@ class ProduceService:
                     its.take(WRITE_RATE, sum(len(item.batch) for item in request.batches))
                 for item in request.batches:
                     first_epoch = item.first_epoch if item.HasField("first_epoch") else None
+                    follows = item.follows if item.HasField("follows") else None
                     session.offer(
-                        Batch(item.id, item.topic_id, item.partition, item.batch, first_epoch), acks
+                        Batch(item.id, item.topic_id, item.partition, item.batch, first_epoch, follows), acks
                     )
                 # Without answers to delay, a caller is slowed down by not reading from it.
                 return None if is_answered or its is None else its.wait_seconds(WRITE_RATE)

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from millpond.wire.batch import parse_batch
-from millpond.wire.errors import MillpondError
+from millpond.wire.errors import MillpondError, OutOfOrderSequence
 from millpond_broker.core.cluster.internal_topics import check_not_internal
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.observe.metrics import BrokerMetrics
@@ -36,6 +36,8 @@ class Batch(NamedTuple):
     data: bytes
     first_epoch: int | None = None
     """See `Producers.check`."""
+    follows: int | None = None
+    """The sequence number of an earlier batch, which this one must not overtake (rule 18)."""
 
 
 class Result(NamedTuple):
@@ -240,6 +242,8 @@ class ProduceSession:
             if reason is not None:
                 raise reason
             partition = self._partition_of(batch)
+            if batch.follows is not None:
+                _check_producer_is_known(partition, batch, batch.follows)
             self._check_room(partition, batch.data, batch.first_epoch)
             appended = partition.produce(batch.data, acks, waiting, batch.first_epoch)
         except MillpondError as error:
@@ -343,3 +347,15 @@ class ProduceSession:
         for batch, _, _ in self._unchecked:
             self._backlog.remove(len(batch.data))
         self._unchecked.clear()
+
+
+def _check_producer_is_known(partition: Partition, batch: Batch, earlier: int) -> None:
+    """Raise OutOfOrderSequence if the partition would take any sequence number from a batch's producer. The
+    `earlier` batch is not in the log then.
+    """
+    producers, header = partition.leading()[0].producers, parse_batch(batch.data).header
+    find = producers.get if batch.first_epoch is None else producers.next_sequence
+    if find(header.producer_id) is None:
+        raise OutOfOrderSequence(
+            producer_id=header.producer_id, sequence=header.base_sequence, expected=earlier
+        )

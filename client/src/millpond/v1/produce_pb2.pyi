@@ -28,18 +28,20 @@ class ProduceRequest(_message.Message):
     def __init__(self, acks: _Optional[_Union[Acks, str]] = ..., batches: _Optional[_Iterable[_Union[ProduceBatch, _Mapping]]] = ...) -> None: ...
 
 class ProduceBatch(_message.Message):
-    __slots__ = ("id", "topic_id", "partition", "batch", "first_epoch")
+    __slots__ = ("id", "topic_id", "partition", "batch", "first_epoch", "follows")
     ID_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     BATCH_FIELD_NUMBER: _ClassVar[int]
     FIRST_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWS_FIELD_NUMBER: _ClassVar[int]
     id: int
     topic_id: bytes
     partition: int
     batch: bytes
     first_epoch: int
-    def __init__(self, id: _Optional[int] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., batch: _Optional[bytes] = ..., first_epoch: _Optional[int] = ...) -> None: ...
+    follows: int
+    def __init__(self, id: _Optional[int] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., batch: _Optional[bytes] = ..., first_epoch: _Optional[int] = ..., follows: _Optional[int] = ...) -> None: ...
 
 class ProduceResponse(_message.Message):
     __slots__ = ("throttled_ms", "results")

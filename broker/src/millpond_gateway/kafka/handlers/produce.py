@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Iterable, Mapping
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import chain
@@ -35,7 +35,8 @@ from millpond_gateway.kafka.protocol.batch_limits import LARGEST, SMALL, BatchTo
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 from millpond_gateway.kafka.protocol.reading import Malformed
-from millpond_gateway.kafka.protocol.records import from_kafka, header_of
+from millpond_gateway.kafka.protocol.records import from_kafka, header_of, refused_records
+from millpond_gateway.kafka.sequences import UnwrittenBatches
 from millpond_gateway.kafka.transactions.batches import Refusal, RequestTransactions
 
 ACKS: Final[Mapping[int, Acks]] = MappingProxyType({0: "none", 1: "leader", -1: "all"})
@@ -46,6 +47,13 @@ NO_PRODUCER: Final = BatchProducer(-1, -1, -1)
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 FIND_SECONDS: Final = 2.0
 """How long to ask for a topic that is not known yet."""
+RECORD_ERRORS_VERSION: Final = 8
+NAMED_RECORDS_MAX: Final = 16_384
+"""How many invalid records one answer names. Further batches are refused as a whole."""
+REASON_CHARACTERS_MAX: Final = 400
+"""How much of the reason is repeated for each of them."""
+NAME_CHARACTERS_MAX: Final = 250
+"""No topic has a name of this length, so no more of one is remembered."""
 
 
 class Writers:
@@ -71,6 +79,9 @@ class _Outcome(NamedTuple):
     append_time: int | None = None
     """The log append time in ms, if the topic replaces the records' own timestamps."""
     log_start: int = -1
+    error: MillpondError | None = None
+    invalid: Sequence[int] = ()
+    """The indexes of the records that the error is about, if it is not about the whole batch."""
 
 
 async def produce(call: Call) -> Any:
@@ -90,14 +101,15 @@ async def produce(call: Call) -> Any:
         call, client, [each if isinstance(each, TopicView) else None for each in views]
     )
     topics: list[list[Awaitable[Written] | _Outcome]] = []
-    turn = Turn()
+    turn, unwritten = Turn(), call.caller.part(UnwrittenBatches)
     for wanted, found in zip(request.topic_data, views, strict=True):
         topics.append([])
         for partition in wanted.partition_data:
+            follows = unwritten.arrived(_partition_key(wanted, partition), partition.records)
             topics[-1].append(
                 found
                 if isinstance(found, _Outcome)
-                else await _start_write(call, client, found, partition, transactions)
+                else await _start_write(call, client, found, partition, transactions, follows=follows)
             )
             await turn.give_way()
     if acks == "none":
@@ -108,6 +120,10 @@ async def produce(call: Call) -> Any:
         return DeferredAnswer(_wait_until_sent(chain.from_iterable(topics)))
     timeout_s = min(max(request.timeout.total_seconds(), 0.1), ANSWER_SECONDS_MAX)
     return DeferredAnswer(_wait_for_batches(call, topics, timeout_s))
+
+
+def _partition_key(topic: Any, partition: Any) -> tuple[UUID | str, int]:
+    return topic.topic_id if hasattr(topic, "topic_id") else topic.name[:NAME_CHARACTERS_MAX], partition.index
 
 
 async def _wait_until_sent(batches: Iterable[Awaitable[Written] | _Outcome]) -> None:
@@ -138,6 +154,8 @@ async def _start_write(
     topic: TopicView,
     partition: Any,
     transactions: RequestTransactions,
+    *,
+    follows: int | None,
 ) -> Awaitable[Written] | _Outcome:
     """Convert one partition's batch and start writing it. Returns the pending write, or the error outcome."""
     try:
@@ -159,7 +177,9 @@ async def _start_write(
             batch = None
         batch = batch or await call.gateway.large.run(partial(convert, LARGEST))
         writer = call.gateway.part(Writers).of(client)
-        answer = writer.write(topic, partition.index, batch, ACKS[call.request.acks], first_epoch)
+        answer = writer.write(
+            topic, partition.index, batch, ACKS[call.request.acks], first_epoch, follows=follows
+        )
     except BatchTooLarge as error:
         return _Outcome(ErrorCode.message_too_large, text=str(error))
     except MillpondError as error:
@@ -177,7 +197,7 @@ def _error_outcome(error: MillpondError) -> _Outcome:
     code = code_of(error)
     if isinstance(error, InvalidRecord) and error.facts().get("timestamp_max") is not None:
         code = ErrorCode.invalid_timestamp
-    return _Outcome(code, text=str(error))
+    return _Outcome(code, text=str(error), error=error)
 
 
 async def _wait_for_batches(
@@ -187,7 +207,18 @@ async def _wait_for_batches(
     waiting = [each for topic in topics for each in topic if isinstance(each, asyncio.Future)]
     if waiting:
         await asyncio.wait(waiting, timeout=timeout_s)
-    return _produce_response(call, [[_outcome_of_write(each) for each in topic] for topic in topics])
+    outcomes = [[_outcome_of_write(each) for each in topic] for topic in topics]
+    unwritten, room = call.caller.part(UnwrittenBatches), NAMED_RECORDS_MAX
+    for topic, its in zip(call.request.topic_data, outcomes, strict=True):
+        for at, (partition, outcome) in enumerate(zip(topic.partition_data, its, strict=True)):
+            unwritten.answered(_partition_key(topic, partition), partition.records, outcome.code)
+            if isinstance(outcome.error, InvalidRecord) and call.version >= RECORD_ERRORS_VERSION:
+                invalid = await call.gateway.large.run(
+                    partial(refused_records, partition.records, outcome.error)
+                )
+                if len(invalid) <= room:
+                    its[at], room = outcome._replace(invalid=invalid), room - len(invalid)
+    return _produce_response(call, outcomes)
 
 
 def _outcome_of_write(answer: Awaitable[Written] | _Outcome) -> _Outcome:
@@ -223,7 +254,13 @@ def _produce_response(call: Call, topics: list[list[_Outcome]]) -> Any:
                         base_offset=outcome.base_offset,
                         log_append_time=_datetime_of(outcome.append_time),
                         log_start_offset=outcome.log_start,
-                        record_errors=(),
+                        record_errors=tuple(
+                            types.BatchIndexAndErrorMessage(
+                                batch_index=index,
+                                batch_index_error_message=str(outcome.text)[:REASON_CHARACTERS_MAX],
+                            )
+                            for index in outcome.invalid
+                        ),
                         error_message=outcome.text,
                     )
                     for partition, outcome in zip(topic.partition_data, outcomes, strict=False)

@@ -19,6 +19,7 @@ from crc32c import crc32c
 
 from millpond.errors import CorruptBatch, InvalidRecord, UnsupportedFormat
 from millpond.gateways import (
+    CUT,
     Batch,
     BatchProducer,
     Codec,
@@ -26,8 +27,15 @@ from millpond.gateways import (
     declared_body_bytes,
     decode_batch_parts,
     encode_batch,
+    positions_in,
 )
-from millpond_gateway.kafka.protocol.batch_limits import SMALL, BatchLimits, check_count, check_headers
+from millpond_gateway.kafka.protocol.batch_limits import (
+    LARGEST,
+    SMALL,
+    BatchLimits,
+    check_count,
+    check_headers,
+)
 from millpond_gateway.kafka.protocol.compression import (
     GZIP,
     LZ4,
@@ -147,6 +155,20 @@ def from_kafka(
         found = encode_with(Codec.LZ4)
     check_count(len(found), bytes_max, "bytes as the brokers store it (limits.batch_bytes_max)")
     return found
+
+
+def refused_records(data: bytes, error: InvalidRecord) -> list[int]:
+    """Return the indexes of the records for which a leader has refused a batch. Return none unless the error
+    tells all of them, since clients take the others for sound.
+    """
+    if error.positions is not None:
+        return [] if error.positions.endswith(CUT) else sorted(positions_in(error.positions))
+    if error.keyless_in is None and error.timestamp_max is None:
+        return []
+    records = enumerate(_records_of(data, header_of(data), LARGEST))
+    if error.timestamp_max is None:
+        return [index for index, record in records if record.key is None]
+    return [index for index, record in records if (record.timestamp or 0) > error.timestamp_max]
 
 
 def _records_of(data: bytes | memoryview, header: Header, limits: BatchLimits) -> list[Any]:

@@ -11,7 +11,7 @@ from collections import deque
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
-from millpond._core.cluster_view import TopicView
+from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._streams.outbox import Messages, Outbox
 from millpond._transport.channel import Link
 from millpond._transport.connection import Connection
@@ -36,6 +36,10 @@ MESSAGE_BYTES: Final = 2 << 20
 """With this many bytes, a message gets no further batches."""
 WAITING_BYTES_MAX: Final = 256 << 20
 """The most bytes queued for one broker. While it hangs, callers time out and would queue more for ever."""
+REPLACED_SECONDS: Final = 1.0
+"""How long a replaced leader may still answer. One that hands over does so at once, and its answer saves a
+retry, which a producer without sequence numbers would write twice. One that is cut off never answers.
+"""
 
 
 class Written(NamedTuple):
@@ -50,6 +54,7 @@ class Written(NamedTuple):
 
 
 class _PendingWrite(NamedTuple):
+    topic: str
     batch: pb.ProduceBatch
     acks: Acks
     answer: asyncio.Future[Written]
@@ -75,6 +80,21 @@ class _Stream:
         self.unanswered.clear()
         self.waiting.clear()
 
+    def fail_moved(self, broker: int, views: tuple[ClusterView, ...]) -> None:
+        """Fail the batches of the partitions that this stream's broker leads in none of the views."""
+
+        def stays(write: _PendingWrite, outcome: Outcome) -> bool:
+            topic, partition = write.topic, write.batch.partition
+            if any((leader := view.leader(topic, partition)) and leader.id == broker for view in views):
+                return True
+            if not write.answer.done():
+                write.answer.set_exception(NotLeader(topic=topic, partition=partition, outcome=outcome))
+            return False
+
+        self.unanswered = {key: each for key, each in self.unanswered.items() if stays(each, Outcome.UNKNOWN)}
+        self.waiting = deque(each for each in self.waiting if stays(each, Outcome.NOT_WRITTEN))
+        self.waiting_bytes = sum(len(each.batch.batch) for each in self.waiting)
+
 
 class BatchWriter:
     """Writes encoded batches over one shared stream per leader. It closes with its connection."""
@@ -91,9 +111,17 @@ class BatchWriter:
         connection.adopt(self)
 
     def write(
-        self, topic: TopicView, partition: int, batch: bytes, acks: Acks, first_epoch: int | None = None
+        self,
+        topic: TopicView,
+        partition: int,
+        batch: bytes,
+        acks: Acks,
+        first_epoch: int | None = None,
+        *,
+        follows: int | None = None,
     ) -> asyncio.Future[Written]:
-        """Send a batch to the leader. `first_epoch`: that of its `DelegatedTransaction`.
+        """Send a batch to the leader. `first_epoch`: that of its `DelegatedTransaction`. `follows`: the
+        sequence number of an earlier batch that may have been refused, and must not be overtaken.
 
         Raises UnknownPartition, NotLeader while the partition has no leader, and BrokerNotReady while too
         much waits for it.
@@ -122,9 +150,10 @@ class BatchWriter:
             partition=partition,
             batch=batch,
             first_epoch=first_epoch,
+            follows=follows,
         )
         answer: asyncio.Future[Written] = self._loop.create_future()
-        stream.waiting.append(_PendingWrite(request, acks, answer))
+        stream.waiting.append(_PendingWrite(topic.name, request, acks, answer))
         stream.outbox.wake()
         return answer
 
@@ -143,7 +172,7 @@ class BatchWriter:
     async def _run(self, broker: int, link: Link, stream: _Stream) -> None:
         error: MillpondError = BrokerNotReady(reason="the stream has ended", outcome=Outcome.UNKNOWN)
         try:
-            error = await self._pump_stream(link, stream) or error
+            error = await self._pump_stream(broker, link, stream) or error
         except MillpondError as failed:
             error = failed
         finally:
@@ -151,10 +180,17 @@ class BatchWriter:
             stream.fail(error)
             self._ended.set()
 
-    async def _pump_stream(self, link: Link, stream: _Stream) -> MillpondError | None:
+    async def _pump_stream(self, broker: int, link: Link, stream: _Stream) -> MillpondError | None:
         async with StreamPump(self._tasks, link, PRODUCE, "Produce", partial(_on_response, stream)) as pump:
             pump.start_writer(stream.outbox)
-            await pump.wait()
+            while pump.is_running:
+                view = self._connection.view
+                await pump.wait(timeout=REPLACED_SECONDS)
+                stream.fail_moved(broker, (view, self._connection.view))
+                if self._connection.view is view:
+                    changed = self._connection.changed()
+                    await pump.wait(changed)
+                    changed.cancel()
             return await pump.result(
                 timeout=stream.close_seconds if stream.is_closing else HALF_CLOSE_SECONDS
             )
