@@ -253,7 +253,8 @@ def _tls_setup(config: Config) -> TlsSetup | None:
         return None
     from millpond_broker.tls_setup import TlsSetup  # noqa: PLC0415 - loads a library that others do not need
 
-    return TlsSetup(config.tls)
+    advertised = config.broker.client_address(0), config.cluster.peer_address(config.broker.id)
+    return TlsSetup(config.tls, *(Address.parse(each).host for each in advertised))
 
 
 def _warn_if_exposed(config: Config) -> None:

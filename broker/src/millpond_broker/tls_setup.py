@@ -18,11 +18,18 @@ from millpond_broker.rpc.encryption import Encryption, try_handshake
 class TlsSetup:
     """The certificates for clients and for other brokers. Raises InvalidConfig if they cannot be used."""
 
-    def __init__(self, tls: TlsConfig) -> None:
+    def __init__(self, tls: TlsConfig, host: str | None = None, peer_host: str | None = None) -> None:
+        """The hosts are those that the broker advertises to clients and to other brokers."""
         assert tls.certificate is not None, "it is not called without one"
         certificate, key = tls.certificate, tls.key or tls.certificate
         for_clients = CertificateFiles(
-            TlsFiles(certificate=certificate, key=key, authority=tls.client_ca, authority_key="client_ca"),
+            TlsFiles(
+                certificate=certificate,
+                key=key,
+                authority=tls.client_ca,
+                authority_key="client_ca",
+                host=host,
+            ),
             try_handshake,
         )
         self._files = [for_clients]
@@ -36,6 +43,7 @@ class TlsSetup:
                     authority=tls.peer_ca,
                     authority_key="peer_ca",
                     is_own_authority=True,
+                    host=peer_host,
                 ),
                 try_handshake,
             )

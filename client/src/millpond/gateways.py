@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from millpond._core.cluster_view import ClusterView, PartitionView, TopicView
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.gateways.partition_fetcher import is_hole
+from millpond._streams.trial_handshake import why_clients_refuse
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders
 from millpond._transport.gateways.consumer import GroupDelegate, GroupOffset
 from millpond._transport.gateways.consumer import committed_offsets as _committed_offsets
@@ -112,6 +113,7 @@ __all__ = [
     "set_offsets",
     "transaction_delegate",
     "view_of",
+    "why_clients_refuse",
     "without_secrets",
 ]
 

@@ -260,3 +260,23 @@ def test_an_authority_that_was_renewed_or_replaced_is_not_reported(tmp_path, iss
 def test_the_authority_of_clients_is_reported_when_it_expires(tmp_path, issued, days, told):
     files = files_of(issued, store(tmp_path / "clients.crt", made("clients", days=days)))
     assert f"CN=clients in {tmp_path / 'clients.crt'} {told}" in files.problem(time.time())
+
+
+@pytest.mark.parametrize(
+    ("extension", "told"),
+    [
+        (x509.ExtendedKeyUsage([x509.ExtendedKeyUsageOID.CLIENT_AUTH]), "purpose"),
+        (x509.SubjectAlternativeName([x509.DNSName("elsewhere")]), "not valid for 'b1'"),
+    ],
+)
+def test_a_renewed_certificate_that_clients_would_refuse_is_not_adopted(issued, extension, told):
+    paths = TlsFiles(
+        certificate=issued.certificate, key=issued.key, authority=None, authority_key="", host="b1"
+    )
+    files = CertificateFiles(paths, try_handshake)
+    before = files.current
+    install(issued, made("b1", made("root"), extensions=[extension]))
+    files.reload_if_changed(time.time())
+    files.reload_if_changed(time.time())
+    assert files.current is before
+    assert told in files.problem(time.time())

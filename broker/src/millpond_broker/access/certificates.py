@@ -21,8 +21,10 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
+from millpond._streams.trial_handshake import why_clients_refuse
 from millpond.wire.errors import InvalidConfig
 from millpond_broker.observe.logs import event
+from millpond_broker.platforms import private_file
 
 _log: Final = logging.getLogger(__name__)
 
@@ -46,6 +48,8 @@ class TlsFiles:
     """The name of the setting for `authority`, for errors."""
     is_own_authority: bool = False
     """Whether `authority` must also have signed the port's own certificate: brokers connect to each other."""
+    host: str | None = None
+    """The host that the broker advertises for the port. A renewed certificate must not lose it."""
 
 
 class Validity(NamedTuple):
@@ -93,7 +97,9 @@ class CertificateFiles:
 
     def __init__(self, files: TlsFiles, handshake: Handshake) -> None:
         self._files = files
-        self._handshake = lru_cache(maxsize=2)(handshake)
+        self._handshake = lru_cache(maxsize=2)(
+            lambda tried, is_mutual: handshake(tried, is_mutual) or _refusal_of(tried)
+        )
         """Caches the results for the current certificate and for one candidate to replace it."""
         self._seen = self._file_states()
         self.current = read(files)
@@ -131,8 +137,13 @@ class CertificateFiles:
                 self.current, now
             ) is None:
                 return flaw
+            host = self._files.host
+            if host and (flaw := _refusal_of(new, host)) and _refusal_of(self.current, host) is None:
+                return f"{self._files.certificate} {flaw}"
         except TimeoutError:
             return f"the trial handshake with {self._files.certificate} took too long"
+        except OSError as error:
+            return f"{self._files.certificate} could not be tried: {error}"
         if new != self.current:
             self.current = new
             path, expires = str(self._files.certificate), _iso_date(new.expires_at)
@@ -155,7 +166,7 @@ class CertificateFiles:
         """Return a problem that needs an administrator's attention, or None. This blocks."""
         if self._is_failure_reported:
             return f"a new one cannot be used: {self._failure}"
-        with suppress(TimeoutError):  # a busy machine; the next call tries again
+        with suppress(OSError):  # no time or no descriptors; the next call tries again
             if (flaw := self._why_not_accepted(self.current, now)) is not None:
                 return f"{flaw}; replace it"
         # An expired client authority beside a valid one is a leftover of a rotation, and is ignored.
@@ -170,6 +181,15 @@ class CertificateFiles:
     def _file_states(self) -> FileStates:
         paths = (self._files.certificate, self._files.key, self._files.authority)
         return tuple(_file_state(path) for path in paths if path is not None)
+
+
+def _refusal_of(certificate: Certificate, host: str | None = None) -> str | None:
+    """Return why clients would refuse a certificate, or None. A trial with gRPC alone does not tell: its
+    client has to trust the certificate itself, and then skips the purpose. Raises OSError.
+    """
+    with private_file(certificate.chain + b"\n" + certificate.key) as path:
+        reason = why_clients_refuse(path, path, host)
+    return None if reason is None else f"would be refused by clients: {reason}"
 
 
 async def watch_certificates(

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from millpond.errors import InvalidConfig
+from millpond.gateways import why_clients_refuse
 
 RENEW_SECONDS: Final = 2.0
 """How often the files are checked for changes."""
@@ -41,32 +42,40 @@ def unusable_files_error(files: Sequence[str], option: str, error: OSError) -> I
 
 @asynccontextmanager
 async def reloading_certificate(context: ssl.SSLContext | None, files: Sequence[str]) -> AsyncIterator[None]:
-    """Reload the certificate whenever its files change, for as long as the block runs."""
+    """Reload the certificate whenever its files change and pass a trial handshake, while the block runs."""
     if context is None:
         yield
         return
+    seen = await asyncio.to_thread(_modification_times, files)
     async with asyncio.TaskGroup() as tasks:
-        task = tasks.create_task(_reload_on_change(context, files), name="gateway-certificate")
+        task = tasks.create_task(_reload_on_change(context, files, seen), name="gateway-certificate")
         try:
             yield
         finally:
             task.cancel()
 
 
-async def _reload_on_change(context: ssl.SSLContext, files: Sequence[str]) -> None:
-    seen = await asyncio.to_thread(_modification_times, files)
+async def _reload_on_change(context: ssl.SSLContext, files: Sequence[str], seen: list[int]) -> None:
+    refused, failures = seen, 0
     while True:
         await asyncio.sleep(RENEW_SECONDS)
         now = await asyncio.to_thread(_modification_times, files)
-        if now != seen:
+        if now == seen:
+            continue
+        reason = await asyncio.to_thread(why_clients_refuse, files[0], files[-1])
+        if now != await asyncio.to_thread(_modification_times, files):
+            continue  # these are no longer the files that were tried
+        if reason is None:
             try:
-                # A failed load may damage a context, so a scratch context tries the pair first.
-                for each in (ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), context):
-                    each.load_cert_chain(files[0], files[-1])
-            except OSError as error:  # the certificate and key do not match yet
-                _log.info("the certificate in %s is not renewed yet: %s", files[0], error)
+                context.load_cert_chain(files[0], files[-1])
+            except OSError as error:
+                reason = str(error)
             else:
                 seen = now
+                continue
+        refused, failures = now, failures + 1 if now == refused else 1
+        if failures == 2:  # at the first, only one of two files may have been replaced
+            _log.error("the certificate in %s is not taken over, and the old one stays: %s", files[0], reason)
 
 
 def _modification_times(files: Sequence[str]) -> list[int]:
