@@ -346,7 +346,8 @@ class BoundTopic(Generic[K, V]):
     ) -> Delivery:
         """Send one record without waiting. Call `result` on the returned Delivery for its acknowledgement.
 
-        Raises BufferFull if the buffer has no room; call `producer.room()` and try again.
+        Raises BufferFull if the buffer has no room, or others wait for room;
+        call `producer.room()` and try again.
         """
         inner = self._inner
         if self._thread.forked:  # in a forked child, the lock may never be released

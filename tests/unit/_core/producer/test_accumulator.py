@@ -334,3 +334,26 @@ def test_room_for_a_waiter_that_is_gone_comes_back_at_the_next_recount() -> None
     assert accumulator.free_bytes == 10_000 - 29
     accumulator.recount()
     assert accumulator.free_bytes == 10_000
+
+
+def test_a_record_that_does_not_wait_leaves_the_room_to_one_that_does() -> None:
+    topic = intake(Clock(), buffer_bytes=1000)
+    accumulator = topic.accumulator
+    assert accumulator.take_room(1000)
+    large = accumulator.wait_for_room(900, lambda: None)
+    accumulator.give_room(500)
+    with pytest.raises(BufferFull):
+        topic.add(b"small", None, NO_HEADERS, 0, None)
+    accumulator.give_room(400)
+    assert large.granted
+
+
+def test_who_was_told_of_room_can_take_it_once_while_others_wait() -> None:
+    accumulator = intake(Clock(), buffer_bytes=1000).accumulator
+    assert accumulator.take_room(1000)
+    assert not accumulator.take_room(100)
+    told = accumulator.wait_for_room(None, lambda: None)
+    accumulator.wait_for_room(900, lambda: None)
+    accumulator.give_room(500)
+    assert told.granted
+    assert [accumulator.take_room(100) for _ in range(2)] == [True, False]

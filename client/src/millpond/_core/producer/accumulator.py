@@ -118,6 +118,8 @@ class Accumulator:
         """
         self._refused_bytes = 1
         """Size of the last record that did not fit into the buffer."""
+        self._turns = 0
+        """How many `only_look` waiters were told of room, and may take it ahead of those behind them."""
 
     # --- ticks ------------------------------------------------------------------------------------------
 
@@ -182,12 +184,16 @@ class Accumulator:
     # --- room -------------------------------------------------------------------------------------------
 
     def take_room(self, size_bytes: int) -> bool:
-        """Take bytes of the buffer and return True, or return False if not enough are free."""
+        """Take bytes of the buffer and return True. Return False if not enough are free, or if others wait
+        for them: small records would otherwise take each byte that a large one is waiting for.
+        """
         if size_bytes > self.free_bytes:
             self.cool()
-            if size_bytes > self.free_bytes:
-                self._refused_bytes = size_bytes
-                return False
+        if size_bytes > self.free_bytes or (self._waiters and not self._turns):
+            self._refused_bytes = size_bytes
+            return False
+        if self._turns:
+            self._turns -= 1
         self.free_bytes -= size_bytes
         return True
 
@@ -221,6 +227,8 @@ class Accumulator:
 
     def join(self, waiter: RoomWaiter) -> None:
         """Queue a waiter for buffer space, and grant it room if there is any."""
+        if not self._waiters:
+            self._turns = 0  # unused ones must not add up
         self._waiters.append(waiter)
         self.cool()
         self.grant()
@@ -264,6 +272,7 @@ class Accumulator:
                 self.free_bytes -= waiter.size_bytes
             waiter.wake()
             if waiter.only_look:
+                self._turns += 1
                 break
 
     # --- batches ----------------------------------------------------------------------------------------

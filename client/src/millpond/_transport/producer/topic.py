@@ -136,7 +136,8 @@ class BoundTopic(TopicIntake, Generic[K, V]):
     ) -> Delivery:
         """Send one record without waiting. Await the returned Delivery, now or later, for its Ack.
 
-        Raises BufferFull if the buffer has no room; await `producer.room()` and try again. Raises
+        Raises BufferFull if the buffer has no room, or others wait for room;
+        await `producer.room()` and try again. Raises
         UnknownTopic also for a new topic that this client does not know yet, because only `send` and
         `enqueue` ask the cluster. For the arguments and other errors see `send`.
         """
