@@ -137,6 +137,12 @@ async def describe(connection: Connection, topics: Iterable[str], deadline: Dead
     return sorted((topic_of(topic) for topic in answer.topics), key=lambda topic: topic.name)
 
 
+async def out_of_touch(connection: Connection, deadline: Deadline) -> tuple[int, float] | None:
+    """If the broker that answers has lost touch with the controller, return its id and the seconds since."""
+    told = (await newest(connection, NOTHING, deadline)).metadata
+    return (told.told_by, told.unheard_ms / 1000) if told.out_of_touch else None
+
+
 async def brokers(connection: Connection, deadline: Deadline) -> tuple[list[BrokerView], int | None]:
     """Return the brokers and the controller's id from the newest answer.
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import click
 
 from millpond.cli.app import CommandGroup
+from millpond.cli.hints import here
 from millpond.cli.output import counted, print_table, say
 from millpond.cli.session import CommonOptions, common, with_client
 from millpond.cli.values import TIMES, position, settings_of
@@ -113,6 +114,7 @@ def list_topics(common: CommonOptions, internal: bool) -> None:
     """
 
     async def work(client: Client) -> list[TopicDescription]:
+        await _warn_of_old_view(client)
         return await client.admin.list_topics(internal=internal)
 
     topics = with_client(common, work)
@@ -139,9 +141,19 @@ def describe(common: CommonOptions, name: str) -> None:
     """
 
     async def work(client: Client) -> TopicDescription:
+        await _warn_of_old_view(client)
         return await client.admin.describe_topic(name)
 
     _print_topic(common, with_client(common, work))
+
+
+async def _warn_of_old_view(client: Client) -> None:
+    """Say how old the view of the broker that answers is, if it has lost touch with the controller."""
+    from millpond._transport.admin.topics import out_of_touch  # noqa: PLC0415 - `--help` does not load gRPC
+
+    if (found := await out_of_touch(client.connection, client.connection.deadline(None))) is not None:
+        age = "broker {} has heard of no controller for {:,.0f} s".format(*found)
+        say(here(f"millpond: {age}; this is the last known state; see: millpond cluster status{{b}}"))
 
 
 def _print_topic(common: CommonOptions, topic: TopicDescription) -> None:
