@@ -21,6 +21,7 @@ from typing import Any
 
 import pytest
 
+import millpond.sync
 from millpond._local.ports import free_ports, is_taken
 from millpond._local.up.checks import LOCK
 from millpond._transport.default_address import default_bootstrap
@@ -599,3 +600,31 @@ def test_limits_in_the_environment_hold_for_its_brokers(
         cli.run("produce", "large", stdin=large)
         assert cli.run("consume", "large", "--no-follow").stdout == large + b"\n"
         one.end()
+
+
+@pytest.mark.parametrize(("first", "lost"), [(1, 2), (3, 1)])
+def test_a_broker_is_added_and_a_lost_one_replaced(tmp_path: Path, first: int, lost: int) -> None:
+    @contextmanager
+    def running(*words: str) -> Iterator[Any]:
+        with up(tmp_path, "--data", "kept", "--port", "0", *words) as one:
+            with millpond.sync.connect(one.ready["bootstrap"]) as client:
+                yield client
+            one.end()
+
+    def is_whole(client: Any) -> bool:
+        return len(client.admin.describe_topic("t").partitions[0].isr) == first + 1
+
+    with running("--brokers", str(first)) as client:
+        client.admin.create_topic("old", partitions=1)
+    with running("--brokers", str(first + 1), "--grow") as client, client.producer() as producer:
+        block_until(lambda: [each.state for each in client.admin.brokers()] == ["running"] * (first + 1))
+        client.admin.create_topic("t", partitions=1, replicas=first + 1)
+        for topic in ("old", "t"):
+            producer.send(topic, b"kept")
+    shutil.rmtree(tmp_path / "kept" / f"broker-{lost}")
+    assert "--replace" in refused(tmp_path, "--data", "kept", "--port", "0")
+    with running("--replace", str(lost)) as client:
+        block_until(lambda: is_whole(client))
+    (tmp_path / "kept" / "cluster.json").unlink()
+    with running() as client, client.consumer("old", "t", stop="end") as consumer:
+        assert [record.value for record in consumer] == [b"kept"] * 2

@@ -186,7 +186,7 @@ def test_before_brokers_have_data_their_number_may_change(has_record: bool, tmp_
     assert examine_directory(tmp_path, 1) == ClusterRecord(1, (), is_founded=False)
     has_data(tmp_path, 1)
     error = str(refused(tmp_path, 1))
-    assert "has a cluster of 3, not 1; the number of brokers cannot change once they have data" in error
+    assert "has a cluster of 3, not 1; --grow adds brokers" in error
 
 
 def test_once_one_has_metadata_the_others_keep_their_addresses(tmp_path: Path) -> None:
@@ -244,10 +244,12 @@ def test_a_directory_with_more_voters_than_millpond_up_creates_is_refused(tmp_pa
     assert "were not chosen by `millpond up`" in str(refused(tmp_path))
 
 
-def test_a_directory_with_brokers_that_do_not_vote_is_refused(tmp_path: Path) -> None:
+def test_a_directory_with_brokers_that_do_not_vote_has_them_as_added_ones(tmp_path: Path) -> None:
     addresses = [Addresses("127.0.0.1:1", peer, "127.0.0.1:2") for peer in PEERS]
     write_configs(tmp_path, 3, {}, 2, addresses=addresses)
     has_data(tmp_path, 1, 2, 3)
+    assert examine_directory(tmp_path, None) == ClusterRecord(3, PEERS, is_founded=False, added=1)
+    (tmp_path / "broker-3" / "broker.toml").unlink()
     assert "has a cluster of 2, and broker-3 does not belong to it" in str(refused(tmp_path))
 
 
@@ -267,3 +269,16 @@ def test_a_strangers_files_are_left_alone_and_named(name: str, tmp_path: Path) -
     found = "broker-1/src" if name.startswith("broker-1/") else found
     assert f"it contains other files, such as {found!r}" in str(error)
     assert "--data" in str(error)
+
+
+def test_only_a_broker_without_data_is_replaced_and_only_beside_a_majority(tmp_path: Path) -> None:
+    founded(tmp_path)
+    for number, told in ((2, "is not empty"), (4, "has no broker 4")):
+        with pytest.raises(InvalidConfig, match=told):
+            examine_directory(tmp_path, None, replace=number)
+    shutil.rmtree(tmp_path / "broker-2")
+    write_record(tmp_path, examine_directory(tmp_path, None, replace=2))
+    assert examine_directory(tmp_path, None).joining == (2,), "an interrupted start is continued"
+    shutil.rmtree(tmp_path / "broker-3")
+    with pytest.raises(InvalidConfig, match="more than half"):
+        examine_directory(tmp_path, None, replace=3)

@@ -38,9 +38,8 @@ def choose_addresses(port: int, record: ClusterRecord) -> list[Addresses]:
     twice: str | None = None
     for _ in range(TRIES_MAX):
         chosen = _consecutive_addresses(port, record.brokers) if port else free_addresses(record.brokers)
-        if record.peers:
-            pairs = zip(chosen, record.peers, strict=True)
-            chosen = [own._replace(peer=peer) for own, peer in pairs]
+        for index, peer in enumerate(record.peers):
+            chosen[index] = chosen[index]._replace(peer=peer)
         twice = _first_duplicate(chosen)
         if twice is None:
             return chosen
@@ -94,5 +93,5 @@ def _addresses_with_roles(
         for purpose, address in own._asdict().items():
             if purpose == "peer" and record.brokers == 1:
                 continue  # a single broker has no port for other brokers
-            kept = purpose == "peer" and bool(record.peers)
+            kept = purpose == "peer" and number <= len(record.peers)
             yield address, number, purpose, kept

@@ -74,10 +74,13 @@ def foreign_entry(directory: Path) -> str | None:
     return None
 
 
-def examine_directory(directory: Path, wanted: int | None) -> ClusterRecord:
+def examine_directory(
+    directory: Path, wanted: int | None, *, grow: bool = False, replace: int | None = None
+) -> ClusterRecord:
     """Return the number of brokers in a directory, and their fixed addresses if they have any yet.
 
-    A missing or empty directory gets `wanted` brokers, by default three. Raises NotADataDirectory,
+    A missing or empty directory gets `wanted` brokers, by default three. With `grow`, a smaller cluster
+    gets that many too. `replace` is a broker that may start without its lost data. Raises NotADataDirectory,
     UnsupportedFormat, and InvalidConfig for unexpected changes.
     """
     record = read_record(directory)
@@ -90,23 +93,46 @@ def examine_directory(directory: Path, wanted: int | None) -> ClusterRecord:
     has_metadata = any((home / "data" / "metadata").exists() for home in there.values())
     if record is None:
         record = _derive_record(directory, there, wanted, has_metadata=has_metadata)
+    if replace is not None and replace not in record.joining:
+        _check_can_replace(directory, record, replace)
+        record = record._replace(joining=(*record.joining, replace))
     if not record.is_founded and not has_metadata:
         begun = ClusterRecord(wanted or record.brokers, (), is_founded=False, is_secure=record.is_secure)
         _check_no_leftover_brokers(directory, there, begun.brokers)
         return begun
-    if wanted not in (None, record.brokers):
+    more = range(record.brokers + 1, (wanted or 0) + 1) if grow and record.is_founded else ()
+    if not more and wanted not in (None, record.brokers):
         raise InvalidConfig(
             key="brokers", reason=f"{directory} has a cluster of {record.brokers}, not {wanted}{_FOR_GOOD}"
         )
     _check_no_extra_brokers(directory, there, record.brokers)
     _check_no_broker_missing(directory, record)
     _check_configs(there, record)
-    return record
+    return record._replace(
+        brokers=record.brokers + len(more), added=record.added + len(more), joining=(*record.joining, *more)
+    )
 
 
 _FOR_GOOD: Final = (
-    "; the number of brokers cannot change once they have data, so use another directory with --data"
+    "; --grow adds brokers to a cluster that has run. For fewer, use another directory with --data"
 )
+
+
+def _check_can_replace(directory: Path, record: ClusterRecord, number: int) -> None:
+    """Raise InvalidConfig unless a broker's data are gone, and the others can take it in again."""
+    data = directory / f"broker-{number}" / "data"
+    left = set(range(1, record.founders + 1)) - {number, *record.joining}
+    if not record.is_founded or number > record.brokers:
+        reason = f"{directory} has no broker {number} that has run"
+    elif data.is_dir() and {entry.name for entry in data.iterdir()} - _IGNORED:
+        reason = f"{data} is not empty; move it away if broker {number} is to start without it"
+    elif 2 * len(left) <= record.founders:
+        reason = (
+            f"more than half of the brokers that the cluster began with must have their data; see {_MANUAL}"
+        )
+    else:
+        return
+    raise InvalidConfig(key="replace", reason=reason)
 
 
 # --- comparing the directory with the record -------------------------------------------------------------
@@ -145,11 +171,17 @@ def missing_broker_path(directory: Path, number: int, record: ClusterRecord) -> 
     The broker must not start without it: the others would refuse it, and a single broker would begin with an
     empty cluster.
     """
+    if number in record.joining:
+        return None
     name = f"broker-{number}"
     if not (directory / name).is_dir():
         return name
-    # Until all brokers have been ready, a voter may not have any metadata yet.
-    part = f"{name}/data/metadata" if record.is_founded else f"{name}/data/identity"
+    # Until all brokers have been ready, a voter may not have any metadata yet. Other brokers store none.
+    part = (
+        f"{name}/data/metadata"
+        if record.is_founded and number <= record.founders
+        else f"{name}/data/identity"
+    )
     return None if (directory / part).exists() else part
 
 
@@ -157,7 +189,7 @@ def advice_for_lost_data(record: ClusterRecord) -> str:
     """Return what the user should do when a broker's directory or metadata is missing."""
     if record.brokers == 1:
         return "restore it, or remove the whole directory to start with an empty cluster"
-    return f"restore it; if it is permanently lost, see {_MANUAL}"
+    return f"restore it; if it is permanently lost, start with --replace and its number, or see {_MANUAL}"
 
 
 _BY_HAND: Final = "millpond broker --config broker-N/broker.toml"
@@ -165,11 +197,11 @@ _BY_HAND: Final = "millpond broker --config broker-N/broker.toml"
 
 def _check_configs(there: Mapping[int, Path], record: ClusterRecord) -> None:
     """Raise InvalidConfig for a changed configuration file. A missing one is written again later."""
-    voters = tuple(f"{number}@{peer}" for number, peer in enumerate(record.peers, 1))
+    voters = tuple(f"{number}@{peer}" for number, peer in enumerate(record.peers[: record.founders], 1))
     for number, home in there.items():
         told = _read_settings(home / CONFIG)
-        if told is None:
-            continue
+        if told is None or (record.joining and record.founders == 1 and not told.voters):
+            continue  # a single broker gets its list of voters when others are added
         expected = _ConfiguredCluster(number, record.peers[number - 1] if record.peers else told.peer, voters)
         for name, said, due in zip(_SETTINGS, told, expected, strict=True):
             if said != due:
@@ -244,8 +276,17 @@ def _derive_record(
                 f" start each broker with: {_BY_HAND}",
             )
         peers.append(peer)
-    # A single voter may have been joined by other brokers, but its configuration does not mention them.
-    return ClusterRecord(max(1, len(peers)), tuple(peers) if len(peers) > 1 else (), is_founded=False)
+    founders = len(peers)
+    while 0 < len(peers) < BROKERS_MAX and (said := told.get(len(peers) + 1)) and said.voters == first.voters:
+        if not isinstance(said.peer, str) or said.peer in peers:
+            break
+        peers.append(said.peer)
+    return ClusterRecord(
+        max(1, len(peers)),
+        tuple(peers) if len(peers) > 1 else (),
+        is_founded=False,
+        added=len(peers) - founders,
+    )
 
 
 def _broker_count_of_interrupted_start(there: Mapping[int, Path]) -> int | None:

@@ -1,6 +1,6 @@
 """The file `cluster.json`, in which `millpond up` records the cluster of a directory.
 
-<directory>/cluster.json    format, brokers, peers, founded, secure
+<directory>/cluster.json    format, brokers, peers, founded, secure, added, joining
 
 It is written before the first broker starts. Without it, a cluster of three that lost a broker's directory
 would look like a cluster of two.
@@ -34,6 +34,15 @@ class ClusterRecord(NamedTuple):
     """Whether all brokers have been ready once, so that each must have metadata."""
     is_secure: bool | None = None
     """Whether the cluster was secure the last time. None if the file does not say it."""
+    added: int = 0
+    """How many of the brokers, the last ones, were added to the cluster later."""
+    joining: tuple[int, ...] = ()
+    """The brokers that were added or replaced and have not been ready since. They may start without data."""
+
+    @property
+    def founders(self) -> int:
+        """The number of brokers that the cluster began with, which `cluster.voters` lists."""
+        return self.brokers - self.added
 
 
 def read_record(directory: Path) -> ClusterRecord | None:
@@ -49,7 +58,12 @@ def read_record(directory: Path) -> ClusterRecord | None:
             newer = f"{path} has format {content['format']}, and this version reads up to {FORMAT}"
             raise UnsupportedFormat(what=f"{newer}; use a newer millpond")
         record = ClusterRecord(
-            content["brokers"], tuple(content["peers"]), content["founded"], content.get("secure")
+            content["brokers"],
+            tuple(content["peers"]),
+            content["founded"],
+            content.get("secure"),
+            content.get("added", 0),
+            tuple(content.get("joining", ())),
         )
         if not _is_valid_record(record):
             raise ValueError(record)
@@ -74,6 +88,8 @@ def write_record(directory: Path, record: ClusterRecord) -> None:
     }
     if record.is_secure is not None:
         content["secure"] = record.is_secure
+    if record.added or record.joining:
+        content |= {"added": record.added, "joining": record.joining}
     write_whole(directory / RECORD, json.dumps(content) + "\n")
 
 
@@ -81,6 +97,9 @@ def _is_valid_record(record: ClusterRecord) -> bool:
     return (
         type(record.brokers) is int
         and 1 <= record.brokers <= BROKERS_MAX
+        and type(record.added) is int
+        and 0 <= record.added < record.brokers
+        and all(number in range(1, record.brokers + 1) for number in record.joining)
         and type(record.is_founded) is bool
         and record.is_secure in (None, False, True)
         and all(isinstance(peer, str) for peer in record.peers)

@@ -10,7 +10,7 @@ import contextlib
 import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -65,6 +65,14 @@ class SupervisorOptions:
     """Whether connections are encrypted, and clients need a token. By default, as when the directory was last
     used.
     """
+    grow: bool = False
+    """Whether an existing cluster with fewer than `brokers` gets further ones."""
+    replace: int | None = None
+    """A broker that starts without its lost data, and copies them from the others."""
+
+    def examine(self) -> ClusterRecord:
+        """Return the cluster that the directory is to have. Raises as `examine_directory`."""
+        return examine_directory(self.directory, self.brokers, grow=self.grow, replace=self.replace)
 
 
 def check(options: SupervisorOptions) -> None:
@@ -72,7 +80,7 @@ def check(options: SupervisorOptions) -> None:
 
     Raises NotADataDirectory, UnsupportedFormat, InvalidConfig.
     """
-    record = examine_directory(options.directory, options.brokers)
+    record = options.examine()
     if not options.directory.exists():
         check_free(choose_addresses(options.port, record), record)
 
@@ -86,7 +94,7 @@ class Supervisor:
         self._tell = tell
         # Absolute, so that the configuration files do not depend on the current directory.
         self._directory: Final = options.directory.absolute()
-        self._record: ClusterRecord = examine_directory(options.directory, options.brokers)
+        self._record: ClusterRecord = options.examine()
         homes = {
             number: self._directory / f"broker-{number}" for number in range(1, self._record.brokers + 1)
         }
@@ -113,7 +121,7 @@ class Supervisor:
         """
         try:
             if await self._start():
-                self._record = self._record._replace(is_founded=True)
+                self._record = self._record._replace(is_founded=True, joining=())
                 write_record(self._directory, self._record)
                 members = [
                     {**self._broker_event_fields(broker), "pid": broker.pid} for broker in self._brokers
@@ -186,7 +194,8 @@ class Supervisor:
             raise DirectoryInUse(path=str(data), holder="a broker that was started separately")
 
     def _choose_free_addresses(self) -> list[Addresses]:
-        self._record = examine_directory(self._directory, len(self._brokers))  # it may have changed
+        options = replace(self._options, directory=self._directory, brokers=len(self._brokers))
+        self._record = options.examine()  # it may have changed
         addresses = choose_addresses(self._options.port, self._record)
         check_free(addresses, self._record)
         return addresses
@@ -197,7 +206,7 @@ class Supervisor:
         config: dict[str, Any] = {"limits.stop_timeout_ms": STOP_TIMEOUT_MS}
         if self._is_secure:
             config |= {**set_up_tls(self._directory), "security.required": True}
-        write_configs(self._directory, len(addresses), config, addresses=addresses)
+        write_configs(self._directory, len(addresses), config, self._record.founders, addresses=addresses)
 
     async def _wait_for_credential_files(self) -> dict[str, str]:
         """Wait for the admin token file, which may appear after the broker is ready. Return its path and that

@@ -59,6 +59,14 @@ class _NonEmptyPath(click.Path):
     metavar="N",
     help="Number of brokers.  [default: as many as the directory has, or 3]",
 )
+@click.option("--grow", is_flag=True, help="Add brokers to the directory's cluster until it has --brokers.")
+@click.option(
+    "--replace",
+    "lost",
+    type=click.IntRange(1, BROKERS_MAX),
+    metavar="ID",
+    help="Start this broker without its lost data. It copies them from the others.",
+)
 @click.option(
     "--data",
     metavar="DIR",
@@ -102,6 +110,8 @@ def command(
     port: int,
     output: str,
     *,
+    grow: bool,
+    lost: int | None,
     gateway: bool,
     ephemeral: bool,
     restart: bool,
@@ -111,14 +121,15 @@ def command(
 
     Each broker is a process of its own, and can be reached from this machine only. Standard output says when
     the cluster is ready; the brokers' logs go to standard error. Ctrl-C stops it cleanly, and a second Ctrl-C
-    at once. Brokers that end unexpectedly are restarted, after longer pauses each time. The number of brokers
-    in a directory cannot change once they have data.
+    at once. Brokers that end unexpectedly are restarted, after longer pauses each time. Added brokers
+    get existing partitions with `cluster rebalance`, and a vote with `cluster add-voter`.
 
     Examples:
       millpond up
       millpond up --ephemeral --port 0 -o json
       millpond up --brokers 1 --data /var/tmp/one
       millpond up --secure
+      millpond up --brokers 4 --grow
 
     In another terminal:
       millpond topic create orders
@@ -128,12 +139,20 @@ def command(
     """
     if ephemeral and data is not None:
         raise click.UsageError("--ephemeral and --data exclude each other")
+    if grow and brokers is None:
+        raise click.UsageError("--grow needs --brokers, the number that the cluster is to have")
     if last_port(port, brokers or BROKERS_MAX) > PORT_MAX:
         raise click.UsageError(
             f"--port {port} is too high: each further broker adds 10, and ports end at {PORT_MAX}"
         )
     options = SupervisorOptions(
-        directory=data or Path(DIRECTORY), port=port, brokers=brokers, restart=restart, secure=secure
+        directory=data or Path(DIRECTORY),
+        port=port,
+        brokers=brokers,
+        restart=restart,
+        secure=secure,
+        grow=grow,
+        replace=lost,
     )
     with (
         Interrupts() as interrupts,
