@@ -161,6 +161,7 @@ class LeaderStory(_Story):
         durable: str | None = None,
         epoch: str = "1",
         start: str | None = None,
+        error: str = "",
     ) -> None:
         statement = Statement(
             follower=int(who),
@@ -170,6 +171,7 @@ class LeaderStory(_Story):
             fetch_offset=int(at),
             last_epoch=number(last),
             durable_end=int(durable or at),
+            write_error=error,
         )
         answer, step = self.leader.stated(statement, self.epochs, self.now_ms)
         self.answer(answer)

@@ -546,6 +546,17 @@ def test_without_the_lease_only_those_count_that_have_a_session() -> None:
     story.leader.check_in_sync(has_lease=False)
 
 
+def test_members_that_cannot_write_are_named_although_the_isr_keeps_them() -> None:
+    story = LeaderStory()
+    story.tell("> lead isr=1,2,3 min_insync=2\n> state 2 0 last=- error=full\n> state 3 0 last=- error=full")
+    story.leader.check_in_sync()  # they lack nothing, so only a record can show whether they have room
+    story.tell("> append 5")
+    with pytest.raises(NotEnoughReplicas, match="broker 2 cannot write: full; broker 3"):
+        story.leader.check_in_sync()
+    story.tell("> state 2 5 session=2 last=1")
+    story.leader.check_in_sync()
+
+
 def test_a_replica_that_is_none_any_more_is_forgotten() -> None:
     story = LeaderStory()
     story.tell("> lead isr=1,2 min_insync=1\n> state 3 0 last=-")

@@ -134,6 +134,12 @@ class Followers:
         """Return the offset below which every replica has everything, whether it is in sync or not."""
         return min((follower.end for follower in self.all), default=self._ends.high_watermark)
 
+    def is_stuck(self, follower: Follower) -> bool:
+        """Whether a follower has failed to write records that it still lacks. With nothing left to write,
+        only a new record can show whether it has room again.
+        """
+        return bool(follower.write_error) and follower.end <= follower.stuck_at < self._ends.log_end
+
     def write_errors(self) -> str:
         """Return a text that lists the followers that cannot write, with their errors."""
         stuck = [each for each in self.all if each.write_error and each.end <= each.stuck_at]

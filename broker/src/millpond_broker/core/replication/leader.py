@@ -173,15 +173,15 @@ class Leader(Generic[W]):
 
     def check_in_sync(self, *, has_lease: bool = True) -> None:
         """Check that enough replicas are in sync for an append with acks=all (rule 8). Without the lease,
-        only connected members count (rule 39). Raises NotEnoughReplicas.
+        only connected members count (rule 39). Members that cannot write do not count: if the voters' disks
+        are full too, they stay in the ISR, and the batch would get no answer. Raises NotEnoughReplicas.
         """
         committed = self.in_sync.committed
         in_sync = len(committed.isr)
-        if not has_lease:
-            in_sync = 1 + sum(
-                follower.has_session and follower.broker_id in committed.isr
-                for follower in self._followers.all
-            )
+        for follower in self._followers.all:
+            is_stuck = follower.write_error and self._followers.is_stuck(follower)
+            if (is_stuck or not (has_lease or follower.has_session)) and follower.broker_id in committed.isr:
+                in_sync -= 1
         if in_sync < committed.min_insync:
             raise NotEnoughReplicas(
                 topic=self.term.topic,
