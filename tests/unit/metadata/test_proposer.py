@@ -5,21 +5,27 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import pytest
 
-from millpond.wire.errors import BrokerNotReady, OperationTimeout, TopicExists
+from millpond.wire.errors import BrokerNotReady, InvalidRequest, OperationTimeout, TopicExists
 from millpond_broker.cluster.peer_requests import PeerRequests
 from millpond_broker.core.metadata.commands import (
+    FEATURE_LEVEL,
     AllocateProducerIds,
+    BrokerStart,
     ClaimController,
     CreateTopic,
+    DeleteTopic,
     FinishReassignments,
     PartitionSeen,
+    RaiseFeatureLevel,
+    SetTopicConfig,
     UnfenceBroker,
 )
+from millpond_broker.metadata import room
 from millpond_broker.metadata.proposer import Deposed, Metadata
 from millpond_broker.peers.port import Peer, Purpose
 from millpond_broker.rpc.peers import control_codec
@@ -191,3 +197,27 @@ async def test_a_controller_proposes_in_the_term_that_it_claimed_or_not_at_all()
         voters.elect(2)
         with pytest.raises(Deposed):
             await all_of_them[1].metadata.propose_as_controller(registration(1), term, 1.0)
+
+
+async def test_metadata_do_not_outgrow_their_messages_and_can_shrink_again(monkeypatch) -> None:
+    monkeypatch.setattr(room, "TOPICS_BYTES_MAX", 30_000)
+    notes = tuple((f"note.{number}", "x" * 250) for number in range(30))
+    voters = Voters(1, 2, 3)
+    voters.elect(1)
+    async with nodes(voters) as all_of_them:
+        metadata = all_of_them[2].metadata
+        for key in all_of_them:
+            await metadata.propose(UnfenceBroker(key, await metadata.propose(registration(key))))
+        starts = tuple(BrokerStart(key, each.epoch) for key, each in metadata.image.brokers.items())
+        for level in range(metadata.image.feature_level + 1, FEATURE_LEVEL + 1):
+            await metadata.propose(RaiseFeatureLevel(level, starts))
+        wanted = [replace(topic(number), config=notes) for number in range(1, 6)]
+        results = await asyncio.gather(*map(metadata.propose, wanted), return_exceptions=True)
+        assert len(metadata.image.topics) == 3, results
+        assert [isinstance(each, InvalidRequest) for each in results] == [False] * 3 + [True] * 2
+        more = SetTopicConfig(wanted[0].topic_id, tuple((f"{key}b", text) for key, text in notes), ())
+        with pytest.raises(InvalidRequest, match="of metadata; delete some"):
+            await metadata.propose(more)
+        await metadata.propose(SetTopicConfig(wanted[0].topic_id, (*notes, ("retention_ms", "60000")), ()))
+        await metadata.propose(DeleteTopic(wanted[1].topic_id))
+        await metadata.propose(more)

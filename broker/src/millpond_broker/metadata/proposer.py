@@ -22,6 +22,7 @@ from millpond_broker.core.metadata.outcomes import NotApplied, Ok, ProposeOutcom
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.metadata.command_codec import CommandTooLarge
 from millpond_broker.metadata.log import PROPOSALS_IN_FLIGHT_MAX, MetadataLog
+from millpond_broker.metadata.room import MetadataRoom
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import Propose, Proposed
 from millpond_broker.peers.port import PeerStreams
@@ -47,7 +48,7 @@ class Proposing(Protocol):
     async def propose(self, command: Command, timeout: float = PROPOSE_SECONDS_MAX) -> object:
         """Apply a command and return its result; the image here contains it by then. Raises the error of a
         refused command, BrokerNotReady if the metadata cannot be changed now, and OperationTimeout if the
-        outcome is unknown.
+        outcome is unknown. Raises InvalidRequest if the metadata would grow too large.
         """
 
 
@@ -75,6 +76,7 @@ class Metadata:
         # results, so none may be further than that behind the latest.
         self._in_flight: dict[int, None] = {}
         self._next_sequence = 1
+        self._room = MetadataRoom()
         # Each event is used once: it is set by the next change and then replaced.
         self._changed = asyncio.Event()
         self._end = log.subscribe(self._on_new_image)
@@ -128,6 +130,10 @@ class Metadata:
 
     async def propose(self, command: Command, timeout: float = PROPOSE_SECONDS_MAX) -> object:
         """Apply a command exactly once, retrying across changes of leader. See `Proposing.propose`."""
+        with self._room.held_for(command, self.image):
+            return await self._propose(command, timeout)
+
+    async def _propose(self, command: Command, timeout: float) -> object:
         attempts = _Attempts(type(command).__name__, timeout)
         try:
             async with asyncio.timeout(timeout):

@@ -42,6 +42,11 @@ def digest(image: MetadataImage) -> bytes:
     return hashlib.blake2b(text.encode(), digest_size=DIGEST_BYTES).digest()
 
 
+def topic_bytes(topic: TopicImage) -> int:
+    """Return how many bytes a topic takes in a snapshot."""
+    return len(json.dumps({topic.topic_id.hex(): _topic_values(topic)}, separators=(",", ":")))
+
+
 def to_snapshot(image: MetadataImage) -> dict[str, Any]:
     """Convert an image to plain values."""
     # Optional parts are left out when empty, so that the snapshot equals that of older versions.

@@ -1,0 +1,81 @@
+"""Refuses changes that would make the metadata too large to send.
+
+Whole metadata travel in one message: of up to 60 MiB to a voter, 56 MiB to another broker, and 32 MiB to a
+client. Most parts are bounded by their number, but topics multiply with their notes and queues. The check
+comes before a proposal, since a command must have the same effect in every version.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from millpond.wire.errors import InvalidRequest
+from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
+from millpond_broker.core.metadata.commands import (
+    AddPartitions,
+    Command,
+    CreateTopic,
+    SetQueue,
+    SetTopicConfig,
+)
+from millpond_broker.core.metadata.snapshot import topic_bytes
+from millpond_broker.core.metadata.topic_config import NOTE
+
+TOPICS_BYTES_MAX: Final = 24 << 20
+"""What all topics may take in a snapshot. The rest is for rights, and what other brokers add meanwhile."""
+SETTING_CHARACTERS: Final = 32
+"""Settings of a queue up to this length, such as its numbers, can always be changed."""
+
+
+class MetadataRoom:
+    """Measures the topics, and the changes that this broker is proposing."""
+
+    def __init__(self) -> None:
+        self._sizes: dict[bytes, tuple[TopicImage, int]] = {}
+        """Each topic as it was last measured, so that only changed ones are measured again."""
+        self._proposed_bytes = 0
+
+    @contextmanager
+    def held_for(self, command: Command, image: MetadataImage) -> Iterator[None]:
+        """Count a command for the length of the block. Raises InvalidRequest if there is no room for it."""
+        size = len(ascii(command)) if _is_growth(command, image) else 0  # about what it adds
+        if size and self._measure(image) + self._proposed_bytes + size > TOPICS_BYTES_MAX:
+            raise InvalidRequest(
+                reason=f"all topics with their notes and queues may take {TOPICS_BYTES_MAX >> 20} MiB"
+                " of metadata; delete some that are not used"
+            )
+        self._proposed_bytes += size
+        try:
+            yield
+        finally:
+            self._proposed_bytes -= size
+
+    def _measure(self, image: MetadataImage) -> int:
+        before, self._sizes = self._sizes, {}
+        for topic_id, topic in image.topics.items():
+            known = before.get(topic_id)
+            self._sizes[topic_id] = known if known and known[0] is topic else (topic, topic_bytes(topic))
+        return sum(size for _, size in self._sizes.values())
+
+
+def _is_growth(command: Command, image: MetadataImage) -> bool:
+    """Whether a command adds something that the cluster, and the programs that run, can do without."""
+    match command:
+        case CreateTopic():
+            return not command.name.startswith("__") and command.name not in image.topic_ids
+        case AddPartitions():
+            return True
+        case SetTopicConfig() if topic := image.topics.get(command.topic_id):
+            had = dict(topic.config_set)
+            return any(
+                key.startswith(NOTE) and (key not in had or len(ascii(text)) > len(ascii(had[key])))
+                for key, text in command.set
+            )
+        case SetQueue() if topic := image.topics.get(command.topic_id):
+            return command.group not in topic.queues or any(
+                len(text) > SETTING_CHARACTERS for _, text in command.set
+            )
+        case _:
+            return False
