@@ -492,3 +492,39 @@ async def test_what_an_older_broker_would_get_wrong_waits_for_the_feature_level(
     async with schedules() as made:
         with pytest.raises(RefusedMessage, match="once all brokers have been upgraded"):
             await made.schedule(b"a", **new)
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+async def test_a_partition_that_takes_nothing_holds_up_only_its_own_messages_and_keeps_their_order(
+    fails_over,
+):
+    keys = {partition_for(key, 2): key for key in (b"%d" % number for number in range(20))}
+    async with schedules() as made:
+        made.cluster.propose(AddPartitions(TARGET, 1, ((1, 2, 3),)))
+        post = made.topics.post
+
+        async def only_to_the_second(topic_id, partition, data):
+            if partition == 0:
+                raise NotLeader(topic="u", partition=0)
+            await post(topic_id, partition, data)
+
+        made.topics.post, stuck = only_to_the_second, []
+        for number in range(4):
+            stuck += await made.schedule(b"stuck %d" % number, key=keys[0], sequence=2 * number)
+            await made.schedule(b"free", key=keys[1] if number < 2 else None, sequence=2 * number + 1)
+            await made.until_posted(*[b"free"] * (number + 1))
+            if fails_over and number == 1:
+                await made.fail_over()
+        counts = {}
+        (await made.leading()).count(counts, made.clock.now_ms())
+        assert (counts[TARGET]["due"], counts[TARGET]["set_aside"]) == (3, 0)
+        assert await made.cancel(stuck[2].id)
+        (batch,) = (await made.leading())._dispatcher.unsent()
+        assert [batch.may_have(TARGET, each) for each in (stuck[0].id, stuck[1].id, "x")] == [
+            True,
+            False,
+            False,
+        ]
+        made.topics.post = post
+        await until(lambda: len(made.topics.posted) == 7)
+        assert made.topics.posted[4:] == [b"stuck 0", b"stuck 1", b"stuck 3"]

@@ -379,7 +379,7 @@ class ScheduleCoordinator:
         self.host.check_serving()
         batches = self._machine.batches
         if self._find_by_id(topic_id, message_id) is None:  # a batch that is being posted may have it
-            for place, batch in [each for each in batches.items() if each[0].topic_id == topic_id.hex()]:
+            for place, batch in [each for each in batches.items() if each[1].may_have(topic_id, message_id)]:
                 while place in batches and batches[place].opened.numbers == batch.opened.numbers:
                     await self.host.wait_for_change()
                     self.host.check_serving()

@@ -2,15 +2,17 @@
 
 A writer commits which messages form the next batches, sends the batches, and then commits their arrival
 together with the choice of the next ones. After a fail-over the new leader finds the open batches, and sends
-them again unchanged.
+them again unchanged. A partition that does not take its batch soon is left behind: its messages are held back
+in their order, and the others go on.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
 from contextlib import asynccontextmanager, suppress
+from itertools import chain
 from typing import Final, NamedTuple
 
 from millpond.wire.batch import Producer, encode_batch
@@ -58,6 +60,10 @@ SPREAD_MS: Final = 1000
 """The time for which messages without a key go to the same partition, unless there are many of them."""
 PAUSE_SECONDS: Final = (0.05, 0.1, 0.2, 0.5, 1.0)
 """The pauses after successive failures. The last one repeats."""
+BEHIND_SECONDS: Final = 0.5
+"""How long the next batches wait for one that has not arrived."""
+POLL_SECONDS: Final = 0.1
+"""How often a writer that only waits for such batches looks for other messages."""
 NO_ROOM_MS: Final = 5000
 """How long after the last refusal the messages for which a key index had no room are tried again."""
 
@@ -68,6 +74,13 @@ class DueMessage(NamedTuple):
     entry: Entry
     message: Message
     size: int
+
+
+def _partition_of(message: Message, topic: TopicImage) -> int | None:
+    """Return the partition of a message, or None if it has no key and any will do."""
+    return (
+        None if message.key is None else KEY_HASHES[topic.config.key_hash](message.key, len(topic.partitions))
+    )
 
 
 class TargetWriter:
@@ -86,7 +99,7 @@ class TargetWriter:
         pace: Pace,
     ) -> None:
         """`number`: the target's number in the coordinator's memory. `pace`: shared within this broker."""
-        self.is_running = False
+        self.is_running = self._is_waiting = False
         self._reason = ""
         self._log = log
         self._target = target
@@ -102,6 +115,8 @@ class TargetWriter:
         self._rounds = 0
         # The partitions whose open batches have arrived. This is committed with the choice of the next ones.
         self._sent: dict[Place, None] = {}
+        # The batches that are on their way.
+        self._sending: dict[Place, asyncio.Task[None]] = {}
         # The messages of the batches that were chosen last, by partition, so that they are read once.
         self._chosen: dict[int, list[Message]] = {}
         # Records of the next messages, by offset.
@@ -117,7 +132,8 @@ class TargetWriter:
 
     def retry_keys_without_room(self) -> None:
         """Make the messages that a full key index has refused due again, if it is time."""
-        if self._without_room and not self.is_running and self._clock.now_ms() >= self._room_check_ms:
+        is_busy = self.is_running and not self._is_waiting
+        if self._without_room and not is_busy and self._clock.now_ms() >= self._room_check_ms:
             self._without_room.clear()
             self._log.messages.pending.retry_set_aside(self._number)
 
@@ -150,20 +166,25 @@ class TargetWriter:
         """Post all due messages. With `is_idle`, also commit that the last batches have arrived, which
         otherwise waits for the next batches.
         """
-        failures = 0
+        failures, has_more = 0, True
+        self._log.messages.pending.release_held(self._number)  # if the last run has failed
         try:
-            while True:
-                try:
-                    if not await self._post_one_round(is_idle=is_idle):
-                        return
-                    failures = 0
-                except (MillpondError, TimeoutError) as error:
-                    # The change may or may not have been committed: the state machine knows.
-                    self._producer_id = None
-                    await self._back_off(error, failures)
-                    failures += 1
+            async with asyncio.TaskGroup() as tasks:
+                while has_more or self._sending:
+                    if not has_more:
+                        is_idle = self._is_waiting = True
+                        await asyncio.wait(self._sending.values(), timeout=POLL_SECONDS)
+                        self._is_waiting = False
+                    try:
+                        has_more, failures = await self._post_one_round(tasks, is_idle=is_idle), 0
+                    except (MillpondError, TimeoutError) as error:
+                        # The change may or may not have been committed: the state machine knows.
+                        self._producer_id = None
+                        await self._back_off(error, failures)
+                        has_more, failures = True, failures + 1
         finally:
-            self.is_running = False
+            self.is_running = self._is_waiting = False
+            self._sending.clear()
             self._read = {}
 
     async def _back_off(self, error: Exception, failures: int) -> None:
@@ -171,21 +192,24 @@ class TargetWriter:
         event(_log, logging.DEBUG, "not_posted", log=str(self._log.partition.name), error=self._reason)
         await asyncio.sleep(PAUSE_SECONDS[min(failures, len(PAUSE_SECONDS) - 1)])
 
-    async def _post_one_round(self, *, is_idle: bool) -> bool:
+    async def _post_one_round(self, tasks: asyncio.TaskGroup, *, is_idle: bool) -> bool:
         """Send the open batches, and choose the next ones. Return whether there was anything to do."""
         messages = self._log.messages
         if self._producer_id is None:
             self._producer_id = await self._new_producer_id()
             self._sequences.clear()
-        batches = [
-            batch
+        begun = {
+            place: tasks.create_task(self._send(batch), name="batch")
             for place, batch in messages.batches.items()
-            if place not in self._sent and messages.target_number(place) == self._number
-        ]
-        async with asyncio.TaskGroup() as tasks:
-            for batch in batches:
-                tasks.create_task(self._send(batch), name="batch")
-        self._sent |= dict.fromkeys(batch.place for batch in batches)
+            if not (place in self._sent or place in self._sending)
+            and messages.target_number(place) == self._number
+        }
+        if begun:
+            self._sending |= begun
+            await asyncio.wait(begun.values(), timeout=BEHIND_SECONDS)
+        self._note_arrivals(begun)
+        if self._are_all_behind(self._destination_topic()):
+            return False
         if first := messages.pending.due(self._number, 1):
             await self._log.committed(first[0].offset + 1)
             if first[0].offset not in self._read:
@@ -195,6 +219,19 @@ class TargetWriter:
         if chosen is not None:
             await chosen.wait()
         return chosen is not None or self._has_set_aside
+
+    def _are_all_behind(self, topic: TopicImage | None) -> bool:
+        return topic is not None and len(self._sending) >= len(topic.partitions)
+
+    def _note_arrivals(self, begun: Container[Place]) -> None:
+        """Note which batches have arrived. Those not `begun` in this round may have messages behind them."""
+        for place in [place for place, task in self._sending.items() if task.done()]:
+            self._sending.pop(place).result()
+            self._sent[place] = None
+            if place not in begun:
+                self._log.messages.pending.release_held(self._number)
+            if not self._sending:
+                self._reason = ""
 
     @asynccontextmanager
     async def _pace_work(self, messages: int) -> AsyncIterator[None]:
@@ -243,6 +280,8 @@ class TargetWriter:
         message is cancelled in between. Return None if there is nothing to append.
         """
         topic = self._destination_topic()
+        if self._are_all_behind(topic):
+            return None
         due = self._next_due_messages(topic)
         self._chosen.clear()
         if not due and not (is_idle and self._sent):
@@ -276,6 +315,7 @@ class TargetWriter:
         records = self._log.records(entry.offset for entry in entries if entry.offset not in ahead)
         found: list[DueMessage] = []
         size, aside, reason = 0, 0, ""
+        behind, has_held = {place.partition for place in self._sending}, False
         for entry in entries:
             data = ahead[entry.offset] if entry.offset in ahead else records[entry.offset]
             size += len(data)
@@ -287,9 +327,12 @@ class TargetWriter:
             if topic is not None and not is_plain and (why := self._why_not_postable(message)):
                 pending.set_aside(entry)
                 aside, reason = aside + 1, why
+            elif behind and topic is not None and _partition_of(message, topic) in behind:
+                pending.hold_back(entry)
+                has_held = True
             else:
                 found.append(DueMessage(entry, message, len(data)))
-        self._has_set_aside = aside > 0
+        self._has_set_aside = aside > 0 or has_held
         if topic is not None and aside:
             event(
                 _log, logging.WARNING, "scheduled_set_aside", topic=topic.name, messages=aside, reason=reason
@@ -319,17 +362,23 @@ class TargetWriter:
         """Return the time of a cron message's next run. Raises InvalidRequest."""
         return next_run(message.cron, message.timezone, max(self._clock.now_ms(), message.due_ms))
 
+    def _free_partition(self, topic: TopicImage, turn: int) -> int:
+        """Return a partition for messages without a key that is not behind, with a leader if any has."""
+        count, behind = len(topic.partitions), {place.partition for place in self._sending}
+        free = (at % count for at in range(turn, turn + count) if at % count not in behind)
+        first = next(free)
+        return next((at for at in chain([first], free) if topic.partitions[at].leader is not None), first)
+
     def _plan_batches(self, topic: TopicImage, due: Sequence[DueMessage]) -> list[Opened]:
         """Return a batch for each partition that gets some of the due messages."""
         assert self._producer_id is not None, "it was taken before"
         # The clock picks the partition, so writers with few messages agree on one without communicating.
         self._rounds += len(due) > TOGETHER_MESSAGES
-        count, spread = len(topic.partitions), self._rounds + self._clock.now_ms() // SPREAD_MS
+        spread = self._free_partition(topic, self._rounds + self._clock.now_ms() // SPREAD_MS)
         by_partition: dict[int, list[DueMessage]] = {}
         for each in due:
-            key = each.message.key
-            partition = spread % count if key is None else KEY_HASHES[topic.config.key_hash](key, count)
-            by_partition.setdefault(partition, []).append(each)
+            keyed = _partition_of(each.message, topic)
+            by_partition.setdefault(spread if keyed is None else keyed, []).append(each)
         opened = []
         for partition, rows in by_partition.items():
             self._chosen[partition] = [each.message for each in rows]
@@ -358,7 +407,8 @@ class TargetWriter:
         """Send a batch, retrying until it has arrived or its topic was deleted."""
         topic_id, partition = bytes.fromhex(batch.opened.posted_to), batch.opened.partition
         failures, is_known, latest_ms, is_refused = 0, True, batch.opened.posted_ms, False
-        while True:
+        while (stored := self._log.messages.batches.get(batch.place)) is not None:
+            batch = Batch(batch.opened, stored.offsets)  # its messages may have been rewritten meanwhile
             try:
                 if is_refused:
                     await self._return_to_pending(batch)
@@ -388,7 +438,6 @@ class TargetWriter:
                 await self._back_off(error, failures)
                 failures += 1
             else:
-                self._reason = ""
                 self._log.posted[self._target.topic_id] += len(batch.offsets)
                 return
 

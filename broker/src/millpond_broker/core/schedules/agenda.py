@@ -279,35 +279,38 @@ class Pending:
     """All scheduled messages: future ones by time, and due ones by target.
 
     A target that cannot accept its messages therefore blocks no other target. A message that its target
-    rejects is set aside, and blocks nothing.
+    rejects is set aside, and blocks nothing. One whose partition takes nothing for now is held back.
     """
 
     def __init__(self) -> None:
         self.later: Final = Agenda()
         self._due: dict[int, Agenda] = {}
+        self._held: dict[int, Agenda] = {}
         self._aside: dict[int, Agenda] = {}
         self.counts: Final[Counter[int]] = Counter()
         """The number of messages, by target."""
 
     def __len__(self) -> int:
-        return len(self.later) + sum(map(len, (*self._due.values(), *self._aside.values())))
+        return len(self.later) + sum(
+            map(len, (*self._due.values(), *self._held.values(), *self._aside.values()))
+        )
 
     @property
     def size_bytes(self) -> int:
         """The memory that the arrays use."""
-        agendas = (self.later, *self._due.values(), *self._aside.values())
+        agendas = (self.later, *self._due.values(), *self._held.values(), *self._aside.values())
         return sum(agenda.size_bytes for agenda in agendas)
 
     def _agendas_for(self, target: int) -> Iterator[Agenda]:
         """Yield the agendas that may hold messages for a target."""
-        for agendas in (self._due, self._aside):
+        for agendas in (self._due, self._held, self._aside):
             if (agenda := agendas.get(target)) is not None:
                 yield agenda
         yield self.later
 
     def _drop_empty_agendas(self, target: int) -> None:
         """Drop the target's empty agendas, and its count if that is 0."""
-        for agendas in (self._due, self._aside):
+        for agendas in (self._due, self._held, self._aside):
             if target in agendas and not agendas[target]:
                 del agendas[target]
         if not self.counts[target]:
@@ -321,7 +324,7 @@ class Pending:
     def find(self, when: int, number: int) -> int | None:
         """Return the offset of a message, or None if it is absent."""
         target = target_of(when)
-        for agendas in (self._due, self._aside):
+        for agendas in (self._due, self._held, self._aside):
             if (agenda := agendas.get(target)) is not None:
                 offset = agenda.find(when, number)
                 if offset is not None:
@@ -370,7 +373,7 @@ class Pending:
 
     def targets(self) -> list[int]:
         """Return the targets that have messages due or set aside."""
-        return list(self._due | self._aside)
+        return list(self._due | self._held | self._aside)
 
     def due(self, target: int, count: int) -> list[Entry]:
         """Return up to `count` of the target's due messages, in order."""
@@ -384,9 +387,14 @@ class Pending:
 
     def backlog_of(self, target: int) -> TargetBacklog:
         """Return the target's backlog."""
-        due, aside = self._due.get(target), self._aside.get(target)
-        first = None if due is None else due.first()
-        return TargetBacklog(len(due or ()), None if first is None else due_ms_of(first), len(aside or ()))
+        due, aside = (
+            [its[target] for its in (self._due, self._held) if target in its],
+            self._aside.get(target),
+        )
+        first = min((when for each in due if (when := each.first()) is not None), default=None)
+        return TargetBacklog(
+            sum(map(len, due)), None if first is None else due_ms_of(first), len(aside or ())
+        )
 
     def entries_for_targets(self, targets: Collection[int], count: int) -> list[Entry]:
         """Return up to `count` messages for any of these targets, the due ones first."""
@@ -402,7 +410,9 @@ class Pending:
     def entries_from(self, when: int, number: int, targets: Collection[int], count: int) -> list[Entry]:
         """Return up to `count` messages for any of these targets, in order, from a place on."""
         count = min(count, sum(self.counts[target] for target in targets))
-        due = [its[target] for its in (self._due, self._aside) for target in its if target in targets]
+        due = [
+            its[target] for its in (self._due, self._held, self._aside) for target in its if target in targets
+        ]
         runs = (agenda.entries_from(when, number, targets) for agenda in (*due, self.later))
         return list(islice(heapq.merge(*runs), count))
 
@@ -410,10 +420,24 @@ class Pending:
 
     def set_aside(self, entry: Entry) -> None:
         """Set aside a due message that its target rejects, so that later messages can proceed."""
+        self._move_due(entry, self._aside)
+
+    def hold_back(self, entry: Entry) -> None:
+        """Let a due message wait for its partition, so that those for other partitions can proceed."""
+        self._move_due(entry, self._held)
+
+    def release_held(self, target: int) -> None:
+        """Make the target's messages that were held back due again. Whole leaves move, if they are later."""
+        if (held := self._held.pop(target, None)) is not None:
+            due, self._due[target] = self._due.get(target), held
+            while due and (leaf := due.take(LEAF_MAX, 1 << 64)) is not None:
+                held.put(leaf)
+
+    def _move_due(self, entry: Entry, to: dict[int, Agenda]) -> None:
         target = target_of(entry.when)
         offset = self._due[target].pop(entry.when, entry.number)
         assert offset is not None, "it is due"
-        self._aside.setdefault(target, Agenda()).add(entry.when, entry.number, offset)
+        to.setdefault(target, Agenda()).add(entry.when, entry.number, offset)
         self._drop_empty_agendas(target)
 
     def is_set_aside(self, entry: Entry) -> bool:

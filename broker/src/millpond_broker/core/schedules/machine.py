@@ -11,6 +11,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final, NamedTuple
 
+from millpond.wire.schedules import made_id
 from millpond_broker.core.coordination import Decision, Event, EventCodec
 from millpond_broker.core.schedules import events as e
 from millpond_broker.core.schedules.agenda import TARGETS_MAX, Entry, Pending, due_ms_of, instant, target_of
@@ -102,11 +103,21 @@ class Batch:
 
     opened: e.Opened
     offsets: dict[int, int]
+    names: frozenset[bytes] | None = None
+    """Its messages' topic ids with their chosen ids. None if rewriting may have dropped one."""
 
     @property
     def place(self) -> Place:
         """The partition that the batch goes to."""
         return Place(self.opened.topic_id, self.opened.priority, self.opened.partition)
+
+    def may_have(self, topic_id: bytes, message_id: str) -> bool:
+        """Whether the message with this id may be among its messages."""
+        if self.opened.topic_id != topic_id.hex():
+            return False
+        if (made := made_id(message_id)) is not None:
+            return made.number in self.opened.numbers
+        return self.names is None or topic_id + message_id.encode() in self.names
 
 
 class _NamedMessage(NamedTuple):
@@ -377,7 +388,10 @@ class ScheduleMachine:
             del self._recently_removed[next(iter(self._recently_removed))]
 
     def _apply_opened(self, event: e.Opened) -> None:
-        batch = Batch(event, self._pop_messages(event))
+        names = {number: self._names[number] for number in event.numbers if number in self._names}
+        offsets = self._pop_messages(event)
+        is_known = all(number in names or offsets.get(number) == number for number in event.numbers)
+        batch = Batch(event, offsets, frozenset(names.values()) if is_known else None)
         before = self.batches.get(batch.place)
         if self.has_gap:  # the end of the batch before may be missing, and so may some messages
             self._apply_closed(e.Closed(*batch.place))
@@ -392,7 +406,7 @@ class ScheduleMachine:
             batch = Batch(event, {number: known[number] for number in numbers})
         elif before is not None:  # the batch was rewritten, or is posted under another producer id
             assert before.opened.numbers == event.numbers, "one batch is open for each partition"
-            batch.offsets.update(before.offsets)
+            batch = Batch(event, offsets | before.offsets, before.names)
         self.batches[batch.place] = batch
         self._posting |= dict.fromkeys(event.numbers, batch)
 
