@@ -42,7 +42,7 @@ from millpond_broker.core.groups.requests import (
 from millpond_broker.core.groups.sessions import Sessions
 from millpond_broker.core.groups.state import Group
 from millpond_broker.core.metadata.apply import EMPTY
-from millpond_broker.core.metadata.commands import GROUP_BEGINNINGS_LEVEL
+from millpond_broker.core.metadata.commands import GROUP_BEGINNINGS_LEVEL, PATTERNS_LEVEL
 from millpond_broker.core.transactions.requests import Inquiry
 from millpond_broker.groups.lag import LagMonitor
 from millpond_broker.groups.member_stream import MemberStream
@@ -135,7 +135,7 @@ class GroupCoordinator:
         self._retention_ms = retention_ms
         self._feature_level = feature_level
         self._known_topics: object = None
-        self._counts_partitions = False
+        self._known_level = 0
         self._sessions: Sessions | None = None
         # The latest stream of each member. Bounded by the number of streams that a broker accepts.
         self._streams: dict[tuple[str, str], MemberStream] = {}
@@ -284,9 +284,9 @@ class GroupCoordinator:
                 event(_log, logging.INFO, "members_expired", group=group, members=len(members))
         groups = self._machine.state.groups
         if any(group.depends_on_topics for group in groups.values()):
-            by_name, counts = self._topics().by_name, self._feature_level() >= GROUP_BEGINNINGS_LEVEL
-            if by_name is not self._known_topics or counts != self._counts_partitions:
-                self._known_topics, self._counts_partitions = by_name, counts
+            by_name, level = self._topics().by_name, self._feature_level()
+            if by_name is not self._known_topics or level != self._known_level:
+                self._known_topics, self._known_level = by_name, level
                 self._due.update(name for name, group in groups.items() if group.depends_on_topics)
         if self._due or self._machine.unbalanced():
             self._is_due.set()
@@ -299,7 +299,10 @@ class GroupCoordinator:
             due = self._due.union(self._machine.unbalanced())
             self._due.clear()  # cleared in place: replies may add a group to this set later
             for group in sorted(due):
-                request = Rebalance(group, self._topics(), self._feature_level() >= GROUP_BEGINNINGS_LEVEL)
+                level = self._feature_level()
+                request = Rebalance(
+                    group, self._topics(), level >= GROUP_BEGINNINGS_LEVEL, level >= PATTERNS_LEVEL
+                )
                 try:
                     self.host.serve([Call(_RebalanceRetrier(self._due, group), request)])
                     self.reassignments.update(group)

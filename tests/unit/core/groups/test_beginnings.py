@@ -2,7 +2,7 @@
 
 from millpond_broker.core.groups.events import Counted
 from millpond_broker.core.groups.requests import Commit, FetchPositions, Leave, Rebalance
-from millpond_broker.core.groups.state import DELETED_NAMES_MAX, Position
+from millpond_broker.core.groups.state import BEGUN_PATTERNS_MAX, DELETED_NAMES_MAX, Position
 from tests.support.fakes.group_host import Host, remade, topics
 
 ALL = [("t-id", number) for number in range(4)]
@@ -52,3 +52,25 @@ def test_only_so_many_names_of_deleted_topics_are_remembered():
         host.machine.state.apply(Counted("g", f"id-{number}", 0, f"gone-{number}"))
     assert len(host.groups["g"].named) == DELETED_NAMES_MAX + 1
     assert host.groups["g"].named["t"] == "t-id"
+
+
+def visit(host, pattern, known, *matches):
+    host.join("a", to=matches, pattern=pattern, metadata_version=known.version)
+    host.ask(Rebalance("g", known, counts_partitions=True, remembers_patterns=True))
+    host.ask(Leave("g", ["a"]))
+
+
+def test_a_topic_that_came_to_match_without_members_begins_at_0_and_that_of_a_new_pattern_does_not():
+    host = Host()
+    visit(host, "t.*", topics(1, t=1, u=1), "t")
+    assert host.from_snapshot().state.groups["g"].begun == ("t.*",)
+    visit(host, "t.*", topics(2, t=1, u=1, t2=2), "t", "t2")
+    visit(host, ".*", topics(2, t=1, u=1, t2=2), "t", "t2", "u")
+    assert host.groups["g"].positions == {"t2-id": {0: Position(0), 1: Position(0)}}
+
+
+def test_only_so_many_patterns_are_remembered():
+    host, patterns = Host(), tuple(f"t|{number}" for number in range(BEGUN_PATTERNS_MAX + 2))
+    for pattern in patterns:
+        visit(host, pattern, topics(1, t=1), "t")
+    assert host.groups["g"].begun == patterns[2:]

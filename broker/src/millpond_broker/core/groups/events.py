@@ -15,6 +15,7 @@ from millpond_broker.core.metadata.commands import (
     GROUP_BEGINNINGS_LEVEL,
     GROUP_NAMES_LEVEL,
     LONG_NOTES_LEVEL,
+    PATTERNS_LEVEL,
     TRANSACTIONS_LEVEL,
 )
 
@@ -151,6 +152,13 @@ class Counted(NamedTuple):
     """The topic's name. A later topic with the same name is also newer than the group."""
 
 
+class PatternBegun(NamedTuple):
+    """All matches of this pattern are `Counted`, so any later match is newer than the group."""
+
+    group: str
+    pattern: str
+
+
 class OffsetsDeleted(NamedTuple):
     """The group's committed offsets for a topic are dropped, because the topic was deleted."""
 
@@ -194,8 +202,14 @@ CODEC: Final = EventCodec(
         "staged": Staged,
         "staged-ended": StagedEnded,
         "counted": Counted,
+        "pattern-begun": PatternBegun,
     },
-    {"staged": TRANSACTIONS_LEVEL, "staged-ended": TRANSACTIONS_LEVEL, "counted": GROUP_BEGINNINGS_LEVEL},
+    {
+        "staged": TRANSACTIONS_LEVEL,
+        "staged-ended": TRANSACTIONS_LEVEL,
+        "counted": GROUP_BEGINNINGS_LEVEL,
+        "pattern-begun": PATTERNS_LEVEL,
+    },
     _level_of_fields,
 )
 """The names of the events are stored in the log, and must not change."""

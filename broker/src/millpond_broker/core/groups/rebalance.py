@@ -13,12 +13,12 @@ from millpond_broker.core.coordination import Decision, Event
 from millpond_broker.core.groups import events as e
 from millpond_broker.core.groups.assignors import ASSIGNORS, DEFAULT, Partition
 from millpond_broker.core.groups.requests import Rebalance, Topics
-from millpond_broker.core.groups.state import Group, Position, committed_events
+from millpond_broker.core.groups.state import Group, Matches, Position, committed_events
 
 
 def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
     """Decide one rebalance. `epoch` is a new epoch, for whatever is assigned or revoked now."""
-    name, topics, counts_partitions = request
+    name, topics, counts_partitions, remembers_patterns = request
     if topics.version < group.metadata_version:
         return Decision(reply=False)
     subscriptions = _subscriptions(group, topics)
@@ -29,6 +29,11 @@ def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
         if counts_partitions
         else []
     )
+    grown += [
+        e.PatternBegun(name, pattern)
+        for pattern, matches in group.patterns.items()
+        if remembers_patterns and pattern not in group.begun and _are_known(matches, topics)
+    ]
     if group.is_balanced and not deleted and not grown and _holds_exactly_these_partitions(group, partitions):
         return Decision(reply=True)
     current = {partition: holding.target for partition, holding in group.held.items()}
@@ -46,19 +51,26 @@ def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
     return Decision(events, reply=True, effects=effects)
 
 
+def _are_known(matches: Matches, topics: Topics) -> bool:
+    """Whether the coordinator has heard of all these matches. The member's metadata may be newer."""
+    return matches.metadata_version <= topics.version or all(it in topics.by_name for it in matches.topics)
+
+
 def _start_new_partitions(
     name: str, group: Group, topics: Topics, topic_ids: Iterable[str]
 ) -> Iterator[Event]:
     """Yield events that start the group at offset 0 in partitions newer than the group (rule G10).
 
-    Such partitions were added to a topic that the group reads, or belong to a topic that was recreated.
+    Such partitions were added to a topic that the group reads, or belong to a topic that was recreated,
+    or that did not exist when the group began with a pattern that it matches.
     """
+    matched = {it for pattern, of in group.patterns.items() if pattern in group.begun for it in of.topics}
     for topic_id in topic_ids:
         topic, partitions = topics.by_id.get(topic_id, ("", 0))
         if partitions <= group.counted.get(topic_id, 0):
             continue
         positions = group.positions.get(topic_id, {})
-        is_anew = group.named.get(topic, topic_id) != topic_id
+        is_anew = group.named[topic] != topic_id if topic in group.named else topic in matched
         if positions or is_anew:
             added = range(0 if is_anew else group.counted.get(topic_id, partitions), partitions)
             yield from committed_events(

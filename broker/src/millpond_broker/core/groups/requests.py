@@ -160,6 +160,8 @@ class Rebalance(NamedTuple):
     topics: Topics
     counts_partitions: bool = False
     """Whether the cluster's feature level allows rule G10."""
+    remembers_patterns: bool = False
+    """Whether it allows that for the later matches of a pattern."""
 
 
 class ExpireGroups(NamedTuple):

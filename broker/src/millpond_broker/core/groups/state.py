@@ -20,6 +20,8 @@ NOTES_CHARACTERS_PER_EVENT_MAX: Final = 60_000
 """Likewise for the length of all its notes. A character takes up to 12 bytes, and an event is one record."""
 DELETED_NAMES_MAX: Final = 1000
 """How many names of deleted topics a group remembers. A group with a pattern may keep seeing new names."""
+BEGUN_PATTERNS_MAX: Final = 16
+"""How many patterns a group remembers besides those of its members."""
 
 
 class Member(NamedTuple):
@@ -112,6 +114,8 @@ class Group:
     """By topic id, how many partitions the topic had when the group last saw it (rule G10)."""
     named: dict[str, str] = field(default_factory=dict)
     """The latest topic id that the group has seen for each topic name, even if since deleted (rule G10)."""
+    begun: tuple[str, ...] = ()
+    """The patterns with which the group has read, the latest last (rule G10)."""
     staged: dict[Transaction, StagedPositions] = field(default_factory=dict)
     """The positions of transactions that, as far as the group knows, are still open (rule 23)."""
 
@@ -202,6 +206,8 @@ class GroupsState:
         if group.patterns:
             used = {member.pattern for member in group.members.values()}
             group.patterns = {pattern: of for pattern, of in group.patterns.items() if pattern in used}
+            dropped = [pattern for pattern in group.begun if pattern not in used][:-BEGUN_PATTERNS_MAX]
+            group.begun = tuple(pattern for pattern in group.begun if pattern not in dropped)
 
     def _mark_unbalanced(self, group: Group, epoch: int) -> None:
         group.is_balanced = False
@@ -271,6 +277,9 @@ class GroupsState:
         if len(group.named) > len(group.counted) + DELETED_NAMES_MAX:
             del group.named[min(name for name, its in group.named.items() if its not in group.counted)]
 
+    def _apply_pattern_begun(self, event: e.PatternBegun) -> None:
+        self.groups[event.group].begun += (event.pattern,)
+
     def _apply_offsets_deleted(self, event: e.OffsetsDeleted) -> None:
         group = self.groups[event.group]
         group.positions.pop(event.topic_id, None)
@@ -294,6 +303,7 @@ class GroupsState:
         e.Staged: _apply_staged,
         e.StagedEnded: _apply_staged_ended,
         e.Counted: _apply_counted,
+        e.PatternBegun: _apply_pattern_begun,
         e.OffsetsDeleted: _apply_offsets_deleted,
         e.GroupDeleted: _apply_deleted,
         e.EpochReached: _apply_epoch_reached,
@@ -316,6 +326,7 @@ class GroupsState:
                     positions={topic: positions.copy() for topic, positions in group.positions.items()},
                     counted=group.counted.copy(),
                     named=group.named.copy(),
+                    begun=group.begun,
                     staged={
                         transaction: StagedPositions(
                             staged.member,
@@ -357,6 +368,7 @@ def _snapshot_events(groups: list[tuple[str, Group]], epoch: int) -> Iterator[Ev
             yield e.Counted(name, topic_id, partitions)
         for topic, topic_id in group.named.items():
             yield e.Counted(name, topic_id, group.counted.get(topic_id, 0), topic)
+        yield from (e.PatternBegun(name, pattern) for pattern in group.begun)
         for transaction, staged in group.staged.items():
             for topic_id, positions in staged.positions.items():
                 yield from staged_events(name, transaction, staged.member, topic_id, positions)
