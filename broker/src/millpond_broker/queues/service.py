@@ -48,6 +48,7 @@ from millpond_broker.queues.coordinator import Queues
 from millpond_broker.queues.dead_letters import DeadLetters
 from millpond_broker.queues.dispatcher import Dispatcher, Dispatchers
 from millpond_broker.queues.figures import QueueCensus
+from millpond_broker.queues.growth import FOR_LEADER, Growth
 from millpond_broker.queues.metrics import QueueGauges
 from millpond_broker.queues.rates import Rates
 from millpond_broker.queues.receipt_calls import ReceiptCall
@@ -141,6 +142,7 @@ class WorkQueues:
         """Reads and restores queues for backups."""
         self.backlogs = Backlogs(metadata, partitions, self._dispatchers, clock)
         """The progress of the queues in this broker's partitions."""
+        self.growth: Final = Growth(metadata, partitions, self._dispatchers, others, broker_id)
         self.census: Final = QueueCensus(partitions, self._dispatchers, clock)
         self._gauges = QueueGauges(self.backlogs, partitions, self._dispatchers)
 
@@ -371,5 +373,5 @@ class WorkQueues:
         return group in image.topics[letters].queues
 
     def answer(self, question: Coordinate) -> Awaitable[Reply]:
-        """Serve another broker's request to a queue coordinator on this broker."""
-        return self._coordinators.answer(question)
+        """Serve another broker's request to a queue coordinator, or a queue's leader, on this broker."""
+        return (self.growth if question.group == FOR_LEADER else self._coordinators).answer(question)

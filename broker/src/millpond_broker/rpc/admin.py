@@ -98,6 +98,8 @@ class AdminService:
 
     async def _alter(self, request: admin_pb2.AlterTopicRequest) -> admin_pb2.TopicResponse:
         its = meter()
+        if request.HasField("partitions"):
+            await self._broker.queues().growth.check(request.name, request.partitions)
         topic, version = await self._broker.topics().alter(
             request.name,
             partitions=request.partitions if request.HasField("partitions") else None,

@@ -154,6 +154,10 @@ class ClusterStatus:
     """Problems that brokers report, by broker id: a full disk, a damaged log. Old brokers report none."""
 
 
+_GROWTH_LEVEL = 11
+"""From this feature level on, brokers check ordered queues before a topic grows (rule Q7)."""
+
+
 class Admin(
     AccessAdmin,
     RightsAdmin,
@@ -264,7 +268,7 @@ class Admin(
         if isinstance(unset, str):
             raise TypeError(f"unset must be a list of names, not a str: unset=[{unset!r}]")
         deadline = self._connection.deadline(timeout)
-        if partitions is not None:
+        if partitions is not None and self._connection.view.feature_level < _GROWTH_LEVEL:
             await self._check_order_allows(name, partitions, deadline)
         topic = await calls.alter_topic(
             self._connection,
