@@ -228,7 +228,7 @@ async def test_a_broker_that_has_its_lease_again_goes_on_where_it_was(broker):
     second = Taker(table)
     second.worker = "another"
     table.join(second)
-    await until(lambda: second.is_connected)
+    await until(lambda: second.is_connected and not table.table.holders.unlisted)
     now = time.monotonic()
     assert table.table.take("another", 9, now)[0].records == (3, 10)
     table.table.connect("w", [(lease.ticket, lease.records)], now)

@@ -16,7 +16,12 @@ from weakref import WeakKeyDictionary
 
 from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import BrokerNotReady, MillpondError, NotLeader, Outcome
-from millpond_broker.core.metadata.commands import LETTERS_LEVEL, RECEIPTS_LEVEL, SINGLE_MESSAGES_LEVEL
+from millpond_broker.core.metadata.commands import (
+    HOLDERS_LEVEL,
+    LETTERS_LEVEL,
+    RECEIPTS_LEVEL,
+    SINGLE_MESSAGES_LEVEL,
+)
 from millpond_broker.core.queues.cancelling import to_be_stopped
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Settlement
@@ -307,6 +312,7 @@ class Dispatcher:
             jitter=random.Random(f"{self.key}/{loaded.load}").random,  # noqa: S311 - it guards nothing
             has_letters=self._has_letters,
             is_quiet=self.is_quiet,
+            holders=loaded.holders,
         )
         table.key_of = Keys(self.partition).find
         table.follow(self._settings())
@@ -336,6 +342,8 @@ class Dispatcher:
                 self.interrupt()
                 self._tell_cancelled(table)
                 table.tick(now, self._clock.now_ms())
+                if table.holders.plan(table.workers, may_store=self._level() >= HOLDERS_LEVEL):
+                    table.changes.pending.has_claims = True
                 has_letters = table.letters.has_next
                 if self._takers or table.changes.has_changes or has_letters or len(table.receipts):
                     idle_since = now
@@ -411,7 +419,9 @@ class Dispatcher:
         worker specifies it.
         """
         table = self.table
-        if table is None or (table.is_in_order and not self._turns.may_take(table, taker, now)):
+        if table is None or taker.worker in table.holders.unlisted:
+            return 0
+        if table.is_in_order and not self._turns.may_take(table, taker, now):
             return 0
         rate = rate or table.settings.rate or 0.0
         if rate <= 0:
@@ -456,7 +466,7 @@ class Dispatcher:
             change = table.next_change()
             if change is not None and self._level() < RECEIPTS_LEVEL:
                 change = change._replace(expired=0, dead=())  # older brokers have no field for them
-            if change is None or not await self._store_step(change):
+            if change is None or not await self._store_step(change, table.holders.next_list()):
                 continue
             self.counters.count(change)
             if deaths := table.stored(self._clock.monotonic(), self._clock.now_ms(), self._granted):
@@ -469,14 +479,16 @@ class Dispatcher:
                 taker.settled(type(answer)(number, *answer[1:]))
             self._wake.set()
 
-    async def _store_step(self, change: Change) -> bool:
+    async def _store_step(self, change: Change, holders: tuple[int, ...] | None) -> bool:
         """Store one step. Return False if another leader has loaded the state, or the leadership has
         ended.
         """
         self._step += 1
         while self._is_leading:
             try:
-                reply = await self._ask(StoreProgress(self.key, self._load, self._step, change, self._weight))
+                reply = await self._ask(
+                    StoreProgress(self.key, self._load, self._step, change, self._weight, holders)
+                )
             except NotLeader as error:
                 if error.topic == self.key[1]:  # about this partition, not about the coordinator's
                     self._is_superseded = True

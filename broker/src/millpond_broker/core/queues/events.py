@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from millpond_broker.core.coordination import EventCodec
-from millpond_broker.core.metadata.commands import RECEIPTS_LEVEL, SINGLE_MESSAGES_LEVEL
+from millpond_broker.core.metadata.commands import HOLDERS_LEVEL, RECEIPTS_LEVEL, SINGLE_MESSAGES_LEVEL
 
 
 class ProgressLoaded(NamedTuple):
@@ -89,6 +89,15 @@ class ProgressMarked(NamedTuple):
     have_slots: tuple[bool, ...]
 
 
+class HoldersListed(NamedTuple):
+    """Only these workers may hold leases from now on (see `holders.py`)."""
+
+    group: str
+    topic_id: str
+    partition: int
+    holders: tuple[int, ...]
+
+
 class ProgressDeleted(NamedTuple):
     """A queue's progress was deleted, together with its group or topic."""
 
@@ -108,9 +117,14 @@ CODEC: Final = EventCodec(
         "progress-changed": ProgressChanged,
         "progress-extended": ProgressExtended,
         "progress-marked": ProgressMarked,
+        "holders-listed": HoldersListed,
         "progress-deleted": ProgressDeleted,
         "load-reached": LoadReached,
     },
-    levels={"progress-extended": RECEIPTS_LEVEL, "progress-marked": SINGLE_MESSAGES_LEVEL},
+    levels={
+        "progress-extended": RECEIPTS_LEVEL,
+        "progress-marked": SINGLE_MESSAGES_LEVEL,
+        "holders-listed": HOLDERS_LEVEL,
+    },
 )
 """The names of the events are stored, and must not change."""

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
+from millpond_broker.core.queues.holders import ANYBODY, Holders
 from millpond_broker.core.queues.leases import AttemptHistory, Held, Lease, Settlement, Terms, Worker
 from millpond_broker.core.queues.order import SUSPECT_DEATHS, begun
 from millpond_broker.core.queues.outcomes import Outcomes
@@ -57,6 +58,7 @@ class LeaseTable:
         jitter: Callable[[], float],
         has_letters: bool = True,
         is_quiet: bool = False,
+        holders: Iterable[int] = (ANYBODY,),
     ) -> None:
         """Take over a group's stored progress.
 
@@ -66,6 +68,7 @@ class LeaseTable:
         False in a dead-letter topic. `is_quiet`: no worker can hold a lease of an earlier leader.
         """
         self.changes: Final = PendingChanges(progress, load)
+        self.holders: Final = Holders(holders)
         self.letters: Final = Letters(self.changes)
         self._doubtful_until = (
             now if is_quiet else max(now, epoch_began + LEADER_LEASE_SECONDS) + AWAY_SECONDS
@@ -221,6 +224,7 @@ class LeaseTable:
         if known is None:
             known = self.workers[worker] = Worker(terms, now)
             self.members += 1
+        self.holders.join(worker)
         known.away_since, known.silent_since = None, now
         known.terms, known.redriven_only = terms, redriven_only
         self._update_delivery_order()
@@ -386,6 +390,8 @@ class LeaseTable:
         known = self.workers.get(worker)
         if known is None or known.away_since is not None or self.settings.is_paused:
             return []
+        if worker in self.holders.unlisted:
+            return []
         if known.redriven_only and not self.is_closed:
             return []  # the group consumes all dead letters, not only redriven ones
         if self.is_in_order:
@@ -506,13 +512,15 @@ class LeaseTable:
             if (entry := self.changes.latest_redelivery(offset)) is not None:
                 tried = AttemptHistory(entry.failures, entry.deaths, may_dead_letter=may_dead_letter)
                 self.outcomes.fail(Range(offset, offset + 1), tried, now_ms, "it was not settled in time")
-        if self.doubtful and now >= self._doubtful_until:
+        if self.doubtful and (now >= self._doubtful_until or not self.holders.awaited):
             for part in self.doubtful:
                 for offset in range(*part):
                     before = self._progress.again.get(offset, NEVER_LEASED)
                     entry = before._replace(ticket=self.changes.new_ticket(), is_fresh=False)
                     self.changes.set_redelivery(Range(offset, offset + 1), entry)
             self.doubtful = OffsetSet()
+        if not self.doubtful:
+            self.holders.awaited.clear()
         if self.parked.count or self._progress.slots:
             self.parked.tick(now, has_workers=bool(self.workers))
         if self._progress.reopened and self.workers:
@@ -588,6 +596,8 @@ class LeaseTable:
     @property
     def is_urgent(self) -> bool:
         """Whether leasing is blocked until the next step is stored, so the step must not be delayed."""
+        if self.holders.unlisted:
+            return True
         return self.changes.pending.leased_to > 0 and self._progress.leased_to <= self._next
 
     def next_change(self) -> Change | None:
@@ -603,6 +613,7 @@ class LeaseTable:
         the messages that failed for good.
         """
         step = self.changes.stored()
+        self.holders.stored()
         if self._claims:
             self.parked.answered(self._claims, granted, now)
             self._claims = ()

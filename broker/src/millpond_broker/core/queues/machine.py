@@ -7,7 +7,7 @@ numbered steps. After a later load, by the next leader, steps of the earlier one
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Final, NamedTuple
 
 from millpond.wire.companions import WEIGHTS
@@ -15,6 +15,7 @@ from millpond.wire.errors import InvalidRequest, MillpondError, NotLeader
 from millpond.wire.ranges import Range
 from millpond_broker.core.coordination import Decision, Event
 from millpond_broker.core.queues import events as e
+from millpond_broker.core.queues.holders import ANYBODY
 from millpond_broker.core.queues.progress import Change, Limit, Posting, Progress, Redelivery
 from millpond_broker.core.queues.slots import Line
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
@@ -48,6 +49,7 @@ class Loaded(NamedTuple):
 
     load: int
     progress: Progress
+    holders: tuple[int, ...] = (ANYBODY,)
 
 
 class StoreProgress(NamedTuple):
@@ -61,6 +63,8 @@ class StoreProgress(NamedTuple):
     change: Change
     weight: int = WEIGHTS["normal"]
     """The weight of the partition's priority, which counts when partitions claim the same slots."""
+    holders: tuple[int, ...] | None = None
+    """The workers that may hold leases from this step on; None: as before."""
 
 
 class Granted(NamedTuple):
@@ -88,6 +92,7 @@ class _StoredProgress:
     step: int = 0
     epochs: tuple[tuple[int, int], ...] = ()
     progress: Progress = field(default_factory=Progress)
+    holders: tuple[int, ...] = (ANYBODY,)
 
 
 class QueueMachine:
@@ -138,7 +143,7 @@ class QueueMachine:
         epochs, starts = zip(*request.epochs, strict=True)
         load = self._load + 1
         event = e.ProgressLoaded(*request.key, load, -1 if cut_from is None else cut_from, epochs, starts)
-        return Decision([event], reply=Loaded(load, progress))
+        return Decision([event], reply=Loaded(load, progress, stored.holders))
 
     def _decide_store(self, request: StoreProgress) -> Decision:
         stored = self._stored.get(request.key)
@@ -152,6 +157,8 @@ class QueueMachine:
         if request.step != stored.step + 1:
             raise InvalidRequest(reason=f"step {request.step} cannot follow step {stored.step}")
         events = changed(request.key, request.step, request.change)
+        if request.holders is not None:
+            events.append(e.HoldersListed(*request.key, request.holders))
         return self._decide_claims(request, stored.progress, events) if claims else Decision(events)
 
     def _decide_claims(self, request: StoreProgress, progress: Progress, events: list[Event]) -> Decision:
@@ -206,6 +213,9 @@ class QueueMachine:
         progress = self._stored[event[:3]].progress
         progress.apply(Change(again=_with_marks(progress.again, event)))
 
+    def _apply_listed(self, event: e.HoldersListed) -> None:
+        self._stored[event[:3]].holders = event.holders
+
     def _apply_deleted(self, event: e.ProgressDeleted) -> None:
         for key in [key for key in self._stored if key[:2] == event]:
             del self._stored[key]
@@ -218,6 +228,7 @@ class QueueMachine:
         e.ProgressChanged: _apply_changed,
         e.ProgressExtended: _apply_extended,
         e.ProgressMarked: _apply_marked,
+        e.HoldersListed: _apply_listed,
         e.ProgressDeleted: _apply_deleted,
         e.LoadReached: _apply_load_reached,
     }
@@ -225,8 +236,7 @@ class QueueMachine:
     def snapshot(self) -> Iterator[Event]:
         """Copy the state, and return events that rebuild it."""
         copies = [
-            (key, _StoredProgress(stored.load, stored.step, stored.epochs, stored.progress.copy()))
-            for key, stored in self._stored.items()
+            (key, replace(stored, progress=stored.progress.copy())) for key, stored in self._stored.items()
         ]
         return _snapshot_events(copies, self._load)
 
@@ -236,6 +246,8 @@ def _snapshot_events(copies: Sequence[tuple[Key, _StoredProgress]], load: int) -
     for key, stored in copies:
         epochs, starts = zip(*stored.epochs, strict=True)
         yield e.ProgressLoaded(*key, stored.load, -1, epochs, starts)
+        if ANYBODY not in stored.holders:
+            yield e.HoldersListed(*key, stored.holders)
         whole = stored.progress.whole()
         yield from changed(key, stored.step, whole._replace(settled=(), again=(), reopened=(), finished=()))
         for at in range(0, len(whole.settled), RANGES_MAX):

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 from millpond_broker.core.coordination import Event, EventCodec
 from millpond_broker.core.groups.requests import ClaimName, ReleaseName
 from millpond_broker.core.queues import events as e
+from millpond_broker.core.queues.holders import ANYBODY
 from millpond_broker.core.queues.machine import (
     DeleteProgress,
     Granted,
@@ -51,8 +52,15 @@ class _Claim(NamedTuple):
     weight: int
 
 
+class _Holders(NamedTuple):
+    """Follows the change of a step that lists workers."""
+
+    holders: tuple[int, ...]
+
+
 class _Loaded(NamedTuple):
     load: int
+    holders: tuple[int, ...] = (ANYBODY,)
 
 
 class _Done(NamedTuple):
@@ -76,6 +84,8 @@ _CODEC: Final = EventCodec(
         "marked": e.ProgressMarked,
         "claim": _Claim,
         "granted": Granted,
+        # From feature level 11 on.
+        "holders": _Holders,
     }
 )
 
@@ -103,7 +113,8 @@ def encode_request(request: Request) -> bytes:
         return _CODEC.encode(_Read(*request.key))
     claims = tuple(request.change.claims)
     first = _Claim(request.load, claims, request.weight) if claims else _Store(request.load)
-    return _encode_events(first, *changed(request.key, request.step, request.change))
+    listed = [] if request.holders is None else [_Holders(request.holders)]
+    return _encode_events(first, *changed(request.key, request.step, request.change), *listed)
 
 
 def decode_request(data: bytes) -> Request:
@@ -117,18 +128,21 @@ def decode_request(data: bytes) -> Request:
     if isinstance(first, _Read):
         return ReadProgress(first[:3])
     step: Any = others[0]
+    holders = next((each.holders for each in others if isinstance(each, _Holders)), None)
     if isinstance(first, _Claim):
         change = _change_from_events(others)._replace(claims=first.claims)
-        return StoreProgress(step[:3], first.load, step.step, change, first.weight)
+        return StoreProgress(step[:3], first.load, step.step, change, first.weight, holders)
     assert isinstance(first, _Store), "there is no other kind"
-    return StoreProgress(step[:3], first.load, step.step, _change_from_events(others))
+    return StoreProgress(step[:3], first.load, step.step, _change_from_events(others), holders=holders)
 
 
 def encode_reply(reply: Answer) -> bytes:
     """Encode a reply of the queue coordinator."""
     if reply is None or isinstance(reply, Granted):
         return _CODEC.encode(reply or _Done())
-    return _encode_events(_Loaded(reply.load), *changed(("", "", 0), 0, reply.progress.whole()))
+    return _encode_events(
+        _Loaded(reply.load, reply.holders), *changed(("", "", 0), 0, reply.progress.whole())
+    )
 
 
 def decode_reply(data: bytes) -> Answer:
@@ -141,7 +155,7 @@ def decode_reply(data: bytes) -> Answer:
     assert isinstance(first, _Loaded), "there are three kinds of replies"
     progress = Progress()
     progress.apply(_change_from_events(others))
-    return Loaded(first.load, progress)
+    return Loaded(first.load, progress, first.holders)
 
 
 def _encode_events(*parts: Event) -> bytes:

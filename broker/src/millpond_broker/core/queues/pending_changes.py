@@ -68,7 +68,7 @@ class Step:
     settling: int = 0
     """The number of records that were settled with `PendingChanges.settle`."""
     has_claims: bool = False
-    """Whether the step is to be stored even without changes, to ask for slots."""
+    """Whether the step is to be stored even without changes, to ask for slots or to list workers."""
 
     def __bool__(self) -> bool:
         # The other fields are only ever set together with one of these.

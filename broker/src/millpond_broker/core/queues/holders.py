@@ -1,0 +1,74 @@
+"""Which workers may hold messages of a partition, so that a new leader knows whom to wait for (rule Q3).
+
+A worker is stored before its first lease. Once all of them have named what they hold, the rest is free.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from hashlib import blake2b
+from typing import Final
+
+ANYBODY: Final = 0
+"""Stands for workers that are not listed: below the feature level, or if there are too many."""
+HOLDERS_MAX: Final = 256
+"""The most workers that are listed. The whole list is stored whenever one comes or goes."""
+
+
+def _number_of(worker: str) -> int:
+    return 1 + int.from_bytes(blake2b(worker.encode(), digest_size=7).digest())
+
+
+class Holders:
+    """One leader's copy of the stored list, and the changes that it needs."""
+
+    def __init__(self, stored: Iterable[int] = (ANYBODY,)) -> None:
+        self._stored = self._storing = frozenset(stored)
+        self._may_store = ANYBODY not in self._stored
+        self.awaited: Final = set(self._stored)
+        """The workers of earlier leaders that have not come yet."""
+        self.unlisted: Final[set[str]] = set()
+        """The workers that get nothing until the list is stored."""
+        self._numbers: dict[str, int] = {}
+
+    def join(self, worker: str) -> None:
+        """A worker has named what it holds."""
+        self._numbers[worker] = _number_of(worker)
+        self.awaited.discard(self._numbers[worker])
+        self._find_unlisted([worker])
+
+    def plan(self, workers: Collection[str], *, may_store: bool) -> bool:
+        """Take the current workers, and return whether a step is needed. `may_store`: by the level."""
+        if len(workers) != len(self._numbers):
+            self._numbers = {worker: self._numbers[worker] for worker in workers}
+            self.unlisted.intersection_update(workers)
+        self._may_store = self._may_store or may_store
+        return self._wanted() != self._storing
+
+    def _wanted(self) -> frozenset[int]:
+        if (
+            not self._may_store
+            or ANYBODY in self.awaited
+            or len(self.awaited) + len(self._numbers) > HOLDERS_MAX
+        ):
+            return frozenset((ANYBODY,))
+        return frozenset((*self.awaited, *self._numbers.values()))
+
+    def next_list(self) -> tuple[int, ...] | None:
+        """Return the list for the step that is about to be stored, or None if it stays."""
+        if (wanted := self._wanted()) == self._stored:
+            return None
+        self._storing = wanted
+        return tuple(sorted(self._storing))
+
+    def stored(self) -> None:
+        """That step is durable."""
+        if self._stored is not self._storing:
+            self._stored = self._storing
+            self.unlisted.clear()
+            self._find_unlisted(self._numbers)
+
+    def _find_unlisted(self, workers: Iterable[str]) -> None:
+        for listed in self._stored, self._storing:  # the next leader may load either
+            if ANYBODY not in listed:
+                self.unlisted.update(worker for worker in workers if self._numbers[worker] not in listed)

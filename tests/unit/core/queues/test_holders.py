@@ -1,0 +1,83 @@
+"""A new leader waits for the workers of the last one, and for nobody else (rule Q3)."""
+
+from __future__ import annotations
+
+import pytest
+
+from millpond_broker.core.queues import messages
+from millpond_broker.core.queues.holders import HOLDERS_MAX
+from millpond_broker.core.queues.lease_table import AWAY_SECONDS, LEADER_LEASE_SECONDS, LeaseTable
+from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, StoreProgress
+
+KEY = ("g", "id", 0)
+
+
+class Queue:
+    """Ten messages, their leader, and a coordinator that starts from a snapshot for each request."""
+
+    def __init__(self, *workers, may_store=True):
+        self.machine, self.may_store = QueueMachine(), may_store
+        self.fail_over()
+        for worker in workers:
+            self.table.connect(worker, (), 0.0)
+        self.store()
+
+    def ask(self, request):
+        events, self.machine = self.machine.snapshot(), QueueMachine()
+        for event in events:
+            self.machine.apply(self.machine.codec.decode(self.machine.codec.encode(event)))
+        decision = self.machine.decide(messages.decode_request(messages.encode_request(request)), 0)
+        for event in decision.events:
+            self.machine.apply(event)
+        return messages.decode_reply(messages.encode_reply(decision.reply))
+
+    def fail_over(self):
+        (self.load, progress, holders), self.step = self.ask(LoadProgress(KEY, [(0, 0)], 10)), 0
+        self.table = LeaseTable(
+            progress, load=self.load, epoch_start=10, epoch_began=0.0, now=0.0, jitter=float, holders=holders
+        )
+        self.table.advance(0, 10)
+
+    def store(self, now=0.0):
+        table = self.table
+        table.tick(now, 0)
+        table.changes.pending.has_claims = table.holders.plan(table.workers, may_store=self.may_store)
+        if (change := table.next_change()) is not None:
+            self.step += 1
+            self.ask(StoreProgress(KEY, self.load, self.step, change, holders=table.holders.next_list()))
+            table.stored(now, 0)
+
+    def come(self, worker, *leases, now=0.0):
+        """Return the offsets that a worker gets which connects with these leases."""
+        self.table.connect(worker, [lease[:2] for lease in leases], now)
+        self.store(now)
+        return [offset for lease in self.table.take(worker, 10, now) for offset in range(*lease.records)]
+
+
+def test_the_rest_is_free_once_all_workers_have_named_theirs_also_after_two_fail_overs():
+    queue = Queue("a", "b", "gone")
+    held = queue.table.take("b", 7, 0.0)
+    queue.table.leave("gone", 0)
+    queue.store()
+    for _ in range(2):
+        queue.fail_over()
+        assert queue.come("a") == queue.come("new") == []
+    assert queue.come("b", *held) == [7, 8, 9]
+
+
+def test_a_worker_gets_nothing_before_it_is_stored():
+    queue = Queue("a")
+    queue.table.connect("b", (), 0.0)
+    assert queue.table.take("b", 1, 0.0) == []
+    assert queue.table.is_urgent
+    assert len(queue.come("b")) == 10
+
+
+@pytest.mark.parametrize(("count", "may_store"), [(HOLDERS_MAX + 1, True), (1, False)])
+def test_without_a_list_the_whole_time_is_waited(count, may_store):
+    workers = [str(number) for number in range(count)]
+    queue = Queue(*workers, may_store=may_store)
+    assert queue.table.take("0", 1, 0.0)
+    queue.fail_over()
+    assert not any(map(queue.come, workers))
+    assert len(queue.come("0", now=LEADER_LEASE_SECONDS + AWAY_SECONDS)) == 10
