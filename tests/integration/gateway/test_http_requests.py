@@ -236,3 +236,9 @@ def test_bad_input_is_never_the_fault_of_the_gateway(gateway: Gateway, topic: st
     ):
         assert 400 <= gateway.call(method, path, body).status < 500, (path[:80], str(body)[:80])
     gateway.ok("DELETE", member)
+
+
+def test_headers_that_are_passed_on_bring_no_expiry_or_reply_address(gateway: Gateway, topic: str, to: str):
+    headers = {"kind": "mail", "millpond-expires": "1", "millpond-reply-to": "replies/0"}
+    gateway.ok("POST", to, [{"value": "a", "headers": headers}])
+    assert stored(gateway, topic, "headers") == [{"kind": "mail"}]

@@ -16,6 +16,7 @@ import msgspec
 from millpond import Headers, Record
 from millpond.errors import InvalidRecord, InvalidRequest
 from millpond_gateway.http.gateway import Gateway
+from millpond_gateway.shared.headers import NOT_PASSED_ON
 
 CONTENT_TYPE: Final = "content-type"
 JSON: Final = b"application/json"
@@ -158,7 +159,11 @@ def headers_of(headers: Mapping[str, Any] | None, *, is_json: bool) -> tuple[tup
     """Convert a message's headers to a record's. With `is_json`, add a content-type unless there is one."""
     if not headers:
         return _JSON_HEADERS if is_json else None
-    pairs = tuple((name, bytes_of(value, f"header {name!r}") or b"") for name, value in headers.items())
+    pairs = tuple(
+        (name, bytes_of(value, f"header {name!r}") or b"")
+        for name, value in headers.items()
+        if name not in NOT_PASSED_ON
+    )
     try:
         Headers(pairs)
     except UnicodeEncodeError:

@@ -71,7 +71,7 @@ from millpond.wire.errors import (
 )
 from millpond.wire.names import check_group_name
 from millpond.wire.partitioner import partition_for
-from millpond.wire.record import TopicPartition
+from millpond.wire.record import NO_HEADERS, TopicPartition, mark_consumed
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.files import DISK_FULL, Files
@@ -486,7 +486,13 @@ class Queue:
         with self._tracked_call():
             self._intake.look()
             position = self._clamp_to_log_start(group, number, position)
-            return position, self._data[number].read(position, _READ_BYTES)
+            records = self._data[number].read(position, _READ_BYTES)
+            return position, [
+                it
+                if it.headers is NO_HEADERS or (marked := mark_consumed(it.headers)) is it.headers
+                else it._replace(headers=marked)
+                for it in records
+            ]
 
     def _await_arrival(self, arrivals: int, idle_since: float, timeout: float | None) -> bool:
         """Wait for new records. Returns False when the time is up or the queue is closing."""

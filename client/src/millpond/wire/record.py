@@ -35,6 +35,8 @@ class Headers(Mapping[str, bytes]):
     def __init__(self, headers: Mapping[str, bytes] | Iterable[tuple[str, bytes]] = ()) -> None:
         if isinstance(headers, Headers):
             pairs: Iterable[tuple[str, bytes]] = headers.multi_items()
+            if type(headers) is _Consumed:
+                pairs = [pair for pair in pairs if pair[0] not in _NOT_PASSED_ON]
         else:
             pairs = headers.items() if isinstance(headers, Mapping) else headers
         self._items = tuple((name, value) for name, value in pairs)
@@ -115,6 +117,27 @@ def mark_steering(headers: Headers) -> Headers:
                     for each, value in items
                 )
             )
+    return headers
+
+
+_NOT_PASSED_ON: Final = frozenset(("millpond-expires", "millpond-reply-to"))
+"""The headers by which a message that has copied them would be skipped, or answer another's request."""
+
+
+class _Consumed(Headers):
+    """Headers of which new `Headers` leave out `_NOT_PASSED_ON`. The values stay plain bytes, since consumers
+    hand them to encoders that refuse a subclass.
+    """
+
+    __slots__ = ()
+
+
+def mark_consumed(headers: Headers) -> Headers:
+    """Mark the headers of a consumer's record, so that another record gets no expiry or reply address."""
+    items = headers.multi_items()
+    for name, _ in items:
+        if name in _NOT_PASSED_ON:
+            return _Consumed.from_items(items)
     return headers
 
 

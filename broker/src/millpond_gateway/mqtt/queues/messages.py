@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from millpond.worker import Message
 from millpond_gateway.mqtt.packets import Properties
+from millpond_gateway.shared.headers import NOT_PASSED_ON
 
 PARTITION_KEY: Final = "partition-key"
 DELAY: Final = "delay"
@@ -95,7 +96,11 @@ def headers_of(
     """Return a record's headers: the user properties by name, and the properties that describe the
     payload.
     """
-    headers = [(name, value.encode()) for name, value in properties.user_properties if name not in leave_out]
+    headers = [
+        (name, value.encode())
+        for name, value in properties.user_properties
+        if name not in leave_out and name not in NOT_PASSED_ON
+    ]
     if properties.content_type is not None:
         headers.append((CONTENT_TYPE, properties.content_type.encode()))
     if properties.response_topic is not None:

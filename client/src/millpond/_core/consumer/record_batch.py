@@ -18,7 +18,7 @@ from millpond.wire.batch import Batch, DecodedBatch, decode_batch, offsets_of, t
 from millpond.wire.columns import encode_columns, packed_columns
 from millpond.wire.errors import CorruptBatch, DeserializationError, MillpondError, UnsupportedFormat
 from millpond.wire.header import Attributes
-from millpond.wire.record import NO_HEADERS, BadRecord, Headers, Record, TopicPartition
+from millpond.wire.record import NO_HEADERS, BadRecord, Headers, Record, TopicPartition, mark_consumed
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -171,7 +171,7 @@ class PackedBatch(RecordBatch[Any, Any]):
             case "_keys":
                 column = None if self._columns.keys is None else self._columns.keys.split()
             case "_headers":
-                column = self._columns.headers()
+                column = _marked(self._columns.headers())
             case "timestamps":
                 column = timestamps_of(self._header, self._columns.timestamp_deltas)
             case _:
@@ -292,6 +292,10 @@ def _undecodable_batch_result(
     return Refused(refusal, item.next_offset)
 
 
+def _marked(headers: Sequence[Headers] | None) -> list[Headers] | None:
+    return None if headers is None else list(map(mark_consumed, headers))
+
+
 def _is_read_whole(item: FetchedBatch) -> bool:
     header = item.batch.header
     return item.start <= header.base_offset and item.next_offset == header.next_offset
@@ -305,7 +309,7 @@ def _trim_to_read_range(item: FetchedBatch, decoded: DecodedBatch) -> RecordBatc
         decoded.offsets,
         decoded.timestamps,
         keys=decoded.keys,
-        headers=decoded.headers,
+        headers=_marked(decoded.headers),
         next_offset=item.next_offset,
     )
     if _is_read_whole(item):
