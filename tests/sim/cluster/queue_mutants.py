@@ -30,7 +30,7 @@ from tests.sim.cluster.queue import (
 PAUSE_SECONDS: Final = 2.0
 
 
-async def _stores_nothing(_self: Any, _change: Any) -> bool:
+async def _stores_nothing(_self: Any, *_step: Any) -> bool:
     return True
 
 
