@@ -59,3 +59,13 @@ def test_what_the_caller_has_no_more_is_named():
     settled(queue, lease, 1, Verdict.RELEASE)
     assert joined(queue, lease.ticket, 0, 2) == ((1, 2),)
     assert joined(queue, lease.ticket + 5, 0, 1) == ((0, 1),)
+
+
+def test_a_repeated_outcome_is_answered_only_when_the_first_is_stored():
+    queue = Queue(messages=1)
+    (lease,) = received(queue, 1)
+    joined(queue, lease.ticket, 0, 1)
+    for caller in ("first", "repeated"):
+        assert joining.end(queue.table, caller, TRANSACTION, now_ms(queue), is_committed=True) == 1
+    assert not queue.table.changes.answers
+    assert [answer.caller for answer in queue.store()] == ["first", "repeated"]

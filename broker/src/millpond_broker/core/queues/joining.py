@@ -60,6 +60,10 @@ def end(
     many answers will report that this is stored.
     """
     messages = joined(table).get(transaction, [])
+    if not messages and table.changes.has_changes:
+        # A repeated marker must wait for the first one's step: the coordinator then forgets the outcome.
+        table.changes.pending.answers.append(Settled(caller, ()))
+        return 1
     verdict = Verdict.ACK if is_committed else Verdict.RELEASE
     for ticket, records in messages:
         known = table.changes.latest_redelivery(records.start)
