@@ -203,6 +203,7 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     "BackupService/ReadMetadata": lambda _: backup_pb2.ReadMetadataRequest(),
     "BackupService/ReadProgress": _queue(backup_pb2.ReadProgressRequest),
     "BackupService/ReadScheduled": lambda _: backup_pb2.ReadScheduledRequest(),
+    "BackupService/HoldCommits": lambda _: backup_pb2.HoldCommitsRequest(),
     "BackupService/RestoreRecords": lambda made: backup_pb2.RestoreRecordsRequest(topic_id=made.topic_id),
     "BackupService/RestoreProgress": _queue(backup_pb2.RestoreProgressRequest),
     "ScheduleService/Schedule": _scheduled,

@@ -34,6 +34,7 @@ class BackupService:
             "ReadMetadata": unary(pb.ReadMetadataRequest, self._read_metadata),
             "ReadProgress": unary(pb.ReadProgressRequest, self._read_progress),
             "ReadScheduled": unary(pb.ReadScheduledRequest, self._read_scheduled),
+            "HoldCommits": unary(pb.HoldCommitsRequest, self._hold_commits),
             "RestoreRecords": unary(pb.RestoreRecordsRequest, self._restore_records, MESSAGE_BYTES_MAX),
             "RestoreProgress": unary(pb.RestoreProgressRequest, self._restore_progress, MESSAGE_BYTES_MAX),
         }
@@ -93,6 +94,11 @@ class BackupService:
             for number, message in found.items()
         ]
         return pb.StoredScheduled(messages=messages, next_offset=next_offset)
+
+    async def _hold_commits(self, request: pb.HoldCommitsRequest) -> pb.HoldCommitsResponse:
+        hold = self._broker.transactions().hold_commits
+        leader_epoch, commits = await hold(request.partition, request.holder, request.hold_ms / 1000)
+        return pb.HoldCommitsResponse(leader_epoch=leader_epoch, commits=commits)
 
     async def _restore_records(self, request: pb.RestoreRecordsRequest) -> pb.RestoreRecordsResponse:
         restoring, key = self._broker.queues().restoring, (request.topic_id, request.partition)

@@ -139,6 +139,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "BackupService/ReadMetadata": _ADMINISTRATOR,
         "BackupService/ReadProgress": _ADMINISTRATOR,
         "BackupService/ReadScheduled": _ADMINISTRATOR,
+        "BackupService/HoldCommits": _ADMINISTRATOR,
         "BackupService/RestoreRecords": _ADMINISTRATOR,
         "BackupService/RestoreProgress": _ADMINISTRATOR,
         "ScheduleService/Schedule": MethodRights(each=_WRITE, note=_OWNER_NOTE),

@@ -13,7 +13,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final
 
-from millpond.wire.errors import BrokerNotReady, MillpondError
+from millpond.wire.errors import BrokerNotReady, MillpondError, UnknownPartition, UnsupportedFormat
 from millpond.wire.partitioner import partition_for
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.topic import Coordinators
@@ -37,6 +37,7 @@ from millpond_broker.peers.port import PeerStreams
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock
+from millpond_broker.transactions.commit_gate import CommitGate
 from millpond_broker.transactions.markers import EndMessages, Marker, Markers, decode_markers
 from millpond_broker.transactions.open_transactions import OpenTransactions
 
@@ -65,6 +66,8 @@ IDLE_MS_MAX: Final = 7 * 24 * 3_600_000
 ASK_SECONDS_MAX: Final = 3.0
 INQUIRE_SECONDS_MAX: Final = 2.0
 """How long an inquiry waits for markers to be written: less than its sender waits for the answer."""
+HELD_COMMITS_LEVEL: Final = 11
+"""The feature level from which every coordinator can hold its commits for a backup."""
 NotifyGroup = Callable[[str, Decision], Awaitable[bool]]
 PRODUCER_ID_BITS: Final = 58
 """How many bits of a producer id are random. The rest selects the id's partition of `__transactions`."""
@@ -98,6 +101,7 @@ class TransactionCoordinator:
             on_effects=self._apply_effects,
         )
         self._markers = markers
+        self._gate = CommitGate()
         self._has_ended = has_ended
         self._tell_group = tell_group
         self._tasks: asyncio.TaskGroup | None = None
@@ -133,6 +137,7 @@ class TransactionCoordinator:
                             await asyncio.sleep(0)
             finally:
                 self._tasks = None  # the group accepts no more tasks
+                self._gate.open()
 
     async def _unannounced_decisions(self) -> tuple[Decision, ...]:
         """Return the transactions that an earlier coordinator ended, but whose outcome a participant may
@@ -183,6 +188,8 @@ class TransactionCoordinator:
         id). Waits up to TELL_SECONDS_MAX for markers that are not written directly on this broker.
         """
         self._used[request.name] = None
+        if request.is_committed:
+            await self._gate.enter()
         following: Transaction | None = await self._ask(request._replace(told=self._next_announced()))
         await self._wait_for_markers(request.transaction)
         return following
@@ -210,7 +217,29 @@ class TransactionCoordinator:
     async def finish(self, request: r.Finish) -> None:
         """Commit or abort a delegated producer's transaction. Waits for markers as `end` does."""
         self._used[request.name] = None
+        if request.is_committed:
+            await self._gate.enter()
         await self._wait_for_markers(await self._ask(request._replace(told=self._next_announced())))
+
+    async def hold_commits(self, holder: int, seconds: float) -> tuple[int, int]:
+        """Delay commits for so long, and wait until all participants have the earlier ones (rule 60). Return
+        the leader epoch, and the number of commits in it. Raises BrokerNotReady, and as `CommitGate.hold`.
+        """
+        passed, partition = self._gate.passed, self.host.partition
+        self._gate.hold(holder, seconds)
+        try:
+            async with asyncio.timeout(TELL_SECONDS_MAX):
+                for decision in await self._ask(r.ListUnannounced()):
+                    while decision.is_committed and not self._is_announced(decision.transaction):  # noqa: ASYNC110 - commits pay for no event
+                        await asyncio.sleep(RETRY_SECONDS[0])
+                await partition.confirm_leadership()  # a successor would know of no hold
+        except TimeoutError:
+            raise BrokerNotReady(reason="a commit has not reached all its partitions and groups") from None
+        self.host.check_serving()
+        return self.host.leader.term.leader_epoch, passed
+
+    def _is_announced(self, transaction: Transaction) -> bool:
+        return transaction in self._told or transaction not in self._machine.state.untold
 
     def open_delegated(self) -> Sequence[Transaction]:
         """Return the open transactions of delegated producers."""
@@ -416,6 +445,16 @@ class Transactions:
         if self._metadata.image.feature_level < TRANSACTIONS_LEVEL:
             raise BrokerNotReady(reason="transactions are available once all brokers have been upgraded")
         return self._coordinators.of(name)
+
+    async def hold_commits(self, number: int, holder: int, seconds: float) -> tuple[int, int]:
+        """Call `hold_commits` of a partition's coordinator. Also raises as `Coordinators.at`."""
+        if self._metadata.image.feature_level < HELD_COMMITS_LEVEL:
+            raise UnsupportedFormat(what="commits can be held once all brokers have been upgraded")
+        if number >= TRANSACTIONS.partitions:
+            raise UnknownPartition(
+                topic=TRANSACTIONS.name, partition=number, partitions=TRANSACTIONS.partitions
+            )
+        return await self._coordinators.at(number).hold_commits(holder, seconds)
 
     async def list(self) -> list[r.Listed]:
         """Return the transactional ids that this broker coordinates. Raises CoordinatorLoading."""

@@ -1,22 +1,23 @@
 """Makes snapshots of a running cluster.
 
 The commits of groups and queues are read first, then the ends of the logs (the *cut*), and then the records
-up to the cut. So no position of a snapshot lies past its records. Only what earlier snapshots lack is copied,
-and an interrupted run is resumed. If a topic is created, or compaction passes the cut meanwhile, all of this
-is repeated for the newer records (rule 25). A partition that is down does not stop a backup: the snapshot
-keeps the earlier copy of it, and is marked as incomplete.
+up to the cut. So no position of a snapshot lies past its records. Transactions do not commit while positions
+are read, and later ones are left out (rule 60). Only what earlier snapshots lack is copied, and an
+interrupted run is resumed. If a topic is created or grows, or compaction passes the cut meanwhile, all of
+this is repeated for the newer records (rule 25). A partition that is down does not stop a backup: the
+snapshot keeps the earlier copy of it, and is marked as incomplete.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from crc32c import crc32c
 
@@ -35,9 +36,11 @@ from millpond._core.backup.snapshot import (
     encode,
 )
 from millpond._core.queue_lanes import dead_letters, lanes
+from millpond._transport.admin.ends import Logs, written_ends
 from millpond._transport.admin.offsets import OffsetQuestion
 from millpond._transport.backup import calls
 from millpond._transport.backup.cut import Cut, find_cut
+from millpond._transport.backup.holding import Hold, between_commits
 from millpond._transport.backup.outage import Outage
 from millpond._transport.backup.records import Diverged, RecordReader
 from millpond._transport.consumer.membership import GROUPS_TOPIC
@@ -64,6 +67,8 @@ from millpond.wire.errors import (
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC
 from millpond.wire.schemas import SCHEMAS_TOPIC
+
+T = TypeVar("T")
 
 AT_ONCE: Final = 8
 """Partitions that are read at the same time."""
@@ -246,6 +251,18 @@ class _CopyPlan(NamedTuple):
     end: int
 
 
+class _Moment(NamedTuple):
+    """All that transactions change, as it was between two commits."""
+
+    stored: calls.Stored
+    positions: Mapping[str, Sequence[GroupPosition]]
+    queues: tuple[QueueProgress, ...]
+    scheduled: tuple[Piece, ...]
+    waiting: int
+    """The number of scheduled messages."""
+    logs: Logs
+
+
 class _BackupRun:
     """One run of `back_up`: copies the records that earlier snapshots lack, and writes a new snapshot."""
 
@@ -282,15 +299,11 @@ class _BackupRun:
         new_records, rounds, has_begun = 0, 0, False
         while True:
             rounds += 1
-            # Positions before ends, so that none lies past the records.
-            positions = await self._read_positions()
-            queues = await self._read_queues(stored.requests.get("queues", ()))
-            scheduled, waiting = ((), 0) if is_dry else await self._read_scheduled()
-            cut = await self._find_cut_offsets()
-            if not is_dry and (later := await self._add_new_topics()) is not None:
+            moment, hold = await self._find_moment(is_dry=is_dry)
+            cut = await self._ask_readable(partial(find_cut, connection, moment.logs))
+            if await self._add_new_partitions() or (not is_dry and await self._add_new_topics()):
                 if rounds >= ROUNDS_MAX:
                     raise BrokerNotReady(reason="topics are created faster than the backup finds their ends")
-                stored = later
                 continue
             wanted = self._plan_copies(cut)
             new_records += sum(max(0, each.end - each.copy.end) for each in wanted.values())
@@ -307,7 +320,8 @@ class _BackupRun:
                 raise BrokerNotReady(
                     reason="topics are compacted or trimmed faster than the backup reads them"
                 )
-        requests = {**stored.requests}
+        self._report(hold)
+        requests, queues = {**moment.stored.requests}, moment.queues
         if not is_dry:
             self._leave_out_deleted()
             wanted = {key: each for key, each in wanted.items() if key.topic in self._topics}
@@ -316,11 +330,11 @@ class _BackupRun:
         cut_short = {key: end for key, end in sorted(ends.items()) if not self._is_readable(key)}
         snapshot = replace(
             self._snapshot(stored.cluster, self._copies),
-            groups=dict(within(positions, ends, self._notes.append, cut_short)),
+            groups=dict(within(moment.positions, ends, self._notes.append, cut_short)),
             queues=tuple(each for each in queues if each.topic in self._topics),
-            scheduled=scheduled,
+            scheduled=moment.scheduled,
             requests=requests,
-            left_out=cut.late.left_out(),
+            left_out=cut.left_out(is_held=hold is Hold.KEPT),
             missing=(
                 *self._describe_gaps(cut_short),
                 *(Gap("", text) for text in sorted(self._missing_texts)),
@@ -337,10 +351,36 @@ class _BackupRun:
             new_bytes=self._writer.written_bytes,
             groups=len(snapshot.groups),
             queues=len({(each.topic, each.group) for each in queues}),
-            scheduled=waiting,
+            scheduled=moment.waiting,
             notes=tuple(self._notes),
             missing=tuple(gap.text for gap in snapshot.missing),
         )
+
+    async def _find_moment(self, *, is_dry: bool) -> tuple[_Moment, Hold | None]:
+        """Read the moment, and say whether commits stood still; None if there was no need."""
+        connection = self._connection
+
+        async def read() -> _Moment:
+            stored = await calls.read_metadata(connection, connection.deadline(None))
+            positions = await self._read_positions()
+            queues = await self._read_queues(stored.requests.get("queues", ()))
+            scheduled, waiting = ((), 0) if is_dry else await self._read_scheduled()
+            # Ends come last, so that no position lies past the records.
+            logs = await self._ask_readable(
+                lambda asked: written_ends(connection, asked, connection.deadline(None))
+            )
+            return _Moment(stored, positions, queues, scheduled, waiting, logs)
+
+        if is_dry or self._stopped:
+            return await read(), None
+        return await between_commits(connection, self._outage, read)
+
+    def _report(self, hold: Hold | None) -> None:
+        risk = "transactions that committed during the backup may lack their offsets and acknowledgements"
+        if hold is Hold.BROKEN:
+            self._missing_texts.add(f"commits could not be held: {risk}")
+        elif hold is Hold.UNSUPPORTED:
+            self._notes.append(f"until all brokers are upgraded, {risk}")
 
     # --- what is down ---------------------------------------------------------------------------------
 
@@ -413,19 +453,26 @@ class _BackupRun:
             self._notes.append(note)
         return {name: topic for name, topic in chosen.items() if name in known and name not in restoring}
 
-    async def _add_new_topics(self) -> calls.Stored | None:
+    async def _add_new_topics(self) -> bool:
         """Add the topics that were created meanwhile, since a transaction before the cut may have written to
-        them. If there are any, return the metadata that has them.
+        them. Return whether there are any.
         """
         now = await calls.read_metadata(self._connection, self._connection.deadline(None))
         self._leave_out_deleted()
         names = [name for name in self._topic_names if name in self._topics and name in now.topics]
         chosen = self._select_topics(now.topics, names) if names or not self._topic_names else {}
         if not (new := {name: topic for name, topic in chosen.items() if name not in self._topics}):
-            return None
+            return False
         self._copies = {key: copy for key, copy in self._copies.items() if key.topic not in new}
         self._topics = {**self._topics, **new}
-        return now
+        return True
+
+    async def _add_new_partitions(self) -> bool:
+        """As `_add_new_topics`, for topics that have grown."""
+        grown = await calls.read_grown(self._connection, self._topics)
+        self._topics = {**self._topics, **grown}
+        self._leave_out_deleted()
+        return bool(grown)
 
     async def _adopt_changed_policies(self) -> bool:
         """Adopt the settings of topics that have become compacted meanwhile, because their copies may have
@@ -535,7 +582,8 @@ class _BackupRun:
                 )
         return tuple(pieces), waiting
 
-    async def _find_cut_offsets(self) -> Cut:
+    async def _ask_readable(self, ask: Callable[[Sequence[OffsetQuestion]], Awaitable[T]]) -> T:
+        """Ask about all partitions, and again without those that turn out to be deleted or down."""
         self._leave_out_deleted()
         while True:
             questions = [
@@ -545,23 +593,16 @@ class _BackupRun:
                 if self._is_readable(TopicPartition(name, partition))
             ]
             try:
-                cut = await find_cut(self._connection, questions)
+                return await ask(questions)
             except UnknownTopic:
                 if not self._leave_out_deleted():
                     raise
-                continue
             except MillpondError as error:
                 self._outage.look(error)
                 if all(
                     self._is_readable(TopicPartition(each.topic.name, each.partition)) for each in questions
                 ):
                     raise
-                continue
-            grown = await calls.read_grown(self._connection, self._topics)
-            self._topics = {**self._topics, **grown}
-            self._leave_out_deleted()
-            if not grown:  # otherwise a transaction before the cut may have records in a new partition
-                return cut
 
     def _plan_copies(self, cut: Cut) -> dict[TopicPartition, _CopyPlan]:
         self._leave_out_deleted()

@@ -98,6 +98,24 @@ class WaitingMessage(_message.Message):
     message: _schedules_pb2.MessageToSchedule
     def __init__(self, number: _Optional[int] = ..., message: _Optional[_Union[_schedules_pb2.MessageToSchedule, _Mapping]] = ...) -> None: ...
 
+class HoldCommitsRequest(_message.Message):
+    __slots__ = ("partition", "holder", "hold_ms")
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    HOLDER_FIELD_NUMBER: _ClassVar[int]
+    HOLD_MS_FIELD_NUMBER: _ClassVar[int]
+    partition: int
+    holder: int
+    hold_ms: int
+    def __init__(self, partition: _Optional[int] = ..., holder: _Optional[int] = ..., hold_ms: _Optional[int] = ...) -> None: ...
+
+class HoldCommitsResponse(_message.Message):
+    __slots__ = ("leader_epoch", "commits")
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    COMMITS_FIELD_NUMBER: _ClassVar[int]
+    leader_epoch: int
+    commits: int
+    def __init__(self, leader_epoch: _Optional[int] = ..., commits: _Optional[int] = ...) -> None: ...
+
 class RestoreRecordsRequest(_message.Message):
     __slots__ = ("topic_id", "partition", "log_end", "batches", "begin_at")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]

@@ -7,7 +7,8 @@ transaction that may depend on it. All of these were committed after the snapsho
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Mapping
+from typing import Any
 
 from millpond.wire.header import Attributes, BatchHeader
 
@@ -38,6 +39,15 @@ class LateTransactions:
                 self._late.add(transaction)
         elif header.base_sequence == _COMMITTED:
             self._commits.setdefault(transaction, {})[partition] = header.base_offset
+
+    def uncommitted_at(self, ends: Mapping[Any, int]) -> tuple[Transaction, ...]:
+        """Return the transactions that have no commit marker below these offsets of their partitions."""
+        committed = {
+            transaction
+            for transaction, markers in self._commits.items()
+            if any(offset < ends[partition] for partition, offset in markers.items())
+        }
+        return tuple(sorted(self._written.keys() - committed))
 
     def left_out(self) -> tuple[Transaction, ...]:
         """Return the transactions that wrote after the cut, later ones of the same producers, and those that

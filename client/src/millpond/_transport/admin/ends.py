@@ -53,11 +53,19 @@ async def find_ends(connection: Connection, questions: Iterable[OffsetQuestion],
                 raise OperationTimeout(what=what, timeout=deadline.timeout)
         return logs
     # What those transactions have written meanwhile may lie behind others, which began later.
-    written = await list_offsets(connection, everything, _with_time_for_one_attempt(connection, deadline))
+    written = await list_offsets(connection, everything, with_time_for_one_attempt(connection, deadline))
     if not _blocked_partitions(written, written):
         return written
     until = min(deadline.at, connection.loop.time() + OPEN_SECONDS)
     return await _wait_for_open_transactions(connection, asked, written, deadline, until=until)
+
+
+async def written_ends(
+    connection: Connection, questions: Iterable[OffsetQuestion], deadline: Deadline
+) -> Logs:
+    """Like `list_offsets`, but each `high_watermark` includes open transactions."""
+    everything = [question._replace(uncommitted=True) for question in questions]
+    return await list_offsets(connection, everything, deadline)
 
 
 async def stop_offsets(
@@ -66,7 +74,7 @@ async def stop_offsets(
     """Resolve the option `stop` to the first offset that is not read, which is at most the one in `ends`."""
     if isinstance(stop, datetime):
         timed = [question._replace(timestamp=milliseconds(stop)) for question in questions]
-        found = await list_offsets(connection, timed, _with_time_for_one_attempt(connection, deadline))
+        found = await list_offsets(connection, timed, with_time_for_one_attempt(connection, deadline))
         return {key: min(found[key].of_time, end.high_watermark) for key, end in ends.items()}
     if isinstance(stop, int):
         return {key: min(stop, end.high_watermark) for key, end in ends.items()}
@@ -88,14 +96,14 @@ async def _wait_for_open_transactions(
     while True:
         await asyncio.sleep(pause)
         pause = min(2 * pause, POLL_SECONDS_MAX)
-        logs = await list_offsets(connection, asked, _with_time_for_one_attempt(connection, deadline))
+        logs = await list_offsets(connection, asked, with_time_for_one_attempt(connection, deadline))
         short = _blocked_partitions(written, logs)
         is_held_up = any(logs[key].held_records for key in short)
         if not short or connection.loop.time() >= (until if is_held_up else patience):
             return logs
 
 
-def _with_time_for_one_attempt(connection: Connection, deadline: Deadline) -> Deadline:
+def with_time_for_one_attempt(connection: Connection, deadline: Deadline) -> Deadline:
     """Extend a deadline so that the last request also has time for an answer."""
     return deadline._replace(at=max(deadline.at, connection.loop.time() + ATTEMPT_SECONDS))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self
@@ -17,7 +18,7 @@ from millpond._transport.stream_pump import half_close, read_response
 from millpond.v1 import fetch_pb2 as pb
 from millpond.wire.batch import parse_batch
 from millpond.wire.errors import MillpondError, NotLeader, OffsetOutOfRange, OperationTimeout
-from millpond.wire.header import parse_header
+from millpond.wire.header import BatchHeader, parse_header
 
 CREDIT_BYTES: Final = 8 << 20
 """How many bytes the leader may send ahead."""
@@ -94,6 +95,14 @@ class RecordReader:
                 silent = OperationTimeout(what="Fetch", timeout=SILENT_SECONDS)
                 await retry.pause(error if isinstance(error, MillpondError) else silent)
         return None
+
+    async def see_headers(self, see: Callable[[BatchHeader], None]) -> None:
+        """Read to the end, and pass on the header of each batch. Raises as `next`."""
+        while (taken := await self.next()) is not None:
+            at = 0
+            while at < len(taken.data):
+                see(header := parse_header(taken.data, at))
+                at += header.size_bytes
 
     async def _read_response(self) -> StoredBatches | None:
         call, link = self._call or await self._open()

@@ -1,0 +1,54 @@
+"""Lets backups delay the commits of one coordinator for a moment (rule 60)."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from millpond.wire.errors import BrokerNotReady, InvalidRequest
+
+HOLD_SECONDS_MAX: Final = 30.0
+"""Half of a transaction's default time-out. No commit waits longer, however many holds follow each other."""
+HOLDS_MAX: Final = 100
+"""More backups than ever run at once."""
+
+
+class CommitGate:
+    """Commits pass it, and are counted. A hold is only in memory: by the count, a backup sees if it held."""
+
+    def __init__(self) -> None:
+        self.passed = 0
+        self._held_until: dict[int, float] = {}
+        self._changed = asyncio.Event()
+
+    def hold(self, holder: int, seconds: float) -> None:
+        """Make this holder's hold end so long from now. Raises InvalidRequest and BrokerNotReady."""
+        if seconds > HOLD_SECONDS_MAX:
+            raise InvalidRequest(reason=f"commits can be held for up to {HOLD_SECONDS_MAX:g} s")
+        now = asyncio.get_running_loop().time()
+        holds = {other: until for other, until in self._held_until.items() if until > now and other != holder}
+        if seconds:
+            if len(holds) >= HOLDS_MAX:
+                raise BrokerNotReady(reason=f"{HOLDS_MAX} backups are holding commits")
+            holds[holder] = now + seconds
+        self._replace(holds)
+
+    def open(self) -> None:
+        """End all holds."""
+        self._replace({})
+
+    def _replace(self, holds: dict[int, float]) -> None:
+        self._held_until = holds
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    async def enter(self) -> None:
+        """Wait until a commit may be decided, which the caller does without yielding."""
+        clock = asyncio.get_running_loop().time
+        latest = clock() + HOLD_SECONDS_MAX
+        with suppress(TimeoutError):
+            while self._held_until and (until := min(latest, max(self._held_until.values()))) > clock():
+                async with asyncio.timeout_at(until):
+                    await self._changed.wait()
+        self.passed += 1

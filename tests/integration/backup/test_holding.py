@@ -1,0 +1,120 @@
+"""Rule 60: a snapshot has a transaction's records exactly if it has its offsets and acknowledgements."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import millpond
+from millpond._transport.backup import holding
+from millpond.backup import back_up, opened, restore, writing
+from millpond.errors import BrokerNotReady, InvalidRequest
+from millpond_broker.transactions import commit_gate, coordinator
+from millpond_broker.transactions.commit_gate import CommitGate
+from tests.support.cluster import values
+from tests.support.served_broker import serving
+
+
+@pytest.fixture
+async def client(tmp_path):
+    async with serving(tmp_path / "broker") as broker, millpond.connect(broker.address) as client:
+        for topic in ("orders", "invoices"):
+            await client.admin.create_topic(topic, partitions=1)
+        async with client.producer() as producer:
+            await producer.send("orders", b"order")
+        async with client.producer(transactional_id="billing"):
+            pass
+        yield client
+
+
+@pytest.fixture
+async def store(tmp_path):
+    async with opened(str(tmp_path / "backups"), is_new=True) as store:
+        yield store
+
+
+async def bill(client, kind="consumer"):
+    async def handle(order, transaction):
+        transaction.send("invoices", order.value)
+
+    async with (
+        client.producer(transactional_id="billing") as producer,
+        getattr(client, kind)("orders", group="billing", stop="end") as source,
+    ):
+        await producer.process(source, handle)
+
+
+def after_positions(monkeypatch, step):
+    """Have a backup await `step` once, between reading positions and ends."""
+    look = writing.written_ends
+
+    async def late(*arguments):
+        monkeypatch.setattr(writing, "written_ends", look)
+        await step()
+        return await look(*arguments)
+
+    monkeypatch.setattr(writing, "written_ends", late)
+
+
+async def restore_all(client, store):
+    for topic in ("orders", "invoices"):
+        await client.admin.delete_topic(topic)
+    await restore(client, store)
+
+
+@pytest.mark.parametrize("kind", ["consumer", "worker"])
+async def test_a_commit_waits_while_positions_are_read_and_is_left_out(client, store, monkeypatch, kind):
+    enter, commits = CommitGate.enter, asyncio.Event()
+
+    async def noticed(gate):
+        commits.set()
+        await enter(gate)
+
+    async def begin_billing():
+        tasks.create_task(bill(client, kind))
+        await asyncio.wait_for(commits.wait(), 60)
+
+    monkeypatch.setattr(CommitGate, "enter", noticed)
+    monkeypatch.setattr(holding, "HOLD_SECONDS", (30.0,))
+    after_positions(monkeypatch, begin_billing)
+    async with asyncio.TaskGroup() as tasks:
+        assert (await back_up(client, store, topics=["orders", "invoices"])).missing == ()
+    await restore_all(client, store)
+    assert await values(client, "invoices") == []
+    await bill(client, kind)
+    assert await values(client, "invoices") == [b"order"]
+
+
+@pytest.mark.parametrize("kind", ["consumer", "worker"])
+async def test_positions_are_read_again_if_a_hold_runs_out(client, store, monkeypatch, kind):
+    monkeypatch.setattr(holding, "HOLD_SECONDS", (0.5, 3.0, 30.0, 30.0))
+    after_positions(monkeypatch, lambda: bill(client, kind))
+    assert (await back_up(client, store)).missing == ()
+    await restore_all(client, store)
+    await bill(client, kind)
+    assert await values(client, "invoices") == [b"order"]
+
+
+async def test_a_snapshot_is_incomplete_if_the_last_hold_runs_out(client, store, monkeypatch):
+    monkeypatch.setattr(holding, "HOLD_SECONDS", (0.5,))
+    after_positions(monkeypatch, lambda: bill(client))
+    (missing,) = (await back_up(client, store, topics=["orders", "invoices"])).missing
+    assert "could not be held" in missing
+
+
+async def test_during_an_upgrade_a_backup_says_what_it_cannot_promise(client, store, monkeypatch):
+    monkeypatch.setattr(coordinator, "HELD_COMMITS_LEVEL", 1000)
+    saved = await back_up(client, store)
+    assert saved.missing == ()
+    assert "until all brokers are upgraded" in saved.notes[0]
+
+
+async def test_holds_are_bounded_in_length_and_number():
+    gate = CommitGate()
+    with pytest.raises(InvalidRequest):
+        gate.hold(0, commit_gate.HOLD_SECONDS_MAX + 1)
+    for holder in range(commit_gate.HOLDS_MAX):
+        gate.hold(holder, commit_gate.HOLD_SECONDS_MAX)
+    with pytest.raises(BrokerNotReady):
+        gate.hold(-1, 1.0)
