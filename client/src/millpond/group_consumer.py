@@ -89,6 +89,8 @@ class _LeaveGroupAtExit:
 
     async def deliver(self, timeout: float) -> None:
         """Commit the finished records, and leave the group."""
+        binding = self._consumer._binding  # noqa: SLF001 - its other half
+        binding.is_auto = binding.commits_by_itself()  # the program may have failed before its transaction
         await self._consumer.close(timeout)
 
 
@@ -168,6 +170,7 @@ class GroupConsumer(Consumer[K, V]):
             self._share,
             self._reader,
             is_auto=is_auto,
+            may_transact=self._has_transactional_producer,
             changed=self._wake_all,
         )
         self._giving_up = PartitionReleaser(
@@ -193,6 +196,9 @@ class GroupConsumer(Consumer[K, V]):
         self._begins: dict[Partition, StartReading] = {}
         """Partitions that are not read yet, each with the latest event that says where to start."""
         self._fenced_since: float | None = None
+
+    def _has_transactional_producer(self) -> bool:
+        return any(getattr(each, "_transactional", None) for each in self._connection.children.values())
 
     # --- opening and closing ---------------------------------------------------------------------------
 
@@ -238,6 +244,8 @@ class GroupConsumer(Consumer[K, V]):
                 await self._wait_for(
                     lambda: not (self._is_fenced() or self._share.has_dropped), LEAVE_SECONDS
                 )
+        elif kind is not None:  # the records may have been meant for a transaction that never came
+            self._binding.is_auto = self._binding.commits_by_itself()
         await self.close()
 
     async def _wait_for(self, holds: Callable[[], bool], seconds: float) -> None:
@@ -433,7 +441,8 @@ class GroupConsumer(Consumer[K, V]):
     async def _commit_regularly(self) -> None:
         while True:
             await asyncio.sleep(seconds_to_commit(self._commit_interval, time.time()))
-            if self._binding.is_auto and self._share.commit_finished(self._log_commit_error, may_wait=True):
+            is_due = self._binding.commits_by_itself()
+            if is_due and self._share.commit_finished(self._log_commit_error, may_wait=True):
                 self._membership.wake()
 
     def _log_commit_error(self, error: MillpondError | None) -> None:

@@ -105,7 +105,8 @@ class Transaction(Changes):
     async def commit_offsets(self, consumer: Consumer[Any, Any]) -> None:
         """Add a group consumer's offsets to the transaction, past all records that it has returned.
 
-        A consumer with `producer=` does not need this.
+        A consumer with `producer=` does not need this. Any other should have `commit="manual"`: with "auto",
+        a crash before the first call can skip records, and that call logs a warning.
 
         From then on the consumer commits nothing by itself, and after an abort it returns these records
         again. Raises CommitFenced if the group has given a partition to another member. After any error, or

@@ -76,7 +76,10 @@ async def test_records_that_come_again_cannot_be_committed_before_they_have(clie
     assert await numbers(client, names.target) == [0]
 
 
-async def test_the_first_transaction_takes_back_what_was_committed_automatically(client, names) -> None:
+async def test_the_first_transaction_takes_back_what_was_committed_automatically(
+    client, names, monkeypatch
+) -> None:
+    monkeypatch.setattr(binding, "UNDECIDED_SECONDS", 0.05)
     inputs = await fill(client, names.source, 5)
     async with (
         client.producer(transactional_id=names.name) as producer,
@@ -459,3 +462,50 @@ async def test_records_that_an_interrupt_keeps_from_the_program_come_again_witho
             return len(list(source))
 
     assert await asyncio.to_thread(program) == 5
+
+
+async def test_records_that_are_collected_for_a_first_transaction_are_not_committed(
+    client, names, monkeypatch
+) -> None:
+    monkeypatch.setattr(binding, "UNDECIDED_SECONDS", 3600.0)
+    await fill(client, names.source, 5)
+    with suppress(LookupError):
+        async with (
+            client.producer(transactional_id=names.name),
+            client.consumer(names.source, group=names.name, commit_interval=0.01) as consumer,
+        ):
+            await take(consumer, 5)
+            assert await consumer.poll(timeout=0.1) == []
+            raise LookupError
+    assert await committed(client, names.name) == 0
+
+
+async def test_automatic_commits_go_on_after_a_transaction_without_offsets(
+    client, names, monkeypatch
+) -> None:
+    monkeypatch.setattr(binding, "UNDECIDED_SECONDS", 3600.0)
+    await fill(client, names.source, 5)
+    async with (
+        client.producer(transactional_id=names.name) as producer,
+        client.consumer(names.source, group=names.name, commit_interval=0.01) as consumer,
+        asyncio.timeout(60),
+    ):
+        await take(consumer, 5)
+        async with producer.transaction():
+            await producer.send(names.target, b"0")
+        while await committed(client, names.name) < 5:
+            await consumer.poll(timeout=0.01)
+
+
+@pytest.mark.parametrize(("commit", "warnings"), [("auto", 1), ("manual", 0)])
+async def test_commit_offsets_warns_once_of_automatic_commits(
+    client, names, caplog, commit, warnings
+) -> None:
+    async with (
+        client.producer(transactional_id=names.name) as producer,
+        client.consumer(names.source, group=names.name, commit=commit) as consumer,
+    ):
+        for _ in range(2):
+            async with producer.transaction() as transaction:
+                await transaction.commit_offsets(consumer)
+    assert caplog.text.count("CAN BE SKIPPED") == warnings

@@ -29,6 +29,8 @@ HOLD_SECONDS: Final = 10.0
 until the group drops the member after a minute.
 """
 HOLD_CHECK_SECONDS: Final = 0.05
+UNDECIDED_SECONDS: Final = 60.0
+"""How long automatic commits wait for the client's first transaction, which may call `commit_offsets`."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -51,7 +53,8 @@ def forget_stranded(producer: Transactional) -> None:
 class Binding:
     """Ties a group consumer's offsets to the transactions of a producer.
 
-    `changed` is called when partitions have moved, or can be given up.
+    `changed` is called when partitions have moved, or can be given up. `may_transact` says whether the client
+    has a transactional producer.
     """
 
     def __init__(
@@ -63,6 +66,7 @@ class Binding:
         *,
         is_auto: bool,
         changed: Callable[[], None],
+        may_transact: Callable[[], bool],
     ) -> None:
         self.is_auto = is_auto
         """Whether the consumer commits automatically."""
@@ -74,6 +78,8 @@ class Binding:
         self._share = share
         self._reader = reader
         self._changed = changed
+        self._may_transact = may_transact
+        self._undecided_until: float | None = None
         self._is_overtaken = False
         """Whether automatic commits may have passed pending records."""
         self._staged: dict[Partition, Position] = {}
@@ -88,6 +94,17 @@ class Binding:
         """Transactional ids with an abort after which the program has read on."""
         self._is_closed = False
         self._revoking: Hand | None = None
+
+    def commits_by_itself(self) -> bool:
+        """Whether finished records may be committed now. In a client with a transactional producer, they may
+        be waiting for a transaction. The first one that commits shows whether they were.
+        """
+        if not (self.is_auto and self._share.has_pending):
+            return self.is_auto
+        now = asyncio.get_running_loop().time()
+        if self._undecided_until is None:
+            self._undecided_until = now + UNDECIDED_SECONDS
+        return now >= self._undecided_until or not self._may_transact()
 
     def bind(self, producer: Transactional, *, is_declared: bool = False) -> None:
         """Let only transactions commit the offsets from now on."""
@@ -133,6 +150,13 @@ class Binding:
         """Add the offsets of all delivered records to a transaction. Raises CommitFenced, TransactionAborted,
         and the errors of a commit.
         """
+        if self.is_auto:
+            _log.warning(
+                "RECORDS CAN BE SKIPPED: commit_offsets was called for a consumer of group %r with "
+                "commit='auto', which may commit records before their transaction does; "
+                "open it with producer= or commit='manual'",
+                self._member.group,
+            )
         self.bind(producer)
         self._reader.look()
         if self._staged_in is not writes:
@@ -163,6 +187,8 @@ class Binding:
 
     def has_committed(self, writes: TransactionWrites) -> None:
         """Note that a transaction was committed."""
+        if self.is_auto and self._share.has_pending:
+            self._undecided_until = 0.0
         if self._staged_in is writes:
             self._share.keep(self._staged)
             self._staged_in, self._staged = None, {}

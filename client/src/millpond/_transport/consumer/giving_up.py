@@ -80,5 +80,6 @@ class PartitionReleaser:
         return [self._share.reading[each].key for each in partitions if each in self._share.reading]
 
     def _release(self, partitions: list[Partition]) -> None:
-        self._share.release(partitions, self._committed if self._binding.is_auto else None)
+        commits = self._binding.is_auto if self.is_closing else self._binding.commits_by_itself()
+        self._share.release(partitions, self._committed if commits else None)
         self._changed()
