@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from pathlib import Path
 
 import pytest
@@ -94,3 +95,36 @@ def test_a_coroutine_function_that_nobody_would_await_is_refused(directory):
 
     with opened(directory) as queue, pytest.raises(InvalidConfig, match="plain function"):
         queue.table(on_change=on_change)
+
+
+def test_keys_that_retention_removes_leave_the_table(directory):
+    config = {"cleanup_policy": "both", "segment_bytes": 4096, "retention_bytes": 8192}
+    with embedded.open(directory, partitions=1, config=config) as queue, queue.table() as table:
+        for number in range(20):
+            table.set(b"%d" % number, os.urandom(2000))
+        queue._upkeep.retain()
+        table.catch_up()
+        assert b"0" not in table
+        assert table.copy() == {record.key: record.value for record in queue.consume("all", timeout=0)}
+
+
+def test_a_table_that_has_missed_a_tombstone_drops_the_key(directory):
+    is_stuck, may_go_on = threading.Event(), threading.Event()
+
+    def on_change(*_):
+        is_stuck.set()
+        may_go_on.wait(60)
+
+    with (
+        embedded.open(directory, partitions=1, config=COMPACT) as queue,
+        queue.table(on_change=on_change) as table,
+    ):
+        queue.produce(b"gone", b"1")
+        assert is_stuck.wait(60)
+        queue.produce(b"gone", None)
+        while queue._data[0].read(0, 1 << 20)[0].key == b"gone":
+            queue.produce(b"kept", b"2")
+            queue._upkeep.compact(queue._data[0], is_forced=True)
+        may_go_on.set()
+        table.catch_up()
+        assert table.copy() == {b"kept": b"2"}

@@ -6,6 +6,8 @@ import inspect
 import logging
 import threading
 from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence, ValuesView
+from contextlib import suppress
+from operator import ge
 from types import TracebackType
 from typing import Any, Final, Literal, Self
 
@@ -65,13 +67,19 @@ class Table(Mapping[Key, Value]):
         }
         self._values: dict[Key, Value] = {}
         self._positions = [partition.bounds()[0] for partition in partitions]
-        # Guards `_positions` and `_error`, for threads that wait on them.
+        self._starts = list(self._positions)
+        """No value is from a record before these offsets."""
+        self._is_doubtful = False
+        """Whether compaction has removed records that were not read, and so perhaps a deletion."""
+        self._compacted_at_first: list[int] | None = [partition.log.compacted_to for partition in partitions]
+        """Only while the table is opened: an earlier compaction has removed nothing that it has."""
+        # Guards `_positions`, `_starts`, `_is_doubtful` and `_error`, for threads that wait on them.
         self._applied = threading.Condition()
         self._error: MillpondError | None = None
         self._on_change: OnChange | None = None
         while self._apply_new_records():
             pass
-        self._on_change = on_change
+        self._on_change, self._compacted_at_first = on_change, None
         self._thread = threading.Thread(target=self._follow_queue, name="millpond-table", daemon=True)
         self._thread.start()
 
@@ -125,7 +133,7 @@ class Table(Mapping[Key, Value]):
             raise self._error
         number, offset = self._produce(self._serialized("key", key), self._serialized("value", value))
         if threading.current_thread() is not self._thread:
-            self._wait_until_applied(number, offset + 1)
+            self._wait_until(lambda: self._positions[number] > offset)
 
     def catch_up(self) -> None:
         """Wait until the table has everything that was in the queue before this call. Raises ClientClosed,
@@ -136,13 +144,16 @@ class Table(Mapping[Key, Value]):
         if threading.current_thread() is self._thread:
             raise InvalidRequest(reason="on_change cannot wait for its table, which waits for it")
         self._look()
-        for number, end in enumerate([partition.readable_end for partition in self._partitions]):
-            self._wait_until_applied(number, end)
+        ends = [partition.readable_end for partition in self._partitions]
+        starts = [partition.bounds()[0] for partition in self._partitions]
+        self._arrivals.notify()  # retention wakes nobody
+        self._wait_until(lambda: all(map(ge, self._positions, ends)))
+        self._wait_until(lambda: all(map(ge, self._starts, starts)) and not self._is_doubtful)
 
-    def _wait_until_applied(self, number: int, next_offset: int) -> None:
+    def _wait_until(self, is_applied: Callable[[], bool]) -> None:
         with self._applied:
-            self._applied.wait_for(lambda: self._positions[number] >= next_offset or self._error is not None)
-            if self._positions[number] < next_offset and self._error is not None:
+            self._applied.wait_for(lambda: is_applied() or self._error is not None)
+            if not is_applied() and self._error is not None:
                 raise self._error
 
     # --- following ------------------------------------------------------------------------------------
@@ -166,7 +177,7 @@ class Table(Mapping[Key, Value]):
             try:
                 records = partition.read(self._positions[number], _READ_BYTES)
             except OffsetOutOfRange:  # with cleanup_policy=both, retention has deleted them
-                self._positions[number] = partition.bounds()[0]
+                self._positions[number], has_read = partition.bounds()[0], True
                 continue
             for record in records:
                 if record.key is None:
@@ -176,12 +187,38 @@ class Table(Mapping[Key, Value]):
                 else:
                     self._apply(record)
             has_read |= bool(records)
-            with self._applied:  # compaction may have left no records before the end
-                self._positions[number] = (
-                    records[-1].offset + 1 if records else max(end, self._positions[number])
-                )
+            position, at_first = self._positions[number], self._compacted_at_first
+            reached = records[-1].offset + 1 if records else max(end, position)  # none may be left
+            is_compacted = partition.log.compacted_to > max(position, at_first[number] if at_first else 0)
+            with self._applied:
+                self._is_doubtful |= is_compacted and len(records) < reached - position
+                self._positions[number] = reached
                 self._applied.notify_all()
+        self._drop_removed_keys(is_at_end=not has_read)
         return has_read
+
+    def _drop_removed_keys(self, *, is_at_end: bool) -> None:
+        """Delete the keys that have no record any more, if there may be some (rule 63)."""
+        starts = [partition.bounds()[0] for partition in self._partitions]
+        if starts == self._starts and not self._is_doubtful:
+            return
+        compacted_to = [partition.log.compacted_to for partition in self._partitions]
+        if not (is_at_end or all(map(ge, self._positions, compacted_to))):
+            return  # more gaps may follow
+        gone: dict[Any, None] = dict.fromkeys(self._values)
+        only_keys = self._reading._replace(decode_value=None)
+        for partition in self._partitions:
+            for record in _stored_records(partition):
+                with suppress(DeserializationError, TypeError):  # the table never had such a key
+                    gone.pop(
+                        deserialize_record(record, only_keys).key if only_keys.decode_key else record.key,
+                        None,
+                    )
+        for key in gone:
+            self._store(key, None)
+        with self._applied:
+            self._starts, self._is_doubtful = starts, False
+            self._applied.notify_all()
 
     def _apply(self, record: RawRecord) -> None:
         """Apply a record. A key that cannot be used, or whose value cannot be read, is left out."""
@@ -230,3 +267,18 @@ class Table(Mapping[Key, Value]):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+
+def _stored_records(partition: Partition) -> Iterator[RawRecord]:
+    """Yield the records that a partition has now, or those that replace them meanwhile."""
+    position, end = 0, partition.readable_end
+    while position < max(end, partition.log.compacted_to):
+        try:
+            records = partition.read(position, _READ_BYTES)
+        except OffsetOutOfRange:
+            position = partition.bounds()[0]
+            continue
+        if not records:
+            return
+        yield from records
+        position = records[-1].offset + 1
