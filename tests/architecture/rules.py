@@ -88,6 +88,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond.worker": _SDK,
         "millpond.runner": _SDK,
         "millpond.table": _SDK,
+        "millpond._table_reader": _SDK,
         "millpond.lazy_table": _SDK,
         "millpond.schedules": _SDK,
         "millpond.serde": _SDK,

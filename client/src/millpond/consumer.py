@@ -41,6 +41,7 @@ from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, check_partition, list_offsets
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.beginnings import start_offset
+from millpond._transport.consumer.own_end import OwnEnd
 from millpond._transport.consumer.stream import FetchStreams
 from millpond._transport.opening import Openable
 from millpond.wire.errors import (
@@ -105,10 +106,10 @@ class Consumer(Openable, Generic[K, V]):
     partitions: the partition numbers to read in each topic; by default all, including new ones.
     start: the position at which each partition starts: "beginning", "end", an offset, or a time (an aware
         datetime). Partitions created later are read from their beginning.
-    stop: with "end", iteration ends after everything that was committed when the consumer was opened. Opening
-        waits for open transactions, and raises OperationTimeout if one holds up other records for longer than
-        the client's timeout. With an offset or a time, each partition ends earlier: before that offset, or
-        before its first record from that time on.
+    stop: with "end", iteration ends after everything that was committed when the consumer was opened, and
+        not within a transaction. Opening waits for open transactions, and raises OperationTimeout if one
+        holds up other records for longer than the client's timeout. With an offset or a time, each partition
+        ends earlier: before that offset, or before its first record from that time on.
     on_bad_record: what happens if a deserializer fails. "raise": DeserializationError is raised, and the
         position is past the record. "deliver": the record is returned with its raw bytes, and with `error`
         set.
@@ -180,6 +181,7 @@ class Consumer(Openable, Generic[K, V]):
             self._fetcher, reading, self._on_records_skipped, self._on_divergence
         )
         self._fetching: FetchStreams | None = None
+        self._own_end: OwnEnd | None = None
         self._closed = False
         self._missing: frozenset[str] = frozenset()
         """Subscribed topics that do not exist. Every call raises UnknownTopic once the buffer is empty."""
@@ -208,6 +210,14 @@ class Consumer(Openable, Generic[K, V]):
         view = self._connection.view
         wanted = assign(view, self._subscription).wanted
         await self._begin(view, list(wanted), deadline)
+        while self._own_end is not None and not deadline.expired(self._connection.loop.time()):
+            await catch_up(self._connection, deadline)
+            view = self._connection.view
+            wanted = assign(view, self._subscription).wanted
+            if wanted.keys() <= self._fetcher.cursors.keys():
+                break
+            self._fetcher.cursors.clear()  # a transaction before the end may have written to a new partition
+            await self._begin(view, list(wanted), deadline)
         if self._closed:  # another task closed the consumer meanwhile
             raise ClientClosed(what="consumer")
         self._fetching = self._new_fetching()
@@ -235,8 +245,15 @@ class Consumer(Openable, Generic[K, V]):
                 )
                 for key in wanted
             ]
-            ask = list_offsets if self._stop is None else find_ends
-            answers = await ask(self._connection, questions, deadline)
+            if self._stop == "end":
+                self._own_end = OwnEnd(self._connection, self._fetcher, questions)
+                self._hand.passes_over = self._own_end.passes_over
+                if isinstance(start, int):
+                    self._own_end.resumes()
+                answers = await self._own_end.find(deadline)
+            else:
+                ask = list_offsets if self._stop is None else find_ends
+                answers = await ask(self._connection, questions, deadline)
             if self._stop is not None:
                 stops = await stop_offsets(self._connection, questions, answers, self._stop, deadline)
         for key in wanted:
@@ -259,16 +276,6 @@ class Consumer(Openable, Generic[K, V]):
                 holes=view.topics[key.topic].compacted,
                 stop_at=stops.get(key),
             )
-
-    def _go_on(self) -> None:
-        """Continue past the end that `stop` set, after all records before it were returned.
-
-        From now on, the consumer waits indefinitely for an unreachable cluster.
-        """
-        self._stop, self._trouble_timeout = None, math.inf
-        self._fetcher.remove_stop_offsets()
-        assert self._fetching is not None, "it was open"
-        self._fetching.moved()
 
     async def close(self, timeout: Duration | None = None) -> None:
         """Stop the consumer's streams and tasks within `timeout` seconds (by default about two).
@@ -402,7 +409,8 @@ class Consumer(Openable, Generic[K, V]):
     @property
     def finished(self) -> bool:
         """Whether, with `stop`, all records up to there were returned."""
-        return self._stop is not None and self._hand.finished and not self._cut_short
+        is_read = self._stop is not None and self._hand.finished and not self._cut_short
+        return is_read and (self._own_end is None or self._own_end.is_final)
 
     async def commit(
         self,
@@ -422,7 +430,9 @@ class Consumer(Openable, Generic[K, V]):
 
     def position(self, topic: str, partition: int) -> int:
         """Return the offset of the next record. Raises UnknownPartition if there is no such partition."""
-        return self._hand.position(self._cursor_of(topic, partition))
+        cursor = self._cursor_of(topic, partition)
+        reached = self._hand.position(cursor)
+        return reached if self._own_end is None else self._own_end.position(cursor.key, reached)
 
     async def seek(
         self,
@@ -459,6 +469,8 @@ class Consumer(Openable, Generic[K, V]):
                 offset = answer.high_watermark if to == "end" else answer.of_time
         elif offset < 0:
             raise ValueError(f"offset={offset} is negative")
+        elif self._own_end is not None:
+            self._own_end.resumes()
         self._check()
         assert self._fetching is not None, "checked"
         if self._fetcher.cursors.get(cursor.key) is not cursor:
@@ -582,6 +594,11 @@ class Consumer(Openable, Generic[K, V]):
             raise UnknownTopic(topic=min(gone))
         if self.finished:
             return False
+        if self._own_end is not None and self._hand.finished:
+            await self._own_end.move_on()
+            assert self._fetching is not None, "it is open"
+            self._fetching.moved()
+            return True
         now = loop.time()
         self._report_lasting_errors(now)
         wait = TROUBLE_CHECK_SECONDS

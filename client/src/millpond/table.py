@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import time
 from collections.abc import (
     Awaitable,
     Callable,
@@ -17,17 +18,17 @@ from collections.abc import (
     Iterable,
     Iterator,
     Mapping,
-    Sequence,
     ValuesView,
 )
 from contextvars import ContextVar
 from copy import copy
 from functools import partial
+from itertools import chain, repeat
 from typing import Any, Final, Generic, TypeVar
 
-from millpond._core.cluster_view import ClusterView, TopicView
-from millpond._core.consumer.fetch_buffer import FetchedDivergence
-from millpond._core.consumer.record_batch import Reading, decode_own_batch
+from millpond._core.cluster_view import TopicView
+from millpond._core.consumer.fetch_buffer import FetchedBatch
+from millpond._core.consumer.record_batch import Reading, RecordBatch, Refused, decode_own_batch, open_batch
 from millpond._core.durations import Duration
 from millpond._core.producer.batch import PendingBatch
 from millpond._core.producer.draft import current_draft, differs
@@ -35,17 +36,19 @@ from millpond._core.retry import Deadline
 from millpond._core.scopes import entered
 from millpond._core.serdes import Deserializer, SerdeContext, Serializer, decode_with
 from millpond._core.table_values import TableValues
+from millpond._table_reader import RETRY_SECONDS, ReadAgain, TableReader
 from millpond._transport.admin.ends import find_ends
-from millpond._transport.admin.offsets import OffsetQuestion
+from millpond._transport.admin.metadata import catch_up
+from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion
 from millpond._transport.connection import Connection
+from millpond._transport.locks import reentrant_lock
 from millpond._transport.opening import Openable
+from millpond._transport.retry import is_transient
 from millpond._transport.tasks import Tasks
-from millpond.consumer import Consumer
 from millpond.producer import Producer
 from millpond.wire.batch import Batch
 from millpond.wire.errors import (
     ClientClosed,
-    DeserializationError,
     InvalidRequest,
     MillpondError,
     OperationTimeout,
@@ -58,16 +61,12 @@ V = TypeVar("V")
 
 OnChange = Callable[[Any, Any], Awaitable[None] | None]
 
-RETRY_SECONDS: Final = 1.0
-"""The pause before the topic is read again after an error."""
+LOADS_MAX: Final = 3
+"""How often a topic is read in a row if deletions may have expired during the reading."""
 
 _log: Final = logging.getLogger("millpond")
 _within: Final = ContextVar[object]("millpond_on_change", default=None)
 """The call of `on_change` that the current task is in, or was started by."""
-
-
-class _RecordsLost(Exception):
-    """Records that the table has read are no longer in the topic."""
 
 
 class _HashableKeyDeserializer:
@@ -80,53 +79,6 @@ class _HashableKeyDeserializer:
         key = self._decode(data, ctx)
         hash(key)
         return key
-
-
-class _TableConsumer(Consumer[K, V]):
-    """A table's consumer.
-
-    Raises _RecordsLost where another consumer would continue: after records were lost, and when the topic was
-    deleted and created again.
-    """
-
-    _first_view: ClusterView
-    _is_replaced = False
-    on_idle: Callable[[], None]
-    """Called before the consumer waits: its positions may have passed transaction markers without a batch."""
-
-    @property
-    def topic_id(self) -> bytes:
-        return self._first_view.topics[self._subscription.topics[0]].topic_id
-
-    def compacted_to(self, key: TopicPartition) -> int:
-        """Return the offset that the table must reach before compaction can no longer have hidden a key."""
-        cursor = self._fetcher.cursors.get(key)
-        return 0 if cursor is None else cursor.compacted_to
-
-    async def _wait(self, deadline: Deadline | None) -> bool:
-        self.on_idle()
-        return await super()._wait(deadline)
-
-    async def _begin(self, view: ClusterView, wanted: Sequence[TopicPartition], deadline: Deadline) -> None:
-        self._first_view = view
-        await super()._begin(view, wanted, deadline)
-
-    def _follow(self, view: ClusterView) -> None:
-        super()._follow(view)
-        for name in self._subscription.topics:
-            first, now = self._first_view.topics.get(name), view.topics.get(name)
-            if first is not None and now is not None and now.topic_id != first.topic_id:
-                self._is_replaced = True
-                self._ready.set()
-
-    def _check(self) -> None:
-        super()._check()
-        if self._is_replaced:
-            raise _RecordsLost
-
-    def _on_divergence(self, found: FetchedDivergence) -> None:
-        super()._on_divergence(found)
-        raise _RecordsLost
 
 
 class Table(Openable, Mapping[K, V], Generic[K, V]):
@@ -143,8 +95,9 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
     Lookups never wait. Iteration shows the table as it was when the iteration began. A key that is not
     hashable, or whose latest value cannot be deserialized, is logged and left out.
 
-    A table shows the writes of its own client's transactions as soon as they are committed. Inside a
-    transaction it also shows the changes of `transaction.set` and `delete`, and its values are copies.
+    A table shows all changes of a transaction at once, and those of its own client as soon as they are
+    committed. Inside a transaction it also shows the changes of `transaction.set` and `delete`, and its
+    values are copies.
     """
 
     def __init__(
@@ -171,7 +124,10 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
             None if each is None else decode_with(each, name) for name, each in self._deserializers.items()
         )
         self._reading = Reading(decode_key, decode_value)
-        self._consumer = self._new_consumer()
+        self._reader: TableReader | None = None
+        self._changing = reentrant_lock()
+        """Held while values change, so that other threads see no part of a transaction."""
+        self._has_shrunk = False
         self._producer: Producer[K, V] = Producer(
             connection, key_serializer=key_serializer, value_serializer=value_serializer
         )
@@ -191,8 +147,14 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
     async def _open(self) -> None:
         self._connection.adopt(self)
         await self._producer
-        self._consumer, self._values = await self._read_all()
+        self._reader, self._values = await self._read_all()
         self._tasks.keep(self._follow, "table")
+
+    @property
+    def _consumer(self) -> TableReader:
+        if self._reader is None:
+            raise InvalidRequest(reason="the table is not open: await it, or enter it with `async with`")
+        return self._reader
 
     async def _require_compacted_topic(self) -> TopicView:
         view = await self._connection.topic(self.topic, self._connection.deadline(None))
@@ -215,30 +177,35 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         try:
             await self._producer.close(timeout)
         finally:
-            await self._consumer.close(timeout)
+            if self._reader is not None:
+                await self._reader.close(timeout)
 
     # --- reading ----------------------------------------------------------------------------------------
 
     def __getitem__(self, key: K) -> V:
         value: V
-        if not entered() or (draft := current_draft()) is None:
-            value = self._values.latest[key]
-        elif (value := draft.of(self).get(key, self._values.latest)) is None:
-            raise KeyError(key)
+        with self._changing:
+            if not entered() or (draft := current_draft()) is None:
+                value = self._values.latest[key]
+            elif (value := draft.of(self).get(key, self._values.latest)) is None:
+                raise KeyError(key)
         return value
 
     def __iter__(self) -> Iterator[K]:
-        if (draft := current_draft()) is None:
-            return iter(list(self._values.latest))
-        return iter(draft.of(self).keys(self._values.latest, self._values.version))
+        with self._changing:
+            if (draft := current_draft()) is None:
+                return iter(list(self._values.latest))
+            return iter(draft.of(self).keys(self._values.latest, self._values.version))
 
     def __len__(self) -> int:
-        return len(self._values.latest if current_draft() is None else [*self.__iter__()])
+        with self._changing:
+            return len(self._values.latest if current_draft() is None else [*self.__iter__()])
 
     def __contains__(self, key: object) -> bool:
-        if not entered() or (draft := current_draft()) is None:
-            return key in self._values.latest
-        return draft.of(self).get(key, self._values.latest) is not None
+        with self._changing:
+            if not entered() or (draft := current_draft()) is None:
+                return key in self._values.latest
+            return draft.of(self).get(key, self._values.latest) is not None
 
     def __repr__(self) -> str:
         size = f"{len(self._values.latest)} keys" if self._values.is_read else "not open"
@@ -246,9 +213,10 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
 
     def copy(self) -> dict[K, V]:
         """Return a copy of the current contents as a dictionary."""
-        if current_draft() is None:
-            return self._values.latest.copy()
-        return {key: value for key in self if (value := self.get(key)) is not None}
+        with self._changing:
+            if current_draft() is None:
+                return self._values.latest.copy()
+            return {key: value for key in self if (value := self.get(key)) is not None}
 
     def items(self) -> ItemsView[K, V]:
         """Return the current keys and values."""
@@ -305,7 +273,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
             for partition, timestamp in older:
                 await send(partition=partition, timestamp=timestamp, timeout=deadline.timeout)
             if not self._is_caller_in_on_change:
-                await self._wait_until_applied(ack.partition, ack.offset + 1, deadline)
+                await self._wait_until(lambda: self._consumer.shown_to(ack.partition) > ack.offset, deadline)
         except MillpondError as ended:
             if ended.outcome is Outcome.UNKNOWN:
                 raise
@@ -327,23 +295,26 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         doubts = self._doubts
         topic = await self._connection.topic(self.topic, deadline)
         questions = [OffsetQuestion(topic, number) for number in range(len(topic.partitions))]
-        for key, answer in (await find_ends(self._connection, questions, deadline)).items():
-            await self._wait_until_applied(key.partition, answer.high_watermark, deadline)
-            while (end := self._consumer.compacted_to(key)) > self._position(key.partition):
-                await self._wait_until_applied(key.partition, end, deadline)
+        for key, log in (await find_ends(self._connection, questions, deadline)).items():
+            await self._wait_until(partial(self._has_reached, topic, key, log), deadline)
         self._doubts_settled = max(self._doubts_settled, doubts)
 
     @property
     def _is_caller_in_on_change(self) -> bool:
         return self._call is not None and _within.get() is self._call
 
-    def _position(self, partition: int) -> int:
-        is_read = TopicPartition(self.topic, partition) in self._consumer._fetcher.cursors  # noqa: SLF001 - its reader
-        return self._consumer.position(self.topic, partition) if is_read else 0
+    def _has_reached(self, topic: TopicView, key: TopicPartition, log: OffsetAnswer) -> bool:
+        """Whether the table has all that this log had, and nothing from before its start."""
+        reader = self._consumer
+        if reader.topic_id != topic.topic_id:  # one of the two topics has replaced the other
+            now = self._connection.view.topics.get(self.topic)
+            return now is not None and now.topic_id == reader.topic_id
+        reader.note_log_start(key.partition, log.log_start)
+        is_trimmed = self._values.log_starts.get(key.partition, 0) >= log.log_start
+        return is_trimmed and reader.has_shown(key, log.high_watermark)
 
-    async def _wait_until_applied(self, partition: int, next_offset: int, deadline: Deadline) -> None:
-        """Wait until the table has applied all records below this offset."""
-        while self._position(partition) < next_offset:
+    async def _wait_until(self, is_applied: Callable[[], bool], deadline: Deadline) -> None:
+        while not is_applied():
             if self._error is not None:
                 raise self._error
             try:
@@ -368,63 +339,90 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         """Apply batches that this program has just committed."""
         if self._own_meanwhile is not None:
             self._own_meanwhile.update(batches)
-        for pending, batch in batches.items():
-            queue = pending.queue
-            if queue.topic_id == self._consumer.topic_id:
-                key = TopicPartition(self.topic, queue.partition)
-                records = decode_own_batch(key, batch, pending.acked_base_offset, self._reading)
-                self._values.apply_own(records, self._position(queue.partition))
+        decoded = [
+            decode_own_batch(
+                TopicPartition(self.topic, pending.queue.partition),
+                batch,
+                pending.acked_base_offset,
+                self._reading,
+            )
+            for pending, batch in batches.items()
+            if pending.queue.topic_id == self._consumer.topic_id
+        ]
+        with self._changing:
+            for records in decoded:
+                self._values.apply_own(records, self._consumer.shown_to(records.partition))
 
     # --- following the topic ----------------------------------------------------------------------------
 
-    def _new_consumer(self) -> _TableConsumer[K, V]:
-        consumer = _TableConsumer[K, V](self._connection, self.topic, stop="end", **self._deserializers)
-        consumer.on_idle = self._wake_read_waiters
-        return consumer
-
-    async def _read_all(self) -> tuple[_TableConsumer[K, V], TableValues]:
-        """Read the topic up to its current end. Return the values, and the consumer to continue with."""
+    async def _read_all(self) -> tuple[TableReader, TableValues]:
+        """Read the topic up to its current end. Return the values, and the reader to continue with."""
+        loads = 0
         while True:
+            await catch_up(self._connection, self._connection.deadline(None))
             view = await self._require_compacted_topic()
-            self._is_kafkas = view.key_hash != "murmur3"
-            keys_may_stray = self._is_kafkas or view.config.get("has_grown") == "true"
-            consumer, values = self._new_consumer(), TableValues(keys_may_stray=keys_may_stray)
+            reader, began = TableReader(self._connection, view), time.time()  # counts a machine's sleep, too
             try:
-                await consumer
-                await self._apply_records(consumer, values, None)
-                consumer._go_on()  # noqa: SLF001 - one reader, for the table as it was and what comes
-            except _RecordsLost:
-                await consumer.close()
+                values = await self._load(await reader, view)
+            except ReadAgain:
+                await reader.close()
+                continue
             except BaseException:  # of any kind, also a cancellation; re-raised
-                await consumer.close()
+                await reader.close()
                 raise
-            else:
-                return consumer, values
+            loads += 1
+            kept_ms = int(view.config.get("delete_retention_ms", -1))
+            if not (reader.has_met_compaction and 0 <= kept_ms <= 1000 * (time.time() - began)):
+                return reader, values
+            if loads >= LOADS_MAX:
+                why = "reading it takes longer than its delete_retention_ms"
+                _log.warning("table %s may keep deleted keys: %s", self.topic, why)
+                return reader, values
+            await reader.close()
 
-    async def _apply_records(
-        self, consumer: _TableConsumer[K, V], values: TableValues, on_change: OnChange | None
-    ) -> None:
-        """Apply the consumer's records until it has no more."""
-        while True:
-            try:
-                async for read in consumer.batches():
-                    batch = values.without_superseded(read)
-                    values.apply(batch)
-                    if on_change is not None:
-                        await self._call_on_change(zip(batch.keys, batch.values, strict=True), on_change)
-                    self._wake_read_waiters()
-            except DeserializationError as error:
-                _log.error("table %s lacks a key: %s", self.topic, error)
-                record: Any = error.record
-                key = self._key_of(record)
-                is_known = key is not None and values.track_newest(key, record.partition, record.timestamp)
-                if is_known and key in values.latest:
-                    values.put(key, None, record.partition, record.offset)
-                    if on_change is not None:
-                        await self._call_on_change([(key, None)], on_change)
-                self._wake_read_waiters()
-            else:
-                return
+    async def _load(self, reader: TableReader, view: TopicView) -> TableValues:
+        self._is_kafkas = view.key_hash != "murmur3"
+        values = TableValues(
+            keys_may_stray=self._is_kafkas or view.config.get("has_grown") == "true",
+            may_shrink=self._has_shrunk or view.config.get("cleanup_policy") == "both",
+        )
+        values.log_starts = reader.log_starts
+        while not reader.is_loaded():
+            await self._apply_step(reader, values, None)
+        return values
+
+    async def _apply_step(self, reader: TableReader, values: TableValues, on_change: OnChange | None) -> None:
+        """Wait for the reader's next batches, and apply them all at once. Raises as `TableReader.step`."""
+        items = await reader.step()
+        decoded = [part for item in items for part in self._decode(item)]
+        shown_to = {(number := item.cursor.key.partition): reader.shown_to(number) for item in items}
+        applied, changes = [], list[Iterable[tuple[Any, Any]]]()
+        with self._changing:
+            for read, is_readable in decoded:
+                applied.append(batch := values.without_superseded(read))
+                if is_readable or read.keys[0] in values.latest:
+                    changes.append(zip(batch.keys, batch.values, strict=True))
+                values.apply(batch)
+            values.note_shown(applied, shown_to)
+            gone = [] if values.log_starts is reader.log_starts else values.drop_before(reader.log_starts)
+        if on_change is not None:
+            await self._call_on_change(chain(*changes, zip(gone or (), repeat(None))), on_change)
+        self._wake_read_waiters()
+        if gone is None:
+            self._has_shrunk = True
+            raise ReadAgain
+
+    def _decode(self, item: FetchedBatch) -> Iterator[tuple[RecordBatch[Any, Any], bool]]:
+        """Yield the parts of a batch, and whether each could be read. One that could not deletes its key."""
+        for part in open_batch(item, self._reading):
+            if not isinstance(part, Refused):
+                yield part, True
+                continue
+            _log.error("table %s lacks a key: %s", self.topic, part.error)
+            record: Any = part.error.record
+            if (key := self._key_of(record)) is not None:
+                columns = [None], [record.offset], [record.timestamp]
+                yield RecordBatch(item.cursor.key, *columns, keys=[key], next_offset=part.next_offset), False
 
     def _key_of(self, record: Any) -> Any:
         """Return the key of a record that could not be deserialized, or None."""
@@ -440,8 +438,8 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         while self._error is None:
             try:
                 try:
-                    await self._apply_records(self._consumer, self._values, self._on_change)
-                except _RecordsLost:
+                    await self._apply_step(self._consumer, self._values, self._on_change)
+                except ReadAgain:
                     await self._reload()
             except Exception as error:  # any error stops the table, and is raised to later writers
                 if self._error is None:
@@ -450,20 +448,22 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
                     self._wake_read_waiters()
 
     async def _reload(self) -> None:
-        """Read the topic again, because records that the table applied are no longer in it."""
+        """Read the topic again, and show the old values until that is done (rule 63)."""
         found, self._own_meanwhile = None, {}
         while found is None:
             try:
                 found = await self._read_all()
             except MillpondError as error:
-                if not error.retriable:
+                if not is_transient(error):
                     raise
+                _log.warning("table %s is out of date until it can be read again: %s", self.topic, error)
                 await asyncio.sleep(RETRY_SECONDS)
         before, old = self._consumer, self._values
-        self._consumer, self._values = found
-        self._values.version += old.version + 1
         own, self._own_meanwhile = self._own_meanwhile, None
-        self._take_own(own)
+        with self._changing:
+            self._reader, self._values = found
+            self._values.version += old.version + 1
+            self._take_own(own)
         self._wake_read_waiters()
         await before.close()
         if self._on_change is not None:

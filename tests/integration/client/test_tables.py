@@ -312,3 +312,40 @@ async def test_a_topic_that_grew_before_it_was_compacted_brings_no_old_value_bac
         await client.admin.compact_topic(millpond_topic)
     async with client.consumer(millpond_topic, stop="end") as consumer:
         assert {record.key async for record in consumer if record.value is None} == set(keys[:20])
+
+
+@pytest.mark.parametrize("policy", ["compact", "both"])
+async def test_trimmed_keys_leave_an_open_table(client: Client, millpond_topic: str, policy: str) -> None:
+    """Rule 63. Nothing is written or asked after the first trim."""
+    await client.admin.create_topic(millpond_topic, partitions=1, config={"cleanup_policy": policy})
+    told = []
+    async with client.table(millpond_topic, on_change=lambda *change: told.append(change)) as table:
+        for key in (b"a", b"b", b"c", b"a"):
+            await table.set(key, b"1")
+        await client.admin.trim_topic(millpond_topic, before=2)
+        await until(lambda: (b"b", None) in told)
+        reader = table._consumer
+        await client.admin.trim_topic(millpond_topic, before=3)
+        await table.catch_up()
+        assert table.copy() == {b"a": b"1"}
+        assert told[4:] == [(b"b", None), (b"c", None)]
+        assert table._consumer is reader, "it is not read again for each trim"
+
+
+async def test_a_table_that_has_missed_a_tombstone_drops_the_key(client: Client, millpond_topic: str) -> None:
+    await client.admin.create_topic(
+        millpond_topic, partitions=1, config={**COMPACT, "delete_retention_ms": 0}
+    )
+    async with client.table(millpond_topic) as table, client.producer() as producer, asyncio.timeout(60):
+        await table.set(b"gone", b"1")
+        table._consumer.pause()
+        await producer.send(millpond_topic, None, key=b"gone")
+        keys = [b"gone"]
+        while b"gone" in keys:
+            await producer.send(millpond_topic, b"2", key=b"kept")
+            await client.admin.compact_topic(millpond_topic)
+            async with client.consumer(millpond_topic, stop="end") as consumer:
+                keys = [record.key async for record in consumer]
+        table._consumer.resume()
+        await table.catch_up()
+        assert table.copy() == {b"kept": b"2"}

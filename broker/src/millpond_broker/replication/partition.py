@@ -818,6 +818,7 @@ class Partition:
         if log.log_start > start and not is_internal(self.topic_id):
             fields = {"from_offset": start, "next_offset": log.log_start, "why": why}
             event(_log, logging.INFO, "records_deleted", log=str(self.name), **fields)
+            self._wake_watchers()  # tables drop these keys (rule 63)
 
     def log_start_to_follow(self, log: Log, leaders_start: int) -> int:
         """Return the offset before which this follower deletes its records (rule 45).

@@ -322,7 +322,8 @@ class FetchSession:
         told_ends, subscription.told_ends = subscription.told_ends, ends
         if not stored:
             partition.watch(subscription)
-            if subscription.told is not None and ends == told_ends:
+            told = subscription.told
+            if told is not None and ends == told_ends and bounds.log_start == told.log_start:
                 return None
             subscription.told = bounds
             return Fetched(subscription.handle, b"", bounds, None, ends=ends)

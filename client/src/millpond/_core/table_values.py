@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from itertools import compress, repeat
 from typing import Any, NoReturn
 
 from millpond._core.consumer.record_batch import RecordBatch
+from millpond._core.key_offsets import KeyOffsets
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.record import TopicPartition
 
@@ -22,7 +24,10 @@ class _UnopenedValues(dict[Any, Any]):
 class TableValues:
     """A table's current value of each key. Other threads may read `latest` at any time."""
 
-    def __init__(self, *, is_read: bool = True, keys_may_stray: bool = False) -> None:
+    def __init__(
+        self, *, is_read: bool = True, keys_may_stray: bool = False, may_shrink: bool = False
+    ) -> None:
+        """`may_shrink`: keep each key's offset, so that `drop_before` can find it."""
         self.latest: dict[Any, Any] = {} if is_read else _UnopenedValues()
         self.is_read = is_read
         self.version = 0
@@ -38,6 +43,11 @@ class TableValues:
         """
         self._superseded: dict[Any, dict[int, int]] = {}
         """For a key that is in several partitions: its last timestamp in each, except that of `_newest`."""
+        self.log_starts: Mapping[int, int] = {}
+        """No value is from a record before these offsets, by partition."""
+        self._offsets = KeyOffsets() if may_shrink else None
+        self._early = KeyOffsets()
+        """Records that were applied while earlier ones of their partition were held back (rule 62)."""
 
     def last_partition_of(self, key: Any) -> int | None:
         """Return the partition of a key's last record or tombstone, or None if that is not known."""
@@ -64,16 +74,47 @@ class TableValues:
         return True
 
     def without_superseded(self, batch: RecordBatch[Any, Any]) -> RecordBatch[Any, Any]:
-        """Pass each record to `track_newest`, and return those that no other partition has superseded."""
+        """Return the records that are still in the log, and that no applied one has superseded."""
+        early, start = self._early.of(batch.partition), self.log_starts.get(batch.partition, 0)
+        if early or batch.offsets[0] < start:
+            pairs = zip(batch.keys, batch.offsets, strict=True)
+            batch = _only(batch, [offset >= start and offset > early.get(key, -1) for key, offset in pairs])
         if self._newest is None:
             return batch
-        counts = list(map(self.track_newest, batch.keys, repeat(batch.partition), batch.timestamps))
-        values, offsets, timestamps, keys = (
-            list(compress(column, counts))
-            for column in (batch.values, batch.offsets, batch.timestamps, batch.keys)
+        return _only(
+            batch, list(map(self.track_newest, batch.keys, repeat(batch.partition), batch.timestamps))
         )
-        where = TopicPartition(batch.topic, batch.partition)
-        return RecordBatch(where, values, offsets, timestamps, keys=keys, next_offset=batch.next_offset)
+
+    def note_shown(self, batches: Sequence[RecordBatch[Any, Any]], shown_to: Mapping[int, int]) -> None:
+        """Note the applied batches that have overtaken others: those past their partition's `shown_to`."""
+        for batch in batches:
+            if batch.next_offset > shown_to[batch.partition]:
+                self._early.note(batch.partition, zip(batch.keys, batch.offsets, strict=True))
+        for partition, offset in shown_to.items():
+            self._early.forget_before(partition, offset)
+
+    def drop_before(self, log_starts: Mapping[int, int]) -> list[Any] | None:
+        """Remove and return the keys whose records are before these offsets. None, and no value changes, if
+        only reading the topic again can tell what is left.
+        """
+        gone: list[Any] = []
+        for partition, start in log_starts.items():
+            if start > self.log_starts.get(partition, 0):
+                if self._offsets is None:
+                    return None
+                keys = self._offsets.forget_before(partition, start)
+                gone += (key for key in keys if self.last_partition_of(key) in (None, partition))
+        if any(key in self._superseded for key in gone):
+            return None  # an older value in another partition may count again
+        self.log_starts, dropped = log_starts, []
+        for key in gone:
+            self._ahead.pop(key, None)
+            if self._newest is not None:
+                self._newest.pop(key, None)
+            if key in self.latest:
+                self._store(key, None)
+                dropped.append(key)
+        return dropped
 
     def apply(self, batch: RecordBatch[Any, Any]) -> None:
         """Apply records that were read."""
@@ -82,6 +123,8 @@ class TableValues:
         # By identity: the values may be arrays, which compare in their own way.
         if not (self._ahead or any(value is None for value in values) or any(key is None for key in keys)):
             self.latest.update(zip(keys, values, strict=True))
+            if self._offsets is not None:
+                self._offsets.note(batch.partition, zip(keys, batch.offsets, strict=True))
             return
         for key, value, offset in zip(keys, values, batch.offsets, strict=True):
             self.put(key, value, batch.partition, offset)
@@ -93,21 +136,29 @@ class TableValues:
             if offset < ahead[1]:
                 return
             del self._ahead[key]
-        self._store(key, value)
+        self._store_at(key, value, partition, offset)
 
     def apply_own(self, batch: RecordBatch[Any, Any], position: int) -> None:
         """Apply records that this program has committed and the reader, at `position`, has not reached.
         Another producer's open transaction can hold the reader back for long.
         """
+        early = self._early.of(batch.partition)
+        position = max(position, self.log_starts.get(batch.partition, 0))
         for index, (key, value, offset) in enumerate(
             zip(batch.keys, batch.values, batch.offsets, strict=True)
         ):
             ahead = self._ahead.get(key)
             is_overwritten = ahead is not None and ahead[0] == batch.partition and ahead[1] > offset
+            is_overwritten |= early.get(key, -1) >= offset
             is_new = offset >= position and not is_overwritten and index not in batch.errors
             if is_new and self.track_newest(key, batch.partition, batch.timestamps[index]):
                 self._ahead[key] = batch.partition, offset
-                self._store(key, value)
+                self._store_at(key, value, batch.partition, offset)
+
+    def _store_at(self, key: Any, value: Any, partition: int, offset: int) -> None:
+        if self._offsets is not None:
+            self._offsets.note(partition, [(key, offset)])
+        self._store(key, value)
 
     def _store(self, key: Any, value: Any) -> None:
         self.version += 1
@@ -115,3 +166,12 @@ class TableValues:
             self.latest.pop(key, None)
         elif key is not None:  # otherwise a record from before the topic was compacted
             self.latest[key] = value
+
+
+def _only(batch: RecordBatch[Any, Any], counts: Sequence[bool]) -> RecordBatch[Any, Any]:
+    values, offsets, timestamps, keys = (
+        list(compress(column, counts))
+        for column in (batch.values, batch.offsets, batch.timestamps, batch.keys)
+    )
+    where = TopicPartition(batch.topic, batch.partition)
+    return RecordBatch(where, values, offsets, timestamps, keys=keys, next_offset=batch.next_offset)

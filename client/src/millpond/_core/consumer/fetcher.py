@@ -12,7 +12,7 @@ so that one message is enough for many batches.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from crc32c import crc32c
@@ -92,6 +92,10 @@ class Fetcher:
         self._raise_on_gap = raise_on_gap
         self.replan = False
         """Whether a cursor was detached, so that `plan` must subscribe it again."""
+        self.ends_moved = 0
+        """How often compaction has moved a `stop_at`."""
+        self.trimmed: dict[TopicPartition, int] = {}
+        """The log starts that have moved on. A reader that cares takes them out."""
         self._jitter = jitter
         self._last_session = 0
         self._brokers = 1
@@ -122,6 +126,7 @@ class Fetcher:
     def remove(self, key: TopicPartition) -> None:
         """Stop reading a partition. Its records in the buffer are dropped."""
         cursor = self.cursors.pop(key)
+        self.trimmed.pop(key, None)
         self._detach(cursor)
         cursor.generation += 1
 
@@ -149,13 +154,13 @@ class Fetcher:
         self.seek(key, offset, floating=cursor.floating)
         cursor.paused = True
 
-    def remove_stop_offsets(self) -> None:
-        """Remove the `stop_at` limits, so that reading continues past them."""
-        for cursor in self.cursors.values():
-            if cursor.stop_at is not None:
+    def stop_later(self, ends: Mapping[TopicPartition, int]) -> None:
+        """Raise the `stop_at` limits to these offsets, after all records before them were handed out."""
+        for key, cursor in self.cursors.items():
+            if cursor.stop_at is not None and ends[key] > cursor.stop_at:
                 # A batch may reach past the limit. Its records after the limit were not handed out.
                 cursor.fetch_offset = min(cursor.fetch_offset, max(cursor.stop_at, cursor.next_offset))
-                cursor.stop_at = None
+                cursor.stop_at = ends[key]
 
     def fail(self, error: MillpondError) -> None:
         """Add an error that does not belong to a partition to the buffer."""
@@ -368,9 +373,12 @@ class Fetcher:
         cursor.compacted_to = max(cursor.compacted_to, part.compacted_to)
         if cursor.stop_at is not None and part.compacted_to > cursor.stop_at and not self._is_stop_exact:
             cursor.stop_at = part.high_watermark  # rule 24
+            self.ends_moved += 1
         if cursor.follows:
             cursor.high_watermark = max(cursor.high_watermark, part.high_watermark)
             return
+        if part.log_start > cursor.log_start:
+            self.trimmed[cursor.key] = part.log_start
         cursor.high_watermark, cursor.log_start = part.high_watermark, part.log_start
         cursor.ends = part.ends
         if self._rack and cursor.place is not None and cursor.confirmed_in != cursor.place.leader_epoch:

@@ -41,6 +41,8 @@ class RecordReader(Generic[K, V]):
         self._on_divergence = on_divergence
         self.on_batch: Callable[[RecordBatch[K, V]], None] | None = None
         """Called with each batch before its records are handed out."""
+        self.passes_over: Callable[[FetchedBatch], bool] | None = None
+        """Says whether a batch is left out."""
         self._batch: RecordBatch[K, V] | None = None
         """The batch that `records` are from, or that was handed out as a whole."""
         self._cursor: Cursor | None = None
@@ -163,7 +165,8 @@ class RecordReader(Generic[K, V]):
         assert isinstance(item, FetchedBatch), "there are four kinds of items"
         self._cursor = item.cursor
         item.cursor.read_epoch = item.leader_epoch
-        self._parts.extend(open_batch(item, self._reading, is_lazy=is_lazy))
+        if self.passes_over is None or not self.passes_over(item):
+            self._parts.extend(open_batch(item, self._reading, is_lazy=is_lazy))
         if item.cursor.times is not None:
             item.cursor.times = _widen_time_range(item.cursor.times, self._parts)
         if self.on_batch is not None:

@@ -12,9 +12,10 @@ from millpond._core.consumer.reader import RecordReader
 from millpond._core.consumer.share import Share
 from millpond._core.consumer.subscription import Stop
 from millpond._core.retry import Deadline
-from millpond._transport.admin.ends import find_ends, stop_offsets
+from millpond._transport.admin.ends import stop_offsets
 from millpond._transport.admin.offsets import OffsetQuestion, ask_leaders
 from millpond._transport.connection import Connection
+from millpond._transport.consumer.whole_ends import find_whole_ends
 from millpond._transport.retry import ATTEMPT_SECONDS
 from millpond.wire.record import TopicPartition
 
@@ -57,7 +58,7 @@ class GroupEnd:
         questions = {
             key: OffsetQuestion(topics[key.topic], key.partition, uncommitted=is_uncommitted) for key in keys
         }
-        ends = await find_ends(self._connection, questions.values(), deadline)
+        ends = (await find_whole_ends(self._connection, questions.values(), deadline)).to_resume_from()
         stops = await stop_offsets(self._connection, questions.values(), ends, stop, deadline)
         for key, offset in stops.items():
             if offset > ends[key].log_start:

@@ -11,10 +11,10 @@ from millpond._core.cluster_view import TopicView
 from millpond._core.queue_lanes import dead_letters_of, lanes, topics_of
 from millpond._core.worker.prefetcher import Prefetcher
 from millpond._transport.admin import work
-from millpond._transport.admin.ends import find_ends
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.connection import Connection
+from millpond._transport.consumer.whole_ends import find_whole_ends
 from millpond._transport.worker.streams import QUEUES
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import Forbidden, MillpondError
@@ -112,9 +112,11 @@ async def queue_end(
     """
     known = connection.view.topics
     found = [known[name] for lane in prefetcher.lanes for name in topics_of(topics, lane.priority, known)]
-    answers = await (find_ends if stops else list_offsets)(
-        connection, _offset_questions(found), connection.deadline(None)
-    )
+    questions, deadline = _offset_questions(found), connection.deadline(None)
+    if stops:
+        answers = (await find_whole_ends(connection, questions, deadline)).to_resume_from()
+    else:
+        answers = await list_offsets(connection, questions, deadline)
     offsets = {
         (known[key.topic].topic_id, key.partition): each.high_watermark for key, each in answers.items()
     }

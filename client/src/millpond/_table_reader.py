@@ -1,0 +1,252 @@
+"""Reads a table's topic in steps that divide no transaction (rule 62), and notices when the table has to be
+read again (rule 63).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from millpond._core.cluster_view import ClusterView, TopicView
+from millpond._core.consumer.fetch_buffer import FetchedBatch, FetchedDivergence, FetchedError, FetchedGap
+from millpond._core.consumer.whole import transaction_of
+from millpond._core.held_batches import HeldBatches, Offsets
+from millpond._core.retry import Deadline
+from millpond._transport.admin.ends import find_ends, written_ends
+from millpond._transport.admin.offsets import OffsetQuestion
+from millpond._transport.connection import Connection
+from millpond._transport.consumer.look_ahead import LookAhead
+from millpond._transport.retry import is_transient
+from millpond._transport.tasks import Tasks
+from millpond.consumer import Consumer
+from millpond.wire.errors import MillpondError, OperationTimeout, UnknownTopic
+from millpond.wire.header import Attributes
+from millpond.wire.record import TopicPartition
+
+READ_SECONDS: Final = 0.1
+"""How long a round waits for the reader to reach the high watermarks, before it looks ahead instead."""
+RETRY_SECONDS: Final = 1.0
+"""The pause before the topic is read again after an error."""
+ROUND_BYTES_MAX: Final = 4 << 20
+"""With this much held since a round began, reading waits for its end."""
+HELD_BYTES_MAX: Final = 256 << 20
+"""With more held back, the table is read again, which needs no holding for what has ended by then."""
+
+
+class ReadAgain(Exception):
+    """The table cannot be brought up to date by reading on."""
+
+
+class TableReader(Consumer[Any, Any]):
+    """A table's consumer. It *loads* until `is_loaded`, while nobody sees the values, and then follows."""
+
+    def __init__(self, connection: Connection, topic: TopicView) -> None:
+        super().__init__(connection, topic.name)
+        self.topic_id: Final = topic.topic_id
+        self.log_starts: dict[int, int] = {}
+        """The greatest that leaders have told, by partition."""
+        self.has_met_compaction = False
+        """Whether a partition was compacted between two batches of the load."""
+        self._topic = topic
+        self._questions = [OffsetQuestion(topic, number) for number in range(len(topic.partitions))]
+        self._held = HeldBatches()
+        self._ahead = LookAhead(connection, self._questions, self._held.see_ahead)
+        self._tasks = Tasks("table")
+        self._is_in_round = self._is_replaced = self._has_news = False
+        self._round_result: Offsets | MillpondError | None = None
+        self._has_read = asyncio.Event()
+        self._is_loading = True
+        self._ended_below: Offsets = {}
+        """The last stable offsets at the start. The load holds nothing back below them."""
+        self._load_to: dict[TopicPartition, int] = {}
+        self._load_deadline: Deadline | None = None
+        self._first_compacted_to: dict[TopicPartition, int] = {}
+
+    async def _begin(self, view: ClusterView, wanted: Sequence[TopicPartition], deadline: Deadline) -> None:
+        if view.topics[self._topic.name].topic_id != self.topic_id:
+            raise ReadAgain
+        before = await written_ends(self._connection, self._questions, deadline)
+        ends = await find_ends(self._connection, self._questions, deadline)
+        self._ended_below = {key: log.stable_end for key, log in before.items()}
+        self._load_to = {key: log.high_watermark for key, log in ends.items()}
+        # A transaction that stays open in one partition may be committed, and lack only that marker.
+        await self._ahead.read(self._load_to, {key: log.high_watermark for key, log in before.items()})
+        for key in wanted:
+            self.note_log_start(key.partition, ends[key].log_start)
+            self._fetcher.add(key, self.topic_id, ends[key].log_start)
+
+    async def _end(self, timeout: float | None) -> None:
+        try:
+            await self._tasks.stop()
+        finally:
+            await super()._end(timeout)
+
+    def _follow(self, view: ClusterView) -> None:
+        super()._follow(view)
+        now = view.topics.get(self._topic.name)
+        if now is not None and now.topic_id != self.topic_id:
+            self._is_replaced = True
+            self._ready.set()
+
+    def _check(self) -> None:
+        super()._check()
+        if self._is_replaced:
+            raise ReadAgain
+        if self._missing:
+            raise UnknownTopic(topic=self._topic.name)
+
+    # --- how far it is ----------------------------------------------------------------------------------
+
+    def shown_to(self, partition: int) -> int:
+        """Return the offset below which `step` has returned all batches."""
+        key = TopicPartition(self._topic.name, partition)
+        if (first := self._held.first_offset(key)) is not None:
+            return first
+        cursor = self._fetcher.cursors.get(key)
+        return 0 if cursor is None else cursor.next_offset
+
+    def has_shown(self, key: TopicPartition, end: int) -> bool:
+        """Whether `step` has returned all records below `end`, or those that have replaced them."""
+        cursor = self._fetcher.cursors.get(key)
+        return cursor is not None and self.shown_to(key.partition) >= max(end, cursor.compacted_to)
+
+    def note_log_start(self, partition: int, offset: int) -> None:
+        """Adopt a log start that a leader has told."""
+        if offset > self.log_starts.get(partition, 0):
+            self.log_starts = {**self.log_starts, partition: offset}
+            self._has_news = True
+            self._ready.set()
+
+    def is_loaded(self) -> bool:
+        """Whether the steps so far make a complete table. From then on, it waits out any outage."""
+        if all(self.has_shown(key, end) for key, end in self._load_to.items()):
+            self._is_loading, self._trouble_timeout = False, math.inf
+        return not self._is_loading
+
+    # --- steps ------------------------------------------------------------------------------------------
+
+    async def step(self) -> Sequence[FetchedBatch]:
+        """Wait for batches that the caller must apply without yielding; none if only offsets have moved.
+
+        Raises ReadAgain, the errors of a consumer, and OperationTimeout if a load waits for a transaction.
+        """
+        found = await self._wait_for_result(self._attempt, None, wait=True)
+        assert found is not None, "there is no end"
+        return found[0]
+
+    async def _wait(self, deadline: Deadline | None) -> bool:
+        if self._is_loading:
+            self._check_load_deadline()
+        if not self._is_full:
+            return await super()._wait(deadline)
+        self._ready.clear()
+        await self._ready.wait()  # the round has a deadline
+        return True
+
+    def _check_load_deadline(self) -> None:
+        self._load_deadline = deadline = self._load_deadline or self._connection.deadline(None)
+        now = self._connection.loop.time()
+        if deadline.expired(now) and self._held.ahead and self._fetcher.lasting_error(now, 0.0) is None:
+            what = f"waiting for an open transaction in {self._topic.name} (see `millpond transaction list`)"
+            raise OperationTimeout(what=what, timeout=deadline.timeout)
+
+    @property
+    def _is_full(self) -> bool:
+        return self._held.round_bytes >= ROUND_BYTES_MAX
+
+    def _attempt(self, now: float) -> tuple[Sequence[FetchedBatch]] | None:
+        batches = self._end_round(now)
+        while not (batches or self._is_full) and (item := self._fetcher.pop(now)) is not None:
+            self._has_read.set()
+            if isinstance(item, FetchedError):
+                raise item.error
+            if isinstance(item, FetchedDivergence):
+                self._on_divergence(item)
+                raise ReadAgain
+            if isinstance(item, FetchedGap):
+                item.cursor.next_offset, self._has_news = item.resumed_at, True
+                self.note_log_start(item.cursor.key.partition, item.resumed_at)
+                self._held.moved()
+            elif not self._is_held(item, now):
+                batches = [item]
+        if self._held.size_bytes > HELD_BYTES_MAX and not batches:
+            raise ReadAgain
+        if (self._held.is_due or self._is_full) and not self._is_in_round:
+            self._is_in_round = True
+            self._held.begin_round()
+            self._tasks.start(self._run_round(), "table-round")
+        while self._fetcher.trimmed:
+            key, offset = self._fetcher.trimmed.popitem()
+            self.note_log_start(key.partition, offset)
+        self._since_yield += sum(1 + each.batch.header.record_count for each in batches)
+        has_news, self._has_news = self._has_news, False
+        return (batches,) if batches or has_news else None
+
+    def _is_held(self, item: FetchedBatch, now: float) -> bool:
+        cursor, header = item.cursor, item.batch.header
+        if self._is_loading:
+            first = self._first_compacted_to.setdefault(cursor.key, cursor.compacted_to)
+            self.has_met_compaction |= cursor.compacted_to > first
+            if item.start < self._load_to[cursor.key]:
+                self._load_deadline = None
+        elif _lacks_records(item):
+            raise ReadAgain  # a deletion may be among them
+        cursor.next_offset = item.next_offset
+        if item.next_offset > self._ended_below[cursor.key]:
+            return self._held.hold(item, now)
+        self._held.moved()
+        if (transaction := transaction_of(header)) is not None:
+            for key, end in self._held.ahead.get(transaction, {}).items():
+                self._load_to[key] = max(end, self._load_to[key])
+        return False
+
+    # --- rounds -----------------------------------------------------------------------------------------
+
+    def _read_to(self) -> Offsets:
+        reached = {key: cursor.next_offset for key, cursor in self._fetcher.cursors.items()}
+        return dict.fromkeys(self._load_to, 0) | reached
+
+    async def _run_round(self) -> None:
+        try:
+            logs = await written_ends(self._connection, self._questions, self._connection.deadline(None))
+            ends = {key: log.high_watermark for key, log in logs.items()}
+            with suppress(TimeoutError):
+                async with asyncio.timeout(READ_SECONDS):
+                    while any(offset < ends.get(key, 0) for key, offset in self._read_to().items()):
+                        self._has_read.clear()
+                        await self._has_read.wait()
+            await self._ahead.read(self._read_to(), ends)
+            self._round_result = ends
+        except MillpondError as error:
+            await asyncio.sleep(RETRY_SECONDS)
+            self._round_result = error
+        self._ready.set()
+
+    def _end_round(self, now: float) -> list[FetchedBatch]:
+        result, self._round_result = self._round_result, None
+        if result is None:
+            return []
+        self._is_in_round = False
+        if isinstance(result, MillpondError):
+            if self._is_loading or not (is_transient(result) or isinstance(result, UnknownTopic)):
+                raise result
+            self._held.moved()
+            return []
+        if self._ahead.is_spoilt:
+            self._ahead.is_spoilt = False
+            self._held.doubt()
+        return self._held.end_round(self._read_to(), result, now)
+
+
+def _lacks_records(item: FetchedBatch) -> bool:
+    """Whether compaction has removed records between the previous batch and the end of this one."""
+    header = item.batch.header
+    if item.start >= item.cursor.compacted_to:
+        return False
+    is_thinned = (
+        header.record_count <= header.last_offset_delta and not header.attributes & Attributes.CONTROL
+    )
+    return is_thinned or header.base_offset > item.start

@@ -1,0 +1,72 @@
+"""Finds out which transactions have written to parts of logs that a reader has not reached (rules 61, 62)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final
+
+from millpond._core.consumer.whole import may_hide_transaction
+from millpond._transport.admin.offsets import OffsetQuestion
+from millpond._transport.backup.records import Diverged, RecordReader
+from millpond._transport.connection import Connection
+from millpond.wire.errors import MillpondError, OffsetOutOfRange
+from millpond.wire.header import BatchHeader
+from millpond.wire.record import TopicPartition
+
+AT_ONCE: Final = 8
+"""Partitions that are read at the same time, each on a stream of its own."""
+
+
+class LookAhead:
+    """Passes the headers of batches to `see`, also those of open transactions, and each only once."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        questions: Iterable[OffsetQuestion],
+        see: Callable[[TopicPartition, BatchHeader], None],
+    ) -> None:
+        self.is_spoilt = False
+        """Set if compaction, or a loss of records, may have hidden a transaction."""
+        self._connection = connection
+        self._topics = {each.topic.name: each.topic for each in questions}
+        self._see = see
+        self._seen_to: dict[TopicPartition, int] = {}
+
+    async def read(self, starts: Mapping[TopicPartition, int], ends: Mapping[TopicPartition, int]) -> None:
+        """Read between these offsets. Raises errors that last longer than the client's timeout."""
+        self._seen_to = {key: max(starts[key], self._seen_to.get(key, 0)) for key in ends}
+        left = [key for key, end in ends.items() if self._seen_to[key] < end]
+
+        async def some() -> None:
+            while left:
+                key = left.pop()
+                await self._read_partition(key, ends[key])
+
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for _ in range(min(AT_ONCE, len(left))):
+                    tasks.create_task(some())
+        except ExceptionGroup as errors:
+            if isinstance(first := errors.exceptions[0], MillpondError):
+                raise first from first.__cause__
+            raise
+
+    async def _read_partition(self, key: TopicPartition, end: int) -> None:
+        def see(header: BatchHeader) -> None:
+            self.is_spoilt |= may_hide_transaction(header, self._seen_to[key], reader.compacted_to)
+            self._seen_to[key] = header.next_offset
+            self._see(key, header)
+
+        while (start := self._seen_to[key]) < end:
+            where = self._connection, self._topics[key.topic], key.partition
+            reader = RecordReader(*where, start=start, end=end, last_epoch=None, is_uncommitted=True)
+            try:
+                async with reader:
+                    await reader.see_headers(see)
+            except (Diverged, OffsetOutOfRange) as error:
+                if isinstance(error, Diverged) or error.log_start <= self._seen_to[key]:
+                    self.is_spoilt = True
+                    return
+                self._seen_to[key] = error.log_start  # no reader gets what was before

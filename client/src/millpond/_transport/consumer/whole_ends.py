@@ -1,0 +1,96 @@
+"""Finds ends that divide no transaction, for `stop="end"` (rule 61)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
+
+from millpond._core.consumer.whole import EndSearch, LeftOut
+from millpond._core.retry import Deadline
+from millpond._transport.admin.ends import (
+    POLL_SECONDS,
+    POLL_SECONDS_MAX,
+    Logs,
+    find_ends,
+    with_time_for_one_attempt,
+    written_ends,
+)
+from millpond._transport.admin.offsets import OffsetQuestion
+from millpond._transport.connection import Connection
+from millpond._transport.consumer.look_ahead import LookAhead
+from millpond.wire.errors import OperationTimeout
+from millpond.wire.record import TopicPartition
+
+SEARCH_SECONDS: Final = 5.0
+"""How long to look for offsets between transactions. Where those always overlap, there are none."""
+
+_log: Final = logging.getLogger("millpond")
+
+
+class WholeEnds(NamedTuple):
+    """The ends as `find_ends` gives them, and what a reader that stops there must leave out."""
+
+    logs: Logs
+    left_out: LeftOut | None = None
+    is_divided: bool = False
+    """Whether the search has failed. Otherwise `left_out` has only transactions that seem to be open."""
+
+    def to_resume_from(self) -> Logs:
+        """Return the ends for a reader that leaves nothing out, since its next run begins where it stops."""
+        if self.is_divided:
+            _log.warning(
+                "transactions overlap without a pause, so the end divides some; a later read gets their rest"
+            )
+        return self.logs
+
+
+async def find_whole_ends(
+    connection: Connection, questions: Iterable[OffsetQuestion], deadline: Deadline
+) -> WholeEnds:
+    """Like `find_ends`, but move the ends past the transactions that they would divide."""
+    asked = list(questions)
+    if all(question.uncommitted for question in asked):
+        return WholeEnds(await find_ends(connection, asked, deadline))
+    while (found := await _search(connection, asked, deadline)) is None:
+        if deadline.expired(connection.loop.time()):
+            raise OperationTimeout(
+                what="finding an end that compaction has not passed", timeout=deadline.timeout
+            )
+        await asyncio.sleep(POLL_SECONDS)
+    return found
+
+
+async def _search(
+    connection: Connection, asked: Sequence[OffsetQuestion], deadline: Deadline
+) -> WholeEnds | None:
+    """Return None if the logs were compacted or cut meanwhile."""
+    before = await written_ends(connection, asked, deadline)
+    first = earlier = await find_ends(connection, asked, deadline)
+    starts = {key: log.stable_end for key, log in before.items()}
+    search = EndSearch(_ends_of(first))
+    ahead = LookAhead(connection, asked, search.see)
+    pause, until = POLL_SECONDS, min(deadline.at, connection.loop.time() + SEARCH_SECONDS)
+    while True:
+        # Whatever was committed at the earlier look lies wholly before the ends of this one.
+        later = await written_ends(connection, asked, with_time_for_one_attempt(connection, deadline))
+        if _ends_of(later) == _ends_of(first):
+            return WholeEnds(first)
+        await ahead.read(starts, _ends_of(later))
+        if ahead.is_spoilt:
+            return None
+        search.extend()
+        if all(end <= earlier[key].stable_end for key, end in search.ends.items()):
+            logs = {key: log._replace(high_watermark=search.ends[key]) for key, log in earlier.items()}
+            # One that stays open here may be committed, and lack only this partition's marker.
+            stuck = search.stuck_below(_ends_of(before))
+            return WholeEnds(logs, LeftOut(stuck, search.ends) if stuck else None)
+        if connection.loop.time() >= until:
+            return WholeEnds(first, LeftOut(frozenset(search.late.left_out()), starts), is_divided=True)
+        await asyncio.sleep(pause)
+        earlier, pause = later, min(2 * pause, POLL_SECONDS_MAX)
+
+
+def _ends_of(logs: Logs) -> dict[TopicPartition, int]:
+    return {key: log.high_watermark for key, log in logs.items()}
