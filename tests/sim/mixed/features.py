@@ -18,7 +18,7 @@ from itertools import combinations
 from random import Random
 from typing import Final, NamedTuple
 
-from tests.sim.mixed import keepers
+from tests.sim.mixed import keepers, ledger
 from tests.sim.mixed.cron import Ticker
 from tests.sim.mixed.jobs import Canceller, LimitedHand, Starts
 from tests.sim.mixed.model import Model, Team
@@ -108,6 +108,12 @@ def _slots(stage: Stage) -> None:
     _cast(stage, "canceller", partial(Canceller, **shared), 1)
 
 
+def _ledger(stage: Stage) -> None:
+    _cast(stage, "teller", ledger.Teller, 1, 2)
+    _cast(stage, "auditor", ledger.Auditor, 1)
+    ledger.Registrar(stage)
+
+
 def _compacted(stage: Stage) -> None:
     kept_ms = stage.habit(stage.random, "keeps deletions", 0, 86_400_000)
     config = stage.topics[TOPICS[-1]]["config"]
@@ -157,6 +163,7 @@ FEATURES: Final = (
     Feature("pause", needs=("queues",)),
     Feature("priorities", _priorities),
     Feature("cron", Ticker),
+    Feature("ledger", _ledger, lambda stage: stage.own_topics.update(ledger.TOPICS)),
 )
 NAMES: Final = tuple(feature.name for feature in FEATURES)
 

@@ -30,13 +30,15 @@ Readers, tables, backups and replicas:
     short-read, backup-lacks, stale-table
                         who begins after an acknowledgement gets that record, or a later one of its key,
                         unless a fenced leader tells the end during the rest of its lease
+    table-keeps         a table that has caught up has no value from before the start of its log
     torn-backup         a snapshot has all of a transaction, or nothing
     compacted-lost, compacted-returned
                         each replica has the latest value of each key, and none of a deleted one
     not-erased          and no other, after `topic compact` or `compaction_lag_ms_max`
 
 Single keys are linearizable registers: see `registers`. Slots and cancellations are judged in `jobs`,
-dead letters, priorities and pauses in `queues`, and schedules that recur in `cron`.
+dead letters, priorities and pauses in `queues`, and schedules that recur in `cron`. Sums of
+balances, and restores to a new cluster, are in `ledger`.
 
 Programs name what they see themselves: see `transactors`, `readers` and `inspection`.
 """
@@ -283,10 +285,16 @@ def judge_table(who: str, topic: Topic, promised: Iterable[Entry], table: Mappin
         ]
         if any(each.offset < each.log.start for each in allowed):
             continue
-        if topic.forgets_deletions and any(each.value is None for each in allowed):
-            continue
         if name_of(entry.key, table.get(entry.key)) not in {each.write.name for each in allowed}:
             raise Anomaly("stale-table", f"{who} has {table.get(entry.key)!r:.30} after {entry}")
+
+
+def judge_trimmed(who: str, topic: Topic, starts: Mapping[int, int], table: Mapping[bytes, bytes]) -> None:
+    """A table has caught up since the logs began at these offsets. Raises Anomaly."""
+    for key, value in table.items():
+        sources = [entry for log in topic.logs for entry in log.by_key.get(key, ()) if entry.value == value]
+        if sources and all(entry.offset < starts.get(entry.log.number, 0) for entry in sources):
+            raise Anomaly("table-keeps", f"{who} has {sources[-1]}, and the logs begin at {starts}")
 
 
 def judge_replica(who: str, log: Log, stored: Collection[Entry], *, is_erased: bool) -> None:

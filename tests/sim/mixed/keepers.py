@@ -63,7 +63,7 @@ class Founder(Keeper):
 
     async def once(self, client: Client) -> None:
         await self.insist(lambda: client.admin.set_queue_defaults("*", lease=LEASE_SECONDS))
-        for name, made in self.stage.topics.items():
+        for name, made in (self.stage.topics | self.stage.own_topics).items():
             await self.insist(lambda: client.admin.create_topic(name, **made, exist_ok=True))  # noqa: B023 - called now
         self.stopping = True
 

@@ -9,19 +9,23 @@ from collections import Counter
 from collections.abc import Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final
 from unittest.mock import patch
 
-import millpond.consumer
 import millpond.table
+from millpond import _table_reader
 from millpond._core import queue_lanes
 from millpond._core.consumer.share import Share
+from millpond._core.consumer.whole import EndSearch
+from millpond._core.held_batches import HeldBatches
 from millpond._core.scopes import Scope
 from millpond._core.table_values import TableValues
 from millpond._transport.admin import topics as topic_calls
 from millpond._transport.admin.offsets import list_offsets
 from millpond._transport.backup import calls as backup_calls
 from millpond._transport.backup.cut import Cut
+from millpond._transport.consumer import whole_ends
 from millpond._transport.consumer.beginnings import Beginnings
 from millpond._transport.consumer.binding import Binding
 from millpond._transport.consumer.group_end import GroupEnd
@@ -49,6 +53,7 @@ from millpond_broker.schedules.coordinator import ScheduleCoordinator
 from millpond_broker.schedules.target_writer import TargetWriter
 from millpond_broker.serving import admin_topics, fetch
 from millpond_broker.storage import log
+from millpond_broker.transactions.commit_gate import CommitGate
 from millpond_broker.transactions.coordinator import Transactions
 from tests.sim.mixed.run import MixedReport, run
 from tests.sim.mixed.stories import (
@@ -340,7 +345,7 @@ ENDS: Final = (
     Mutant(
         "a reader stops at the first open transaction",
         ("short-read",),
-        ((millpond.consumer, "find_ends", list_offsets),),
+        ((whole_ends, "find_ends", list_offsets),),
         story("transactions", lingers=1, lingers_for=1.0, reporters=1, reporter_rests=0.3),
         found_by=2,
     ),
@@ -731,4 +736,47 @@ QUEUES: Final = (
     ),
 )
 
-MUTANTS: Final = (*TRANSACTIONS, *GROUPS, *ENDS, *COMPACTION, *PROGRAMS, *KEYS, *SLOTS, *QUEUES)
+
+def _only_note_starts(self: TableValues, log_starts: Any) -> list[Any]:
+    self.log_starts = log_starts
+    return []
+
+
+_bank = partial(
+    story, "ledger", writers=0, tellers=2, teller_rests=0.0, teller_hesitates=0.0, opens_the_table_again=0
+)
+WHOLENESS: Final = (
+    Mutant(
+        "commits go on while a backup reads positions (rule 60)",
+        ("restored-twice",),
+        ((CommitGate, "enter", _nothing_awaited),),
+        _bank(seconds=1, auditors=0, registrar_rests=0.3),
+    ),
+    Mutant(
+        "an end stays within a transaction (rule 61)",
+        ("wrong-sum",),
+        ((EndSearch, "extend", _nothing),),
+        _bank(falls_behind=0, auditor_rests=0.02, teller_hesitates=0.02),
+        found_by=2,
+    ),
+    Mutant(
+        "a table shows each partition as it comes (rule 62)",
+        ("wrong-sum",),
+        ((HeldBatches, "hold", _nothing),),
+        _bank(seconds=1, falls_behind=0),
+    ),
+    Mutant(
+        "a table reads on where a deletion has expired (rule 63)",
+        ("wrong-sum",),
+        ((_table_reader, "_lacks_records", _nothing),),
+        _bank(seconds=3, falls_behind=1, compactions=2, teller_rests=0.1),
+    ),
+    Mutant(
+        "a table keeps what was trimmed (rule 63)",
+        ("table-keeps",),
+        ((TableValues, "drop_before", _only_note_starts),),
+        story("tables", "trimming", seconds=3, trimming_every=0.3, tabler_sets=0, opens_the_table_again=0),
+    ),
+)
+
+MUTANTS: Final = (*WHOLENESS, *TRANSACTIONS, *GROUPS, *ENDS, *COMPACTION, *PROGRAMS, *KEYS, *SLOTS, *QUEUES)

@@ -14,7 +14,7 @@ from millpond.wire.errors import CommitFenced, MillpondError, OffsetOutOfRange
 from millpond.wire.record import TopicPartition
 from millpond.worker import Message
 from tests.sim.cluster.world import Anomaly
-from tests.sim.mixed.judge import acknowledged, judge_gap, judge_read, judge_table, owed
+from tests.sim.mixed.judge import acknowledged, judge_gap, judge_read, judge_table, judge_trimmed, owed
 from tests.sim.mixed.model import Entry, Team, Told, Topic
 from tests.sim.mixed.stage import POLL_SECONDS, SESSION_SECONDS, Phase, Program, Stage
 from tests.sim.mixed.writers import Writing
@@ -190,8 +190,16 @@ class Tabler(Writing):
                 else:
                     began_at = self.model.now()
                     promised = acknowledged(topic, began_at)
-                    await table.catch_up()
+                    await self._catch_up(client, topic, table)
                     promised = owed(promised, began_at)
+
+    async def _catch_up(self, client: Client, topic: Topic, table: Any) -> None:
+        epochs = [state.leader_epoch for state in topic.image.partitions]
+        starts = await client.admin.list_offsets(topic.name, at="beginning")
+        await table.catch_up()
+        # A new leader may still have what the last one was deleting.
+        if not topic.is_deleted and epochs == [state.leader_epoch for state in topic.image.partitions]:
+            judge_trimmed(self.name, topic, {key.partition: at for key, at in starts.items()}, table)
 
     async def _change(self, table: Any) -> list[Entry]:
         act = self.model.act(self.name)

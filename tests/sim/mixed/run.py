@@ -6,7 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
 from typing import Any, Final
@@ -24,7 +24,7 @@ from tests.sim.cluster.run import ALL_FAULTS, HEAL_SECONDS, MANY_EVERY, START_SE
 from tests.sim.cluster.sdk import installed
 from tests.sim.cluster.world import Anomaly, World, running
 from tests.sim.loop import Failed, Idle, Livelock, SimLoop
-from tests.sim.mixed import features, judge
+from tests.sim.mixed import features, judge, ledger
 from tests.sim.mixed.cron import wrong_with_runs
 from tests.sim.mixed.inspection import Inspector
 from tests.sim.mixed.keepers import Founder
@@ -200,7 +200,7 @@ def run(plan: Plan) -> MixedReport:
             anomaly = found
         except (Failed, Idle, Livelock, AssertionError) as error:
             anomaly = Anomaly("exception", repr(error))
-        return MixedReport(
+        report = MixedReport(
             seed=plan.seed,
             seconds=world.loop.time() - started_at,
             cpu_seconds=time.process_time() - began,
@@ -212,6 +212,14 @@ def run(plan: Plan) -> MixedReport:
             trace=world.told() if anomaly else [],
             met=features.meetings(model),
         )
+    for program in simulated.stage.programs if anomaly is None else ():
+        if isinstance(program, ledger.Registrar) and program.complete:
+            report = replace(report, counts={**report.counts, "restores to a new cluster": 1})
+            try:
+                ledger.judge_restore(program)
+            except Anomaly as found:
+                report = replace(report, anomaly=found.name, detail=found.detail)
+    return replace(report, cpu_seconds=time.process_time() - began)
 
 
 def covering_plan(directory: Path, plan: Plan) -> MixedReport:

@@ -57,6 +57,8 @@ class Stage:
         self.phase = Phase.BUSY
         self.topics: dict[str, dict[str, Any]] = {}
         """By name, the arguments with which each is made."""
+        self.own_topics: dict[str, dict[str, Any]] = {}
+        """Likewise, those that only the programs of one feature use."""
         self.compacted: list[str] = []
         """The topics that are made compacted, or are to be altered to that."""
         self.away: set[str] = set()

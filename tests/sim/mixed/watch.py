@@ -28,6 +28,8 @@ from tests.sim.cluster.world import Anomaly, World
 from tests.sim.loop import OWNER
 from tests.sim.mixed.model import EXPIRING, Act, Entry, Log, Model, Part, Topic, Write, name_of
 
+UNWATCHED = "bank-"
+"""Begins the names of topics that the model leaves out."""
 ANYWHERE = 1 << 62
 LEASE_SECONDS = 3.0
 """How long after its fencing a broker may still tell offsets (rule 39)."""
@@ -128,7 +130,7 @@ class Watch:
                 topic.deleted_at = self._model.now()
                 topic.features.add("deletion")
         for topic_id, found in image.topics.items():
-            if not (is_internal(topic_id) or found.name.endswith(DEAD_LETTERS)):
+            if not (is_internal(topic_id) or found.name.endswith(DEAD_LETTERS) or UNWATCHED in found.name):
                 self._follow(found)
 
     def _follow(self, image: TopicImage) -> None:
