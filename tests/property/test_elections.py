@@ -7,10 +7,13 @@ from pathlib import Path
 import pytest
 
 from millpond.errors import MillpondError
+from millpond_broker.core.metadata.partition_transitions import has_last_copy
+from millpond_broker.replication import follower_stream
 from tests.sim.cluster.disks import forgettable
 from tests.sim.cluster.script import play, replica, state_of, troubles, values_of, within
 
 VALUES = [b"%d" % number for number in range(6)]
+INTERVAL = {"flush": "interval", "flush_interval_ms": 10_000}
 
 
 async def fill(client, **settings):
@@ -70,21 +73,6 @@ def test_one_disk_that_forgets_costs_no_record(forgetful, min_insync, late_secon
     play(story)
 
 
-@pytest.mark.parametrize("unlucky", [1, 2, 3])
-def test_without_syncs_the_replica_that_has_kept_most_leads(unlucky):
-    async def story(world, client):
-        await fill(client, config={"flush": "interval", "flush_interval_ms": 10_000})
-        place = forgettable(replica(world, unlucky, "orders").log)[0]
-        for host in world.hosts.values():
-            host.kill()
-        world.hosts[unlucky].disk.cut(*place)
-        start(world, *world.hosts)
-        await within(15, world.is_whole)
-        assert await values_of(client, "orders") == VALUES
-
-    play(story)
-
-
 @pytest.mark.parametrize("has_room", [True, False])
 def test_the_last_whole_copy_is_set_aside_when_it_comes_too_late(has_room, monkeypatch):
     async def story(world, client):
@@ -98,11 +86,12 @@ def test_the_last_whole_copy_is_set_aside_when_it_comes_too_late(has_room, monke
             start(world, 3)
             if not has_room:
                 free = disk.free_bytes
-                patch.setattr(disk, "free_bytes", lambda path: 10 if "orders" in path.name else free(path))
+                patch.setattr(disk, "free_bytes", lambda path: 10 if path.name == "set-aside" else free(path))
                 await within(20, lambda: troubles(world, "log_failed"))
                 await send(client, b"others go on")
                 assert 3 not in state_of(world, "orders").isr
         await within(20, lambda: world.is_whole() and troubles(world, "records_set_aside"))
+        await client.admin.reassign("orders", {0: [1, 2]}, wait=True)
         world.hosts[3].kill(power=True)
         start(world, 3)
         await within(20, lambda: world.is_whole() and troubles(world, "records_set_aside"))
@@ -153,12 +142,13 @@ def test_a_leader_that_commits_alone_has_no_eligible_replicas_left():
 
 
 @pytest.mark.parametrize("followers", ["in sync", "eligible", "unverified"])
-def test_a_leader_that_nobody_reaches_hands_over_until_it_is_reached(followers):
+def test_a_leader_that_nobody_reaches_hands_over_until_it_is_reached(followers, monkeypatch):
     async def story(world, client):
         await fill(client)
         leader = await led_beside_the_controller(world, client)
         others = sorted(world.hosts.keys() - {leader})
         if followers != "in sync":
+            monkeypatch.setattr(follower_stream, "UNANSWERED_SECONDS", 1000)
             await alone_in_sync(world, client)
         for other in others if followers == "unverified" else ():
             world.hosts[other].kill()
@@ -197,5 +187,100 @@ def test_a_leader_that_was_replaced_tells_no_end_during_the_rest_of_its_lease():
         refused = await world.hosts[leader].broker.confirmations().confirm([stale.key])
         assert isinstance(refused[stale.key], MillpondError)
         assert refused[stale.key].retriable
+
+    play(story)
+
+
+async def pair_whose_follower_forgot(world, client, config):
+    """Two replicas beside the controller. The follower is down, and lacks the last record."""
+    await client.admin.create_topic("orders", partitions=1, min_insync=2, config=config)
+    pair = avoid_the_controller(world)[:2]
+    await client.admin.reassign("orders", {0: pair}, wait=True)
+    await asyncio.sleep(15)
+    leader = state_of(world, "orders").leader
+    (follower,) = set(pair) - {leader}
+    await send(client, *VALUES)
+    place = forgettable(replica(world, follower, "orders").log)[-1]
+    world.hosts[follower].kill()
+    world.hosts[follower].disk.cut(*place)
+    await within(15, lambda: follower in state_of(world, "orders").elr)
+    return leader, follower
+
+
+async def comes_back(world, follower):
+    start(world, follower)
+    await within(15, lambda: follower in state_of(world, "orders").unverified)
+
+
+async def nothing_is_lost(world, client):
+    await within(90, world.is_whole)
+    await asyncio.sleep(5)
+    assert await values_of(client, "orders") == VALUES, f"set aside: {troubles(world, 'records_set_aside')}"
+
+
+@pytest.mark.parametrize("config", [{}, INTERVAL])
+def test_a_whole_leader_is_not_relieved_by_a_shorter_log(config):
+    async def story(world, client):
+        leader, follower = await pair_whose_follower_forgot(world, client, config)
+        world.network.block(leader, [follower])
+        await comes_back(world, follower)
+        await asyncio.sleep(45)
+        world.network.mend_all()
+        await nothing_is_lost(world, client)
+
+    play(story)
+
+
+@pytest.mark.parametrize("unlucky", [(1, 2), (1, 3), (2, 3)])
+def test_without_syncs_the_longest_of_three_leads(unlucky):
+    async def story(world, client):
+        await fill(client, config=INTERVAL)
+        places = {at: forgettable(replica(world, at, "orders").log)[-1] for at in unlucky}
+        for host in world.hosts.values():
+            host.kill()
+        for at, place in places.items():
+            world.hosts[at].disk.cut(*place)
+        start(world, *world.hosts)
+        await nothing_is_lost(world, client)
+
+    play(story)
+
+
+def test_the_wait_for_a_whole_copy_begins_when_it_goes():
+    async def story(world, client):
+        leader, follower = await pair_whose_follower_forgot(world, client, {})
+        world.network.stall(leader, follower, "replication")
+        await comes_back(world, follower)
+        await asyncio.sleep(25)
+        assert state_of(world, "orders").isr == (leader,), "the follower has not caught up"
+        world.hosts[leader].kill()
+        world.network.break_between(leader, follower)
+        await asyncio.sleep(10)
+        world.network.mend_all()
+        start(world, leader)
+        await nothing_is_lost(world, client)
+
+    play(story)
+
+
+def test_an_unsynced_unverified_replica_is_no_second_copy():
+    async def story(world, client):
+        leader, follower = await pair_whose_follower_forgot(world, client, INTERVAL)
+        world.hosts[leader].kill()
+        await comes_back(world, follower)
+        await within(20, lambda: state_of(world, "orders").leader is None)
+        assert has_last_copy(state_of(world, "orders"), leader), "an empty disk may replace it, unasked"
+
+    play(story)
+
+
+def test_a_leader_whose_streams_open_but_carry_nothing_hands_over():
+    async def story(world, client):
+        await fill(client)
+        await led_beside_the_controller(world, client)
+        leader = await alone_in_sync(world, client)
+        await within(10, lambda: state_of(world, "orders").leader != leader)
+        world.network.mend_all()
+        await within(20, lambda: state_of(world, "orders").leader == leader)
 
     play(story)

@@ -1,11 +1,13 @@
 """Whole simulated brokers give up batches that are damaged in every replica (rule 52)."""
 
 import asyncio
+import errno
 
 import pytest
 
 from millpond.errors import CorruptBatch, InvalidRequest, MillpondError, OffsetOutOfRange
 from millpond_broker.core.cluster.internal_topics import topic_id_of
+from millpond_broker.replication import mender
 from millpond_broker.storage.segment import segment_path
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
 
@@ -165,5 +167,40 @@ def test_the_other_scheduled_messages_are_posted_whichever_batch_is_given_up(los
         await asyncio.sleep(70)
         posted = await values_of(client, "orders")
         assert set(posted) == set(VALUES[:4]) - {VALUES[lost] if lost > 1 else None}
+
+    play(story)
+
+
+def test_a_lender_that_cannot_read_just_now_has_not_said_no(monkeypatch):
+    def no_descriptors(*_arguments):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    async def story(world, client):
+        await fill(client)
+        with monkeypatch.context() as patch:
+            patch.setattr(mender, "lend", no_descriptors)
+            patch.setattr(mender, "lend_after_damage", no_descriptors)
+            await damage(world, {1: (1,), 2: (3,), 3: (5,)})
+            with pytest.raises(InvalidRequest, match="Too many open files"):
+                await client.admin.give_up_damaged("orders", partition=0)
+        await within(60, world.is_whole)
+        assert await values_of(client, "orders") == VALUES
+
+    play(story)
+
+
+@pytest.mark.parametrize("lost", [0, 3, 7])
+def test_workers_pass_a_gap(lost):
+    async def story(world, client):
+        await fill(client)
+        await damage(world, dict.fromkeys(world.hosts, (lost,)))
+        await client.admin.give_up_damaged("orders", partition=0)
+        seen = set()
+        async with client.worker("orders", group="hands", dead_letters=True) as worker:
+            for _ in range(30):
+                for message in await worker.poll():
+                    seen.add(message.offset)
+                    message.reject("to the dead letters")
+        assert seen == set(range(8)) - {lost}
 
     play(story)

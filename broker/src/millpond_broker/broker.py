@@ -397,6 +397,7 @@ class Broker:
         while True:
             self._files.look(self.options.data_dir)
             self.troubles.look(partitions, partitions.syncer, self._files)
+            self.troubles.check_set_aside(partitions.set_aside)
             self.troubles.check_peers(partitions.unreached())
             self.troubles.check_clock_skew(
                 self._clock, is_serving=self.phase is Phase.RUNNING and self.is_in_touch()

@@ -122,9 +122,7 @@ def test_too_few_replicas_in_sync_are_trouble_once_it_lasts(tmp_path: Path) -> N
     leader = SimpleNamespace(in_sync=few)
     name = TopicPartition("orders", 3)
     log = SimpleNamespace(corruption=None, failure=None)
-    partition: Any = SimpleNamespace(
-        key=(b"t", 3), name=name, log=log, leader=leader, lost_records=(), set_aside=()
-    )
+    partition: Any = SimpleNamespace(key=(b"t", 3), name=name, log=log, leader=leader, lost_records=())
     syncer: Any = SimpleNamespace(pending_seconds=0.0)
     troubles, files = Troubles(), WatchedFiles(OsFiles())
     for _ in range(FEW_LOOKS_MIN):

@@ -81,6 +81,7 @@ class Following:
         self._again: asyncio.TimerHandle | None = None
         self._again_seconds = AGAIN_SECONDS_MIN
         self._is_withdrawn = False
+        self._was_eligible = False
         self._write_error = ""
         # The high watermark that readers were last woken for.
         self._shown = machine.high_watermark
@@ -232,6 +233,14 @@ class Following:
             self._machine.interrupted()  # the statement is sent once there is a stream
         else:
             self._apply_effects(turn)
+
+    def check_leader(self, *, is_eligible: bool) -> None:
+        """State the position again when this replica enters the ELR. If the stream has silently stopped
+        carrying anything, the missing answer shows that (rule 51).
+        """
+        if is_eligible and not self._was_eligible and self.state is FollowerState.FOLLOWING:
+            self._interrupt_and_retry()
+        self._was_eligible = is_eligible
 
     # --- effects --------------------------------------------------------------------------------------
 

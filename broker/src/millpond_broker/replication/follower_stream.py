@@ -22,7 +22,14 @@ from millpond_broker.peers.port import (
     StreamClosed,
     deliver,
 )
-from millpond_broker.peers.replication_messages import Answered, CreditReturned, FromFollower, Hello, Pushed
+from millpond_broker.peers.replication_messages import (
+    Answered,
+    CreditReturned,
+    FromFollower,
+    Hello,
+    Pushed,
+    Stated,
+)
 from millpond_broker.replication.follower import Following
 from millpond_broker.replication.partition import Key
 
@@ -37,6 +44,9 @@ second."""
 UNREACHED_SECONDS: Final = 3.0
 """After attempts to connect have failed for so long, the controller is told (rule 51). A broker that has died
 is fenced by then, and the leader of one that lives has not dropped its followers yet."""
+UNANSWERED_SECONDS: Final = 5.0
+"""Likewise if streams open, but nothing comes after a statement. A leader whose loop hangs is fenced by then.
+"""
 UNFOLLOWED_PAUSE_SECONDS: Final = 1.0
 """The pause between attempts that only find out whether a former leader can be reached again."""
 TAKEN_BYTES_MAX: Final = 256 << 10
@@ -82,8 +92,25 @@ class StreamToLeader:
         self._has_heard = False
         # When the first of the failed attempts began; None if the last attempt succeeded.
         self._failing_since: float | None = None
-        self.is_unreached = False
-        """Whether attempts have failed for UNREACHED_SECONDS. They go on even if the broker leads nothing."""
+        self._failed_at = 0.0
+        # When the first statement was sent since anything was heard.
+        self._stated_at: float | None = None
+        self._now = asyncio.get_running_loop().time
+
+    @property
+    def is_unreached(self) -> bool:
+        """Whether attempts to connect keep failing, or statements get no answer. Attempts go on even if the
+        broker leads nothing.
+        """
+        if self._stated_at is not None and self._now() - self._stated_at >= UNANSWERED_SECONDS:
+            return True
+        return self._failing_since is not None and self._failed_at - self._failing_since >= UNREACHED_SECONDS
+
+    def leader_restarted(self) -> None:
+        """Let nothing that has failed count against the broker's new start."""
+        self._stated_at = None
+        if self._failing_since is not None:
+            self._failing_since = self._now()
 
     def __len__(self) -> int:
         return len(self._followings)
@@ -104,7 +131,7 @@ class StreamToLeader:
         """Keep a stream to the leader open until cancelled."""
         pause = PAUSE_SECONDS_MIN
         while True:
-            while not self._followings and self._failing_since is None:
+            while not self._followings and self._failing_since is None and self._stated_at is None:
                 self._retry_now.clear()
                 await self._retry_now.wait()
             if await self._run_one_stream():
@@ -119,18 +146,20 @@ class StreamToLeader:
         """Open a stream and use it until it breaks. Return whether any message was received."""
         address, me = self._address(), self._me()
         if address is None or me is None:
-            self._failing_since, self.is_unreached = None, False
+            self._failing_since = None
             return False
-        now = asyncio.get_running_loop().time
-        since = now() if self._failing_since is None else self._failing_since
+        if self._failing_since is None:
+            self._failing_since = self._now()
         try:
             stream = await self._streams.open(self.leader, address, Purpose.REPLICATION, OPEN_SECONDS_MAX)
         except PeerUnreachable as error:
             if self._followings:
                 event(_log, logging.INFO, "leader_not_reached", leader=self.leader, error=str(error))
-            self._failing_since, self.is_unreached = since, now() - since >= UNREACHED_SECONDS
+            self._failed_at = self._now()
             return False
-        self._failing_since, self.is_unreached = None, False
+        self._failing_since = None
+        if not self._followings:
+            self._stated_at = None  # no answer can come on this stream
         self._has_heard = False
         try:
             stream.send(Hello(me.broker_id, me.broker_epoch, self._next_number()))
@@ -149,7 +178,7 @@ class StreamToLeader:
         return self._has_heard
 
     def _dispatch_messages(self, messages: list[object]) -> None:
-        self._has_heard = True
+        self._has_heard, self._stated_at = True, None
         for message in messages:
             match message:
                 case Pushed():
@@ -178,6 +207,8 @@ class StreamToLeader:
         """Send a message of a partition, together with the credit that is due."""
         if self._stream is not None:
             self._stream.send(message)
+            if message.__class__ is Stated and self._stated_at is None:
+                self._stated_at = self._now()
             if self._taken_bytes >= TAKEN_BYTES_MIN:
                 self._return_credit()
 

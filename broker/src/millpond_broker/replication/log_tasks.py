@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -109,6 +110,8 @@ class LogWork:
         self._at_once = at_once
         self._wake = asyncio.Event()
         self._inventory: Inventory | None = None
+        self.set_aside: tuple[Path, ...] = ()
+        """The files with records that were cut (rule 5)."""
 
     def ask(self, partition: Partition, work: Work) -> None:
         """Schedule an operation. It replaces one for the same partition that has not begun yet."""
@@ -152,6 +155,7 @@ class LogWork:
 
         def read() -> list[str]:
             self._inventory = Inventory(self._files, self._directory.path)
+            self.set_aside = copies_in(self._files, self._directory.path)
             return sorted({*self._files.list(self._directory.partitions), *self._inventory})
 
         return await self._disk.run(read)
@@ -285,28 +289,27 @@ class LogWork:
             partition.log = log
 
     async def _set_aside(self, partition: Partition, log: Log, offset: int) -> None:
-        if (path := await self._disk.run(lambda: set_aside(self._files, log, offset))) is not None:
+        path = await self._disk.run(lambda: set_aside(self._files, self._directory.path, log, offset))
+        if path is not None:
             fields = {"from_offset": offset, "next_offset": log.log_end, "file": str(path)}
             event(_log, logging.ERROR, "records_set_aside", log=str(partition.name), **fields)
-            await self.find_set_aside(partition)
+            self.set_aside = tuple(sorted({*self.set_aside, path}))
 
-    async def find_set_aside(self, partition: Partition) -> None:
-        """Look which copies of cut records a partition has (rule 5)."""
-        partition.set_aside = await self._disk.run(
-            lambda: copies_in(self._files, self.directory_of(partition))
-        )
+    async def forget_removed_copies(self) -> None:
+        """Drop the files from `set_aside` that an administrator has removed."""
+        if known := self.set_aside:
+            with suppress(OSError):  # the next round looks again
+                there = await self._disk.run(lambda: copies_in(self._files, self._directory.path))
+                self.set_aside = tuple(path for path in self.set_aside if path in there or path not in known)
 
     async def _open(self, partition: Partition, options: LogOptions) -> None:
         where, name = self.directory_of(partition), partition.name
         # The result is kept here, so that a log is closed properly even if this task is cancelled.
         opened: list[tuple[Log, Missing | None]] = []
-
-        def open_it() -> tuple[Path, ...]:
-            opened.append(open_log(self._files, self.inventory, where, name, options))
-            return copies_in(self._files, where)
-
         try:
-            partition.set_aside = await self._disk.run(open_it)
+            await self._disk.run(
+                lambda: opened.append(open_log(self._files, self.inventory, where, name, options))
+            )
         finally:
             if opened:
                 partition.opened(opened[0][0])

@@ -15,8 +15,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from millpond.wire.errors import InvalidRequest, MillpondError, UnsupportedFormat
+from millpond.wire.errors import InvalidRequest, MillpondError, StorageFailed, UnsupportedFormat
 from millpond.wire.ranges import OffsetSet
+from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.storage.mending import NO_LOAN, Loan
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import Borrow, Coordinated
@@ -225,6 +226,7 @@ class Mender:
                     loan = await self._disk.run(lambda: lend(self._files, directory, offset, near))
             except (OSError, UnsupportedFormat) as error:
                 event(_log, logging.WARNING, "not_lent", log=str(partition.name), error=str(error))
+                return Coordinated(b"", Refused.of(StorageFailed(path=str(directory), reason=str(error))))
         return Coordinated(loan.encode())
 
 

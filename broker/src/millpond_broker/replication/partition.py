@@ -16,7 +16,6 @@ from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
 from operator import attrgetter
-from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from millpond.wire.batch import Batch
@@ -229,8 +228,6 @@ class Partition:
         self.missing: Missing | None = None
         # Records that no replica has any more. Kept until an administrator trims the log past them.
         self.lost_records: tuple[LostRange, ...] = ()
-        # Files with records that this replica had to cut (rule 5).
-        self.set_aside: tuple[Path, ...] = ()
         # The leadership in which an administrator accepted what an internal log has lost (rule H6).
         self.loss_accepted_by: Leader[AckReceiver] | None = None
         # Files of the open log were removed. It is opened again once this replica has left the ISR and the

@@ -22,10 +22,13 @@ def partitions_relying_on(image: MetadataImage, broker_id: int) -> Iterator[tupl
 
 
 def log_report(partition: Partition, partition_epoch: int) -> LogReport | None:
-    """Return what a replica has, for a comparison; None if it leads, or if its log is not fit to lead."""
+    """Return what a replica has, for a comparison; None if its log is not fit to lead."""
     log = partition.log
-    if log is None or log.failure or log.corruption or partition.has_lost or partition.leader is not None:
+    if log is None or log.failure or log.corruption or partition.has_lost:
         return None
+    if (leader := partition.leader) is not None:
+        end = max(leader.high_watermark, leader.epoch_start)
+        return LogReport(*partition.key, partition_epoch, log.log_start, end, ())
     begun = [] if log.last_epoch is None else [at for at in log.epochs.entries() if at[0] <= log.last_epoch]
     ends = {before[0]: after[1] for before, after in pairwise(begun[-EPOCHS_MAX:])}
     if log.last_epoch is not None:

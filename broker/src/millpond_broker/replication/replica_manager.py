@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import starmap
+from pathlib import Path
 from typing import Final
 
 from millpond.wire.errors import (
@@ -357,6 +358,9 @@ class ReplicaManager:
         assert image.version >= before.version, "metadata only goes forward"
         was_registered = self._me() is not None
         self._image = image
+        for leader, link in self._leaders.items():
+            if leader in image.brokers and image.brokers[leader].epoch > before.version:
+                link.leader_restarted()
         if self._me() is not None:
             if not was_registered:
                 self._note_losses_reported()
@@ -511,6 +515,7 @@ class ReplicaManager:
         is_member = me.broker_id in state.isr or me.broker_id in state.elr
         if partition.following is not None and partition.following.leader_epoch == state.leader_epoch:
             partition.following.saw(state.partition_epoch, floor, is_member=is_member)
+            partition.following.check_leader(is_eligible=me.broker_id in state.elr)
             if log.corruption is not None and not self._work.is_due(partition):
                 partition.following.log_corrupt()
             return
@@ -715,6 +720,11 @@ class ReplicaManager:
     async def upkeep(self, is_needed: IsNeeded) -> None:
         """Apply retention, write checkpoints and retry failed logs, with turns for other tasks in between."""
         await self._upkeep.run(is_needed)
+
+    @property
+    def set_aside(self) -> tuple[Path, ...]:
+        """The files with records that replicas had to cut (rule 5)."""
+        return self._work.set_aside
 
     def end_waits(self) -> None:
         """Stop leading partitions that need other brokers' acknowledgements, since none is left; waiting

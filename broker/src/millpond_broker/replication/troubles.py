@@ -7,8 +7,9 @@ Code that notices an event reports it (`report`, `clear`); states are checked on
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
+from pathlib import Path
 from typing import Final
 
 from millpond.wire.errors import CorruptBatch, StorageFailed
@@ -71,9 +72,6 @@ class Troubles:
             log, leader = partition.log, partition.leader
             if log is None or log.corruption is not None or log.failure is not None or partition.lost_records:
                 seen += _log_problems(partition)
-            if partition.set_aside:
-                label = _partition_label(partition.name)
-                seen.append(Problem(TroubleKind.RECORDS_SET_ASIDE, label, f"see {partition.set_aside[0]}"))
             if leader is not None and not leader.in_sync.has_enough:
                 few[partition.key] = looks = self._few.get(partition.key, 0) + 1
                 if looks > FEW_LOOKS_MIN:
@@ -82,6 +80,14 @@ class Troubles:
         if seen != self._seen:
             self._seen = seen
             self._update()
+
+    def check_set_aside(self, copies: Sequence[Path]) -> None:
+        """Report the files with records that replicas had to cut (rule 5)."""
+        if copies:
+            more = f" and {len(copies) - 1:,} more beside it" if len(copies) > 1 else ""
+            self.report(TroubleKind.RECORDS_SET_ASIDE, reason=f"see {copies[0]}{more}")
+        else:
+            self.clear(TroubleKind.RECORDS_SET_ASIDE)
 
     def check_peers(self, unreached: Iterable[int]) -> None:
         """Report the running brokers that this one cannot connect to (rule 51), unless they have only just

@@ -79,11 +79,10 @@ class Upkeep:
                     self._log_failed(partition)
                 elif partition.state is State.OFFLINE:
                     self._place_again(partition.key)
-            if partition.set_aside:
-                await self._work.find_set_aside(partition)
             if self._clock.monotonic() >= turn_until:
                 await asyncio.sleep(0)
                 turn_until = self._clock.monotonic() + TURN_SECONDS
+        await self._work.forget_removed_copies()
         await self._work.record_log_ends(self._held.values())
 
     def _correct_file_times(self, partition: Partition, log: Log, behind: range) -> None:

@@ -1,7 +1,7 @@
 """Copies of records that a replica had to cut, although they may have been acknowledged (rule 5).
 
-A copy is a file in the log's directory, with a line of JSON for each record, as `millpond produce --input
-json` reads it. It stays until an administrator removes it, or the log is deleted.
+A copy is a file in `<data_dir>/set-aside`, with a line of JSON for each record, as `millpond produce --input
+json` reads it. It stays until an administrator removes it, even if the log is moved or deleted.
 """
 
 from __future__ import annotations
@@ -21,29 +21,32 @@ from millpond_broker.storage.files import Files
 from millpond_broker.storage.log import Log
 
 READ_BYTES: Final = 1 << 20
-_PREFIX, _SUFFIX = "set-aside-", ".jsonl"
+NAME_CHARACTERS_MAX: Final = 180
+"""Of the log's name, so that the file's stays below 255."""
+_DIRECTORY, _SUFFIX = "set-aside", ".jsonl"
 
 
-def copies_in(files: Files, directory: Path) -> tuple[Path, ...]:
-    """Return the copies in a log's directory; none if that cannot be read."""
-    with suppress(OSError):
-        names = sorted(files.list(directory))
-        return tuple(
-            directory / name for name in names if name.startswith(_PREFIX) and name.endswith(_SUFFIX)
-        )
-    return ()
+def copies_in(files: Files, data_dir: Path) -> tuple[Path, ...]:
+    """Return the copies in a data directory. Raises OSError."""
+    directory = data_dir / _DIRECTORY
+    names = sorted(files.list(directory)) if files.exists(directory) else []
+    return tuple(directory / name for name in names if name.endswith(_SUFFIX))
 
 
-def set_aside(files: Files, log: Log, offset: int) -> Path | None:
+def set_aside(files: Files, data_dir: Path, log: Log, offset: int) -> Path | None:
     """Copy the records from `offset` on, except aborted ones, durably. Return the file, or None if there are
     no records. Raises as `Log.read`. If the copy cannot be written, the log fails and keeps its records.
     """
     offset = max(offset, log.log_start)
     if next(_lines_from(log, offset), None) is None:
         return None
-    path = log.directory / f"{_PREFIX}{offset}-{log.log_end}-epoch-{log.last_epoch}{_SUFFIX}"
+    name = log.directory.name[-NAME_CHARACTERS_MAX:]
+    path = data_dir / _DIRECTORY / f"{name}-{offset}-{log.log_end}-epoch-{log.last_epoch}{_SUFFIX}"
     try:
-        write_beside(files, path, _within(files.free_bytes(log.directory) // 2, _lines_from(log, offset)))
+        with suppress(FileExistsError):
+            files.make_directory(path.parent)
+        files.sync_directory(data_dir)
+        write_beside(files, path, _within(files.free_bytes(path.parent) // 2, _lines_from(log, offset)))
         put_in_place(files, path)
     except OSError as error:
         raise log.fail(error) from error

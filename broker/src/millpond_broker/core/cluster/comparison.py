@@ -24,6 +24,7 @@ class LogReport(NamedTuple):
     """The report counts only in this one, since nothing is committed during it."""
     log_start: int
     log_end: int
+    """From a leader: the end of what may be committed."""
     epoch_ends: tuple[tuple[int, int], ...]
     """The latest (leader epoch, end of its batches), the oldest first. Empty for an empty log."""
 
@@ -55,9 +56,13 @@ def longest_log(partition: PartitionImage, reports: Mapping[int, LogReport]) -> 
     # A log that was trimmed to its end has no epoch, but shows how far the partition got.
     trimmed_to = max(reports[member].log_start for member in eligible)
     best = max(eligible, key=lambda at: (reports[at].log_end >= trimmed_to, reports[at].rank, at not in cut))
-    if len(eligible) > 1:
-        return best
     # A later epoch alone proves nothing of a replica that is not eligible: its tail may never have been
     # committed, and stand where committed records belong.
     longer = [member for member in present if reports[member].continues(reports[best])]
     return max(longer, key=lambda member: reports[member].rank, default=best)
+
+
+def has_witness(partition: PartitionImage, reports: Mapping[int, LogReport], winner: int) -> bool:
+    """Whether a second log shows that the winner's disk has forgotten nothing that was committed."""
+    equal = [report for report in reports.values() if report.rank == reports[winner].rank]
+    return len(equal) > 1 or len(reports.keys() & partition.elr) > 1

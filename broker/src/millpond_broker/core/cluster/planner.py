@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from millpond_broker.core.cluster.clocks import agree
-from millpond_broker.core.cluster.comparison import is_complete, longest_log
+from millpond_broker.core.cluster.comparison import has_witness, is_complete, longest_log
 from millpond_broker.core.cluster.sessions import Session, time_of, time_to_store
 from millpond_broker.core.metadata.apply import (
     BrokerImage,
@@ -62,6 +62,8 @@ class PlanOptions:
     """How long to wait for absent replicas if the others have lost records, or have stopped uncleanly: an
     absent one may have more (rules 15 and 50).
     """
+    compare_after_ms: int = 3000
+    """How long to wait for the logs of replicas that are needed only if several disks have lost records."""
     rebalance_after_ms: int = 10_000
     """How long a preferred leader must have been running before it gets its partitions back."""
     clocks_grace_ms: int = 10_000
@@ -279,19 +281,27 @@ def _choose_by_comparison(
         if (report := inputs.live[member].logs.get((topic.topic_id, number))) is not None
         and report.partition_epoch == partition.partition_epoch
     }
+    leaders = None if partition.leader is None else reports.pop(partition.leader, None)
     eligible = reports.keys() & partition.elr
     has_uncut = bool(eligible - {cut.broker_id for cut in partition.cuts})
     if not has_uncut and eligible.isdisjoint(recovery_candidates(topic, partition)):
         return None
-    is_synced = topic.config.flush == "commit"
+    is_synced, winner = topic.config.flush == "commit", longest_log(partition, reports)
+    if partition.leader is not None:  # it is whole, so no wait makes a shorter log good enough
+        if leaders is not None and reports[winner].log_end >= leaders.log_end:
+            return winner, ElectionKind.COMPARED
+        is_safe = leaders is not None and is_synced and has_witness(partition, reports, winner)
+        return (winner, ElectionKind.COMPARED_IN_DOUBT) if is_safe else None
     if not is_synced and trusted_members(partition, partition.elr) and not allows_unclean_election(topic):
         return None  # even a sound disk may have lost records, and an absent member has them
     has_all = is_complete(partition, reports)
-    waits_for_nobody = allows_unclean_election(topic) and len(reports) == len(present)
-    if not (has_all or waits_for_nobody or _is_grace_over(inputs, eligible)):
+    waited_ms = inputs.now_ms - min(inputs.live[at].reported_at_ms[reports[at]] for at in eligible)
+    is_brief = has_all or allows_unclean_election(topic)
+    wait_ms = inputs.options.compare_after_ms if is_brief else inputs.options.cut_grace_ms
+    if len(reports) < len(partition.replicas) and waited_ms < wait_ms:
         return None
     kind = ElectionKind.COMPARED if has_all and has_uncut and is_synced else ElectionKind.COMPARED_IN_DOUBT
-    return longest_log(partition, reports), kind
+    return winner, kind
 
 
 def _choose_leader(inputs: _PlanInput, topic: TopicImage, number: int) -> tuple[int, ElectionKind] | None:

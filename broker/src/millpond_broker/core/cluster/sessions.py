@@ -98,6 +98,8 @@ class Session:
     """Shifted to time 0 of the controller's monotonic clock, so that all sessions' clocks are comparable."""
     logs: Mapping[tuple[bytes, int], LogReport] = field(default_factory=dict)
     """By topic id and partition."""
+    reported_at_ms: Mapping[LogReport, int] = field(default_factory=dict)
+    """When each of these reports first came."""
     unreached: tuple[int, ...] = ()
 
 
@@ -202,6 +204,7 @@ class Sessions:
             is_heard=True,
             clock=heartbeat.clock and heartbeat.clock.later(-now_ms),
             logs={(report.topic_id, report.partition): report for report in heartbeat.logs},
+            reported_at_ms={report: session.reported_at_ms.get(report, now_ms) for report in heartbeat.logs},
             unreached=heartbeat.unreached,
         )
         known.expires_at_ms = max(known.expires_at_ms, now_ms + self._options.session_ms)

@@ -364,7 +364,7 @@ def _waits_for_broker(old: PartitionImage, broker_id: int) -> bool:
 
 def has_last_copy(old: PartitionImage, broker_id: int) -> bool:
     """Whether a fenced broker may have acknowledged records that no other replica has."""
-    return _waits_for_broker(old, broker_id) and set(_untruncated_members(old, old.elr)) <= {broker_id}
+    return _waits_for_broker(old, broker_id) and set(trusted_members(old, old.elr)) <= {broker_id}
 
 
 def after_disk_loss(old: PartitionImage, broker_id: int) -> PartitionImage:
