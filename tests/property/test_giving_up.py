@@ -204,3 +204,20 @@ def test_workers_pass_a_gap(lost):
         assert seen == set(range(8)) - {lost}
 
     play(story)
+
+
+def test_a_last_replica_whose_sync_fails_beside_damage_can_still_be_mended():
+    async def story(world, client):
+        await fill(client, replicas=1)
+        await asyncio.sleep(2)
+        only = state_of(world, "orders").leader
+        disk, log = world.hosts[only].disk, replica(world, only, "orders").log
+        disk.flip_bit(
+            segment_path(log.directory, 0), 8 * next(log._segments.batches_from(3)).end_position - 1
+        )
+        log.fail(OSError(errno.EIO, "a sync has failed"))
+        await asyncio.sleep(10)
+        assert await client.admin.give_up_damaged("orders", partition=0) == [range(3, 4)]
+        assert await values_of(client, "orders") == VALUES[:3] + VALUES[4:]
+
+    play(story)

@@ -35,6 +35,8 @@ class Open:
     """Open the log, and create it if it does not exist."""
 
     options: LogOptions
+    is_anew: bool = False
+    """Drop the open log first, as a crash would."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -254,6 +256,9 @@ class LogWork:
         await self._syncer.forget(partition)
         log = partition.log
         if isinstance(work, Open):
+            if log is not None and work.is_anew:
+                log.abandon()
+                log = partition.log = None
             if log is None:
                 await self._open(partition, work.options)
             return

@@ -14,7 +14,7 @@ from millpond_broker.core.metadata.apply import PartitionImage, TopicImage
 from millpond_broker.core.replication.isr import Member
 from millpond_broker.observe.logs import event
 from millpond_broker.replication.isr_requests import Requests
-from millpond_broker.replication.log_tasks import Clear, LogWork, Reopen, SkipMissing
+from millpond_broker.replication.log_tasks import Clear, LogWork, Open, Reopen, SkipMissing
 from millpond_broker.replication.partition import Key, Partition
 from millpond_broker.storage.log import Log
 from millpond_broker.system import Clock
@@ -122,7 +122,7 @@ class ReplicaRepair:
 
     def start_over(self, partition: Partition, log: Log, state: PartitionImage) -> None:
         """Empty a log that cannot be repaired, once the replica has left the ISR and the ELR (rule 15). The
-        last member keeps its log.
+        last member opens it anew instead, so that it is only damaged, and can be mended.
         """
         me = self._broker_id
         assert partition.spoilt_in is not None, "the log cannot be repaired"
@@ -130,6 +130,8 @@ class ReplicaRepair:
             self._work.ask(partition, Clear(log.log_start))
         elif {*state.isr, *state.elr} - {me}:
             self._requests.give_up(partition, leaves=True)
+        elif log.corruption is not None and not partition.is_gone:
+            self._work.ask(partition, Open(log.options, is_anew=True))
 
     def reopen(self, partition: Partition) -> None:
         """Try to open a failed log again (rule 40). With flush=interval, acknowledged records may be lost
