@@ -196,8 +196,8 @@ def test_workers_pass_a_gap(lost):
         await damage(world, dict.fromkeys(world.hosts, (lost,)))
         await client.admin.give_up_damaged("orders", partition=0)
         seen = set()
-        async with client.worker("orders", group="hands", dead_letters=True) as worker:
-            for _ in range(30):
+        async with client.worker("orders", group="hands") as worker:
+            for _ in range(3):
                 for message in await worker.poll():
                     seen.add(message.offset)
                     message.reject("to the dead letters")

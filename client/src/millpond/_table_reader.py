@@ -166,7 +166,9 @@ class TableReader(Consumer[Any, Any]):
             if isinstance(item, FetchedDivergence):
                 self._on_divergence(item)
                 raise ReadAgain
-            if isinstance(item, FetchedGap):
+            if isinstance(item, FetchedGap) and item.is_lost:
+                self._on_records_skipped(item)  # the empty batch follows
+            elif isinstance(item, FetchedGap):
                 item.cursor.next_offset, self._has_news = item.resumed_at, True
                 self.note_log_start(item.cursor.key.partition, item.resumed_at)
                 self._held.moved()

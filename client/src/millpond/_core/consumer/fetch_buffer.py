@@ -44,6 +44,8 @@ class FetchedGap(NamedTuple):
     generation: int
     skipped: int
     resumed_at: int
+    is_lost: bool = False
+    """The log begins earlier, and only these records were given up (rule 52)."""
 
 
 class FetchedDivergence(NamedTuple):

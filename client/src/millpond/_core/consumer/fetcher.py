@@ -468,10 +468,17 @@ class Fetcher:
         if cursor.stop_at is not None and cursor.stop_at <= header.base_offset:
             return True
         hidden, end = max(0, header.base_offset - cursor.fetch_offset), header.next_offset
-        return self._skip_gap_or_halt(cursor, end, hidden, end, part.high_watermark)
+        return self._skip_gap_or_halt(cursor, end, hidden, end, part.high_watermark, is_lost=True)
 
     def _skip_gap_or_halt(
-        self, cursor: Cursor, resumed_at: int, hidden: int, log_start: int, log_end: int
+        self,
+        cursor: Cursor,
+        resumed_at: int,
+        hidden: int,
+        log_start: int,
+        log_end: int,
+        *,
+        is_lost: bool = False,
     ) -> bool:
         """Skip a gap, or halt and return False. `hidden`: missing offsets that held no visible record."""
         offset = cursor.fetch_offset
@@ -483,7 +490,7 @@ class Fetcher:
             )
             self._halt(cursor, error)
             return False
-        self.buffer.push(FetchedGap(cursor, cursor.generation, skipped, resumed_at))
+        self.buffer.push(FetchedGap(cursor, cursor.generation, skipped, resumed_at, is_lost))
         cursor.fetch_offset = resumed_at
         return True
 
