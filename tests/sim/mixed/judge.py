@@ -240,15 +240,6 @@ def acknowledged(topic: Topic, before: float) -> list[Entry]:
     ]
 
 
-def owed(promised: Iterable[Entry], began_at: float) -> list[Entry]:
-    """Leave out the records behind an end that a fenced leader has told since the reader began (rule 39)."""
-    return [
-        entry
-        for entry in promised
-        if not any(at >= began_at and end <= entry.offset for at, end in entry.log.outdated_ends)
-    ]
-
-
 def judge_read(name: str, who: str, promised: Iterable[Entry], got: Collection[Entry]) -> None:
     """A reader has reached the end. Raises Anomaly with that name."""
     for entry in promised:

@@ -18,7 +18,7 @@ from millpond.wire.errors import MillpondError, TopicExists
 from millpond.wire.header import Attributes, parse_header
 from millpond.wire.record import Record
 from tests.sim.cluster.world import Anomaly
-from tests.sim.mixed.judge import acknowledged, judge_read, judge_whole, owed
+from tests.sim.mixed.judge import acknowledged, judge_read, judge_whole
 from tests.sim.mixed.model import Backup, Topic
 from tests.sim.mixed.stage import Program, Stage
 
@@ -179,7 +179,7 @@ class Archivist(Keeper):
         for each, backup in backups.items():
             each.features.add("backup")
             if not each.is_deleted:
-                wanted = owed(promised.get(each, ()), began_at)
+                wanted = promised.get(each, ())
                 judge_read("backup-lacks", saved.id, wanted, set(backup.entries.values()))
         judge_whole(saved.id, backups)
         self.world.count("backups")

@@ -139,8 +139,6 @@ class Log:
     by_key: dict[bytes, list[Entry]] = field(default_factory=dict)
     open: dict[tuple[int, int], Part] = field(default_factory=dict)
     """By producer id and epoch."""
-    outdated_ends: list[tuple[float, int]] = field(default_factory=list)
-    """When a fenced leader told offsets during the rest of its lease, and its high watermark then."""
 
     def __repr__(self) -> str:
         return f"{self.topic}-{self.number}"

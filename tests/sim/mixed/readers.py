@@ -14,7 +14,7 @@ from millpond.wire.errors import CommitFenced, MillpondError, OffsetOutOfRange
 from millpond.wire.record import TopicPartition
 from millpond.worker import Message
 from tests.sim.cluster.world import Anomaly
-from tests.sim.mixed.judge import acknowledged, judge_gap, judge_read, judge_table, judge_trimmed, owed
+from tests.sim.mixed.judge import acknowledged, judge_gap, judge_read, judge_table, judge_trimmed
 from tests.sim.mixed.model import Entry, Team, Told, Topic
 from tests.sim.mixed.stage import POLL_SECONDS, SESSION_SECONDS, Phase, Program, Stage
 from tests.sim.mixed.writers import Writing
@@ -152,7 +152,7 @@ async def report(program: Program, client: Client, topic: Topic) -> None:
             if program.stage.phase is Phase.BUSY and program.chance("dawdles", 0.03):
                 await asyncio.sleep(0.5)
     if not topic.is_deleted:
-        judge_read("short-read", program.name, owed(promised, began_at), got)
+        judge_read("short-read", program.name, promised, got)
         program.world.count("reports")
 
 
@@ -177,7 +177,6 @@ class Tabler(Writing):
         began_at = self.model.now()
         promised = acknowledged(topic, began_at)
         async with client.table(topic.name) as table:
-            promised = owed(promised, began_at)
             while not topic.is_deleted:
                 judge_table(self.name, topic, promised, table)
                 if table:
@@ -191,7 +190,6 @@ class Tabler(Writing):
                     began_at = self.model.now()
                     promised = acknowledged(topic, began_at)
                     await self._catch_up(client, topic, table)
-                    promised = owed(promised, began_at)
 
     async def _catch_up(self, client: Client, topic: Topic, table: Any) -> None:
         epochs = [state.leader_epoch for state in topic.image.partitions]

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from math import inf
 from typing import Any
 from unittest.mock import patch
 
@@ -16,10 +15,8 @@ from millpond.wire.batch import Batch, decode_batch
 from millpond.wire.companions import DEAD_LETTERS, companion_id
 from millpond.wire.frame import FRAME_BYTES
 from millpond.wire.header import Attributes, BatchHeader
-from millpond_broker.broker import Broker
 from millpond_broker.core.cluster.internal_topics import is_internal
 from millpond_broker.core.metadata.apply import TopicImage
-from millpond_broker.core.metadata.image import BrokerState
 from millpond_broker.replication.partition import Partition
 from millpond_broker.storage.log import Log as StoredLog
 from tests.sim.cluster.invariants import Invariants
@@ -31,8 +28,6 @@ from tests.sim.mixed.model import EXPIRING, Act, Entry, Log, Model, Part, Topic,
 UNWATCHED = "bank-"
 """Begins the names of topics that the model leaves out."""
 ANYWHERE = 1 << 62
-LEASE_SECONDS = 3.0
-"""How long after its fencing a broker may still tell offsets (rule 39)."""
 
 
 class Watch:
@@ -47,7 +42,6 @@ class Watch:
         self._model = model
         self._invariants = invariants
         self._version = 0
-        self._fenced_at: dict[int, float] = {}
         self._asked_to_trim: dict[tuple[str, int], int] = {}
         self._appended: dict[tuple[int, str], list[Batch]] = {}
         """By broker and directory: what is not in the model yet."""
@@ -57,9 +51,8 @@ class Watch:
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """While it lasts, logs tell what they append, trim and clean, and brokers which ends they report."""
+        """While it lasts, logs tell what they append, trim and clean."""
         put, trim, note_cleaned = StoredLog._write_batches, StoredLog.trim, StoredLog.note_cleaned
-        offsets = Broker.offsets
 
         def putting(log: StoredLog, headers: Sequence[BatchHeader], buffers: Any, *rest: Any) -> None:
             put(log, headers, buffers, *rest)
@@ -77,16 +70,7 @@ class Watch:
                 if report.records_removed and self.counts_compaction and topic.id.hex() in log.directory.name:
                     topic.features.add("compaction")
 
-        def telling(broker: Broker, topic_id: bytes, number: int, *rest: Any, **options: Any) -> Any:
-            answer = offsets(broker, topic_id, number, *rest, **options)
-            partition = broker._running_replicas().find(topic_id, number)
-            self.told_end(self._broker_id, topic_id, number, partition.high_watermark)
-            return answer
-
-        with (
-            patch.multiple(StoredLog, _write_batches=putting, trim=trimming, note_cleaned=cleaned),
-            patch.object(Broker, "offsets", telling),
-        ):
+        with patch.multiple(StoredLog, _write_batches=putting, trim=trimming, note_cleaned=cleaned):
             yield
 
     @property
@@ -95,12 +79,6 @@ class Watch:
         owner = OWNER.get()
         assert owner is not None, "some process does it"
         return self._world.network.hosts_of[owner]
-
-    def told_end(self, broker_id: int, topic_id: bytes, number: int, end: int) -> None:
-        """A broker has told a partition's offsets. Note its end if rule 39 allows that to be outdated."""
-        topic, now = self._model.topics.get(topic_id), self._model.now()
-        if topic is not None and now < self._fenced_at.get(broker_id, -inf) + LEASE_SECONDS:
-            topic.logs[number].outdated_ends.append((now, end))
 
     def may_trim(self, name: str, partition: int, offset: int) -> None:
         """Somebody is about to ask for that. The request may reach a later topic of this name."""
@@ -120,11 +98,6 @@ class Watch:
         if self._version == self._world.voters.last_index:
             return
         self._version, image = self._world.voters.last_index, self._world.image
-        self._fenced_at = {
-            broker_id: self._fenced_at.get(broker_id, self._model.now())
-            for broker_id, broker in image.brokers.items()
-            if broker.state is BrokerState.FENCED
-        }
         for topic in self._model.living():
             if topic.id not in image.topics:
                 topic.deleted_at = self._model.now()

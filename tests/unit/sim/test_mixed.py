@@ -7,20 +7,16 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
-from millpond_broker.core.metadata.image import BrokerState
 from tests.sim.mixed.features import NAMES, Meeting, meetings_told
-from tests.sim.mixed.judge import owed
-from tests.sim.mixed.model import Entry, KeyCall, Log, Model, Topic
+from tests.sim.mixed.model import Entry, KeyCall, Log, Topic
 from tests.sim.mixed.mutants import MUTANTS, Mutant
 from tests.sim.mixed.registers import _wrong_writes
 from tests.sim.mixed.run import Plan, run
 from tests.sim.mixed.stories import story
-from tests.sim.mixed.watch import Watch
 
 TRIES = 12
 SECONDS_MAX = 300
@@ -56,31 +52,6 @@ def test_a_record_that_is_handled_after_its_topic_was_recreated_is_no_phantom(se
     report = run(story("transactions", "groups", "deletion", seconds=3, **habits)(seed))
     assert report.anomaly is None, f"{report.anomaly}: {report.detail}"
     assert report.counts["transactions of process"] > 0
-
-
-@pytest.mark.parametrize(
-    ("state", "began_at", "told_at", "offsets"),
-    [
-        pytest.param(BrokerState.FENCED, 1.0, 2.9, [15], id="during the lease"),
-        pytest.param(BrokerState.FENCED, 1.0, 3.0, [15, 16], id="after the lease"),
-        pytest.param(BrokerState.FENCED, 2.0, 1.0, [15, 16], id="before the reader began"),
-        pytest.param(BrokerState.RUNNING, 1.0, 2.9, [15, 16], id="not fenced"),
-    ],
-)
-def test_only_a_fenced_leader_with_a_lease_may_tell_an_old_end(state, began_at, told_at, offsets) -> None:
-    """Broker 3 gets its state at time 0, and later tells that the log ends at 16 (rule 39)."""
-    model = Model(Mock(return_value=0.0))
-    world = Mock(image=SimpleNamespace(topics={}, brokers={3: SimpleNamespace(state=state)}))
-    watch = Watch(world, model, Mock())
-    watch._look_at_metadata()
-    topic = model.topics[b"id"] = Topic(b"id", "a", 0.0)
-    topic.logs.append(Log(topic, 0))
-    promised = [Entry(topic.logs[0], offset, b"key", b"value", Mock(), None, 0.0) for offset in (15, 16)]
-
-    model.now.return_value = told_at
-    watch.told_end(3, topic.id, 0, 16)
-
-    assert [entry.offset for entry in owed(promised, began_at)] == offsets
 
 
 @pytest.mark.parametrize(("deletes", "found"), [(True, []), (False, ["key-lost"])])
