@@ -96,6 +96,22 @@ async def test_positions_are_read_again_if_a_hold_runs_out(client, store, monkey
     assert await values(client, "invoices") == [b"order"]
 
 
+async def test_what_a_later_transaction_schedules_is_left_out_with_it(client, store, monkeypatch):
+    find_cut = writing.find_cut
+
+    async def after_posting(*arguments):
+        async with client.producer(transactional_id="billing") as producer, producer.transaction():
+            await producer.schedule("invoices", b"reminder", delay=0)
+        async with client.consumer("invoices") as consumer:
+            assert await consumer.poll(timeout=60)
+        return await find_cut(*arguments)
+
+    monkeypatch.setattr(writing, "find_cut", after_posting)
+    await back_up(client, store)
+    await restore_all(client, store)
+    assert await values(client, "invoices") == []
+
+
 async def test_a_snapshot_is_incomplete_if_the_last_hold_runs_out(client, store, monkeypatch):
     monkeypatch.setattr(holding, "HOLD_SECONDS", (0.5,))
     after_positions(monkeypatch, lambda: bill(client))

@@ -305,6 +305,8 @@ class _BackupRun:
                 if rounds >= ROUNDS_MAX:
                     raise BrokerNotReady(reason="topics are created faster than the backup finds their ends")
                 continue
+            if hold is Hold.KEPT:
+                cut.end_at_first_look()
             wanted = self._plan_copies(cut)
             new_records += sum(max(0, each.end - each.copy.end) for each in wanted.values())
             if is_dry:
@@ -334,7 +336,7 @@ class _BackupRun:
             queues=tuple(each for each in queues if each.topic in self._topics),
             scheduled=moment.scheduled,
             requests=requests,
-            left_out=cut.left_out(is_held=hold is Hold.KEPT),
+            left_out=cut.left_out(),
             missing=(
                 *self._describe_gaps(cut_short),
                 *(Gap("", text) for text in sorted(self._missing_texts)),

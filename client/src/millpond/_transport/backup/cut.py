@@ -28,6 +28,7 @@ class Cut:
         self._connection = connection
         self._before = before
         self._after = after
+        self._is_held = False
 
     async def scan(self, key: TopicPartition) -> None:
         """Note a partition's batches around the cut. Raises the errors of reading them."""
@@ -52,9 +53,18 @@ class Cut:
         else:
             self.check(key, reader)
 
-    def left_out(self, *, is_held: bool) -> tuple[Transaction, ...]:
-        """Return the transactions to leave out. `is_held`: no commit was under way at the first look."""
-        if is_held:
+    def end_at_first_look(self) -> None:
+        """Note that no commit was under way at the first look (rule 60). Later records are not copied: they
+        may come from a transaction that is left out, as do the messages that it has scheduled.
+        """
+        self._is_held = True
+        for key, log in self.ends.items():
+            end = min(log.high_watermark, max(log.log_start, self._before[key].high_watermark))
+            self.ends[key] = log._replace(high_watermark=end)
+
+    def left_out(self) -> tuple[Transaction, ...]:
+        """Return the transactions to leave out."""
+        if self._is_held:
             return self._late.uncommitted_at({key: log.high_watermark for key, log in self._before.items()})
         return self._late.left_out()
 
