@@ -26,6 +26,8 @@ from millpond.wire.errors import MillpondError, OperationTimeout, UnknownTopic
 from millpond.wire.header import Attributes
 from millpond.wire.record import TopicPartition
 
+ROUND_SECONDS_MIN: Final = 0.01
+"""The least time between two rounds, so that a busy topic's tables do not keep its leaders busy."""
 READ_SECONDS: Final = 0.1
 """How long a round waits for the reader to reach the high watermarks, before it looks ahead instead."""
 RETRY_SECONDS: Final = 1.0
@@ -58,6 +60,7 @@ class TableReader(Consumer[Any, Any]):
         self._is_in_round = self._is_replaced = self._has_news = False
         self._round_result: Offsets | MillpondError | None = None
         self._has_read = asyncio.Event()
+        self._next_round_at = 0.0
         self._is_loading = True
         self._ended_below: Offsets = {}
         """The last stable offsets at the start. The load holds nothing back below them."""
@@ -178,7 +181,6 @@ class TableReader(Consumer[Any, Any]):
             raise ReadAgain
         if (self._held.is_due or self._is_full) and not self._is_in_round:
             self._is_in_round = True
-            self._held.begin_round()
             self._tasks.start(self._run_round(), "table-round")
         while self._fetcher.trimmed:
             key, offset = self._fetcher.trimmed.popitem()
@@ -212,6 +214,11 @@ class TableReader(Consumer[Any, Any]):
         return dict.fromkeys(self._load_to, 0) | reached
 
     async def _run_round(self) -> None:
+        clock = self._connection.loop.time
+        await asyncio.sleep(max(0.0, self._next_round_at - clock()))
+        self._next_round_at = clock() + ROUND_SECONDS_MIN
+        self._held.begin_round()
+        self._ready.set()  # there is room again
         try:
             logs = await written_ends(self._connection, self._questions, self._connection.deadline(None))
             ends = {key: log.high_watermark for key, log in logs.items()}

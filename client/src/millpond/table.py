@@ -92,7 +92,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         they were written. The value is None if the key was deleted. A coroutine function is awaited before
         the next change is applied. What it raises is logged.
 
-    Lookups never wait. Iteration shows the table as it was when the iteration began. A key that is not
+    Lookups ask no broker. Iteration shows the table as it was when the iteration began. A key that is not
     hashable, or whose latest value cannot be deserialized, is logged and left out.
 
     A table shows all changes of a transaction at once, and those of its own client as soon as they are

@@ -18,7 +18,7 @@ class Table(Closing, Mapping[K, V], Generic[K, V]):
     """The latest value of each key of a topic. Made by `client.table(…)`; it is thread-safe. See
     `millpond.Table`.
 
-    A lookup needs no other thread, and takes as long as in a dictionary.
+    A lookup runs in the caller's thread, and waits only while changes are being applied.
     """
 
     def __init__(self, inner: asyncio_table.Table[K, V], thread: LoopThread) -> None:
