@@ -27,7 +27,7 @@ from millpond.admin.queues import Order, QueueAdmin, QueueListing
 from millpond.consumer import Consumer, Isolation
 from millpond.wire.errors import GroupNotEmpty, InvalidConfig, InvalidRequest, UnknownGroup, UnsupportedFormat
 from millpond.wire.names import check_group_name
-from millpond.wire.ranges import ranges_of
+from millpond.wire.ranges import OFFSET_MAX, ranges_of
 from millpond.wire.record import Record, TopicPartition
 
 State = Literal["ready", "leased", "waiting", "dead"]
@@ -502,7 +502,7 @@ class QueueContents(QueueAdmin):
             key.topic,
             partitions=(key.partition,),
             start=offsets[0],
-            stop="end",
+            stop=OFFSET_MAX,  # the end, without a search for one between transactions
             buffer_bytes=BUFFER_BYTES,
             isolation=isolation,
             trouble_timeout=max(0.001, self._connection.left_s(deadline)),

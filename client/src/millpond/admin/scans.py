@@ -21,7 +21,7 @@ from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond.admin.queue_contents import PAGE, STATES, QueueContents, QueueMessage, State, Stored
 from millpond.consumer import Consumer
 from millpond.wire.errors import InvalidConfig
-from millpond.wire.ranges import ranges_of
+from millpond.wire.ranges import OFFSET_MAX, ranges_of
 from millpond.wire.record import TopicPartition
 
 T = TypeVar("T")
@@ -216,7 +216,7 @@ class ScanAdmin(QueueContents):
             key.topic,
             partitions=(key.partition,),
             start=start,
-            stop="end",
+            stop=OFFSET_MAX,  # the end, without a search for one between transactions
             buffer_bytes=BUFFER_BYTES,
             trouble_timeout=max(0.001, self._connection.left_s(deadline)),
         ) as consumer:

@@ -33,6 +33,7 @@ from millpond.wire.errors import (
     OperationTimeout,
     UnknownGroup,
 )
+from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.record import TopicPartition
 
 AT_ONCE: Final = 16
@@ -309,7 +310,7 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
             partition.topic,
             partitions=(partition.partition,),
             start=start,
-            stop="end",
+            stop=OFFSET_MAX,  # the end, without a search for one between transactions
             buffer_bytes=BUFFER_BYTES,
             trouble_timeout=max(0.001, self._connection.left_s(deadline)),
         ) as consumer:
