@@ -6,6 +6,7 @@ import pytest
 
 from millpond.wire.ranges import Range
 from millpond_broker.core.queues import joining
+from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Settled, Verdict
 from millpond_broker.core.transactions.log import Transaction
 from tests.unit.core.queues.test_lease_table import Queue
@@ -69,3 +70,19 @@ def test_a_repeated_outcome_is_answered_only_when_the_first_is_stored():
         assert joining.end(queue.table, caller, TRANSACTION, now_ms(queue), is_committed=True) == 1
     assert not queue.table.changes.answers
     assert [answer.caller for answer in queue.store()] == ["first", "repeated"]
+
+
+def test_a_new_leader_leases_nothing_of_a_transaction_that_is_still_open():
+    """Rule 21. The last leader had stored that it might lease all three, and the last two are undecided."""
+    queue = Queue(messages=1)
+    queue.connect("gone")
+    queue.table = LeaseTable(
+        queue.progress, load=2, epoch_start=3, epoch_began=0.0, now=0.0, jitter=lambda: 0.5
+    )
+    queue.table.advance(0, 1)
+    queue.now = 100.0
+    queue.connect("w")
+    assert [lease.records for lease in queue.take("w", 9)] == [(0, 1)]
+    assert not queue.table.available(queue.now)
+    queue.table.advance(0, 3)
+    assert [lease.records for lease in queue.take("w", 9)] == [(1, 2), (2, 3)]

@@ -119,7 +119,11 @@ class LeaseTable:
     def advance(self, log_start: int, high_watermark: int) -> None:
         """Update the bounds of the leasable records. Records before `log_start` count as settled."""
         self.high_watermark = max(self.high_watermark, high_watermark)
+        self.waiting.hold_from(high_watermark)
         self.log_start = max(self.log_start, log_start)
+        self._settle_before(log_start)
+
+    def _settle_before(self, log_start: int) -> None:
         if log_start > self._progress.head:
             gone = OffsetSet(self._progress.settled.missing(self._progress.head, log_start))
             for offset in self.letters.kept if len(self.letters) else ():
@@ -628,5 +632,5 @@ class LeaseTable:
             elif not (entry.is_out or entry.is_cancelled):
                 self.waiting.add(offset, now + (entry.due_ms - now_ms) / 1000)
         self._advance_next_offset(self._progress.head)
-        self.advance(self.log_start, self.high_watermark)
+        self._settle_before(self.log_start)
         return step.deaths
