@@ -41,7 +41,6 @@ SEEK_AFTER: Final = 2_000
 BUFFER_BYTES: Final = 4 << 20
 NAMED_MAX: Final = 5
 """The most workers that an error message names."""
-OFFSET_MAX: Final = 1 << 62
 _ORDERS: Final[Mapping[int, Order]] = {1: "key", 2: "strict"}
 """The ordering modes, by the numbers that brokers report."""
 
