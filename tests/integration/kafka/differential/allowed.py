@@ -52,8 +52,7 @@ ALLOWED = (
         "Kafka has no code of its own for these.",
     ),
     Allowed(
-        r"^Produce .*\.record_errors"
-        r"|^Produce .*\((a gap|the old epoch|no records|\w+ records than|a record that is cut|a control batch"
+        r"^Produce .*\((a gap|the old epoch|no records|\w+ records than|a record that is cut|a control batch"
         r"|damaged gzip|a producer without|no key).*log_start_offset: \d+ != -1",
         "A batch is refused as a whole, often before its leader sees it, and only with the reason.",
     ),
