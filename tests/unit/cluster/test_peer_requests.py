@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from millpond_broker.cluster.bootstrap import answer_bootstrap
 from millpond_broker.cluster.peer_requests import PeerRequests
+from millpond_broker.metadata.observer_feed import Subscriptions
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.peers.control_messages import BootstrapQuery
 from millpond_broker.peers.port import Peer
@@ -33,4 +36,16 @@ async def test_an_unknown_disk_is_judged_only_by_metadata_that_have_caught_up() 
     assert await final_answers() == [True, False, False]
     await metadata.propose(registration(1))
     assert await final_answers() == [True, True, True]
+    await metadata.close()
+
+
+async def test_a_replaced_disk_is_not_refused_for_good_by_a_voter_that_has_just_started() -> None:
+    voters = Voters(1, 2, 3)
+    voters.elect(1)
+    metadata = Metadata(voters.logs[1], 1, incarnation_of(1), None)
+    feed = Subscriptions(metadata, 1, directory_of(1))
+    stream = SimpleNamespace(peer=Peer(3, "new", incarnation_of(3), b""))
+    assert not feed._refusal_for(stream).for_good
+    await metadata.propose(registration(1))
+    assert feed._refusal_for(stream).for_good
     await metadata.close()

@@ -10,7 +10,6 @@ from typing import Protocol
 
 from millpond_broker.cluster.controller import Controller
 from millpond_broker.cluster.new_disk import answer_new_disk, has_new_disk
-from millpond_broker.core.metadata.apply import MetadataImage
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.peers.control_messages import (
     BootstrapQuery,
@@ -173,23 +172,19 @@ class PeerRequests:
 
     async def _bootstrap(self, answer: AnswerBootstrap, peer: Peer, question: BootstrapQuery) -> Reply:
         metadata = self._metadata
-        if metadata is not None and not self._can_judge(metadata.image, peer):
-            return BootstrapReply(None, "it has not caught up with a majority of the voters since its start")
+        if metadata is not None and not metadata.has_caught_up:
+            # The peer takes an answer as final. A voter's own disk never waits: the majority may need it.
+            voter = metadata.image.voters.get(peer.broker_id)
+            if voter is None or voter.directory_id != peer.directory_id:
+                return BootstrapReply(
+                    None, "it has not caught up with a majority of the voters since its start"
+                )
         if metadata is not None and metadata.streams is not None and has_new_disk(metadata.image, peer):
             return await answer_new_disk(metadata, metadata.streams, peer) or answer(peer, question)
         reply = answer(peer, question)
         if metadata is None and isinstance(reply, BootstrapReply) and (reply.first or reply.without_you):
             return BootstrapReply(None, "it is starting")  # its log was opened a moment ago
         return reply
-
-    def _can_judge(self, image: MetadataImage, peer: Peer) -> bool:
-        """Whether an empty broker can be answered, which it takes as final. After a start, the image is old
-        until it has this start's registration, and may lack the disk that the peer replaces (rule 46). A
-        voter with the right directory never waits, since the majority may need it.
-        """
-        own, voter = image.brokers.get(self._me.broker_id), image.voters.get(peer.broker_id)
-        is_current = own is not None and own.incarnation == self._me.incarnation
-        return is_current or (voter is not None and voter.directory_id == peer.directory_id)
 
     def _change_seat(self, question: ReadyToVote | HandOver) -> Reply | Awaitable[Reply]:
         if self._voter_role is None:

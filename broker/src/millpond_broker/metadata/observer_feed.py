@@ -74,6 +74,8 @@ class Subscriptions:
         disk = broker.directory_id if broker else voter.directory_id if voter else peer.directory_id
         if disk != peer.directory_id:
             reason = f"broker id {peer.broker_id} belongs to data directory {disk}, not {peer.directory_id}"
+            if not self._metadata.has_caught_up:
+                return Refused(f"{reason}, by metadata that may be old")
             return Refused(f"{reason}: a broker with a new disk needs a new id", for_good=True)
         if not is_voter_in(image, self._broker_id, self._directory_id):
             return Refused(f"broker {self._broker_id} does not vote", voter_addresses(image))

@@ -86,6 +86,14 @@ class Metadata:
         """The latest image on this broker."""
         return self.log.image
 
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether the image has this start's registration. Until then it may be as old as the last snapshot,
+        and no reason to refuse another broker's disk for good (rule 46).
+        """
+        own = self.image.brokers.get(self._broker_id)
+        return own is not None and own.incarnation == self._proposer
+
     def subscribe(self, callback: Callable[[MetadataImage], None]) -> Callable[[], None]:
         """Call `callback` with each new image, as `MetadataLog.subscribe` does. Return a function that
         unsubscribes.
