@@ -28,8 +28,7 @@ Readers, tables, backups and replicas:
     phantom-read, phantom-write, restore-differs
                         nor what was not written there (`model`, `watch`)
     short-read, backup-lacks, stale-table
-                        who begins after an acknowledgement gets that record, or a later one of its key,
-                        unless a fenced leader tells the end during the rest of its lease
+                        who begins after an acknowledgement gets that record, or a later one of its key
     table-keeps         a table that has caught up has no value from before the start of its log
     torn-backup         a snapshot has all of a transaction, or nothing
     compacted-lost, compacted-returned
