@@ -166,18 +166,25 @@ class PartitionKeys:
     def _delete_expired(self, keys: Iterable[bytes], now_ms: int) -> None:
         bytes_max = self.partition.options.limits.record_bytes_max
         if due := self.index.expired_among(keys, now_ms):
-            self._extend_young(due, now_ms)
-            for batch in tombstones(self.index.expired_among(due, now_ms), now_ms, bytes_max):
+            for batch in tombstones(self._old_enough(due, now_ms), now_ms, bytes_max):
                 self.partition.append_keys(batch)
 
-    def _extend_young(self, keys: Iterable[bytes], now_ms: int) -> None:
-        """Put off the expiry of keys that may be due only because another clock stamped them (rule K5)."""
+    def _old_enough(self, due: Iterable[bytes], now_ms: int) -> list[bytes]:
+        """Leave out the keys that may be due only because another clock stamped them (rule K5), and put off
+        their expiry. After a jump of the cluster's time, which may be taken back, that time counts for
+        nothing, and each request checks again.
+        """
         slots, steady_ms = self.index.slots, self._clock.steady_ms()
-        found = ((digest, slots.get(digest)) for digest in map(digest_of, keys))
-        digests = {slot[0]: digest for digest, slot in found if self._ages.is_in_doubt(*slot, now_ms)}
+        trusted_ms = 0 if self._clock.held_ms() else now_ms
+        keys = {digest_of(key): key for key in due}
+        found = ((digest, slots.get(digest)) for digest in keys)
+        digests = {slot[0]: digest for digest, slot in found if self._ages.is_in_doubt(*slot, trusted_ms)}
         for version, written_ms, expires_ms in lifetimes(digests, self.read_log):
-            if (left_ms := self._ages.left_ms(version, written_ms, expires_ms, now_ms, steady_ms)) > 0:
-                slots.put(digests[version], version, now_ms + left_ms)
+            if (left_ms := self._ages.left_ms(version, written_ms, expires_ms, trusted_ms, steady_ms)) > 0:
+                del keys[digests[version]]
+                if trusted_ms:
+                    slots.put(digests[version], version, now_ms + left_ms)
+        return list(keys.values())
 
     # --- reading ----------------------------------------------------------------------------------------
 
