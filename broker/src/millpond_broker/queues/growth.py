@@ -101,11 +101,15 @@ class Growth:
         place = bytes.fromhex(request.topic_id), request.partition
         try:
             table = await self._dispatchers.view(request.group, *place)
+            if is_unknown := table.doubtful and table.holders.awaited and not table.is_in_order:
+                self._dispatchers.of(request.group, *place)  # so that the wait ends if no worker comes
             found = describe(
                 table, 0, None, count_hidden=hidden_offset_counter(self._partitions.find(*place))
             )
         except (MillpondError, TimeoutError) as error:  # the metadata of either broker may be behind
             raise BrokerNotReady(reason=f"a queue of the topic cannot be counted now: {error}") from None
+        if is_unknown:
+            raise BrokerNotReady(reason="a queue's new leader waits for its workers, which may keep an order")
         return _Counted(found.ready + found.leased + found.waiting, table.is_in_order)
 
     async def answer(self, question: Coordinate) -> Reply:
