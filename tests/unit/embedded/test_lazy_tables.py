@@ -5,6 +5,7 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from random import Random
+from threading import Barrier
 
 import pytest
 
@@ -118,3 +119,22 @@ def test_an_update_waits_for_that_of_another_thread_until_its_timeout(directory)
 
         queue.table(lazy=True).update(b"key", meanwhile)
         assert thread.submit(update, b"key", lambda old: old + b"!").result() == b"first!"
+
+
+def test_changes_that_update_each_others_keys_do_not_wait_for_each_other(directory):
+    with embedded.open(directory, config=INDEXED) as queue, ThreadPoolExecutor(2) as threads:
+        table, both = queue.table(lazy=True), Barrier(2, timeout=60)
+
+        def cross(key, *others):
+            left = list(others)
+
+            def change(old):
+                if left:
+                    both.wait()
+                    table.update(left.pop(), lambda old: (old or b"") + b".")
+                return (old or b"") + b"."
+
+            table.update(key, change)
+
+        list(threads.map(cross, (b"a", b"b"), (b"b", b"a")))
+        assert [table.get(key).value for key in (b"a", b"b")] == [b"..", b".."]

@@ -30,6 +30,13 @@ _ROUND_BYTES_MAX: Final = 256 << 10
 """Reading one value takes as long as its whole batch."""
 
 
+class _Thread(threading.local):
+    has_turn = False
+
+
+_thread: Final = _Thread()
+
+
 class Keys:
     """The indexes of a queue's partitions. Thread-safe."""
 
@@ -42,20 +49,28 @@ class Keys:
         self._keys_max = keys_max
         # Each with the generation of the log that it is of. A failed sync cuts the log, and voids its index.
         self._indexes = {each: (each.log.generation, KeyIndex(each.log.log_start)) for each in partitions}
-        self._turns: WeakValueDictionary[bytes, threading.RLock] = WeakValueDictionary()
+        self._turns: WeakValueDictionary[bytes, threading.Lock] = WeakValueDictionary()
         self._turns_lock = threading.Lock()
 
     @contextmanager
     def turn(self, key: bytes, deadline: Deadline) -> Iterator[None]:
-        """Let one update of a key run at a time, so that threads do not conflict. Raises OperationTimeout."""
+        """Let one update of a key run at a time, so that threads do not conflict. Raises OperationTimeout.
+
+        An update within another's `change` takes no turn: two threads could wait for each other.
+        """
+        if _thread.has_turn:
+            yield
+            return
         with self._turns_lock:
-            lock = self._turns.setdefault(key, threading.RLock())
+            lock = self._turns.setdefault(key, threading.Lock())
         if not lock.acquire(timeout=min(deadline.left_s(time.monotonic()), threading.TIMEOUT_MAX)):
             what = "waiting for earlier updates of a key"
             raise OperationTimeout(what=what, timeout=deadline.timeout, outcome=Outcome.NOT_WRITTEN)
         try:
+            _thread.has_turn = True
             yield
         finally:
+            _thread.has_turn = False
             lock.release()
 
     def indexed_end(self, partition: Partition) -> int:
