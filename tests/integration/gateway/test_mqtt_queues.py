@@ -631,3 +631,14 @@ async def test_a_publisher_cannot_choose_the_source_topic_of_a_bound_message(que
     found = (await worker.next()).publish.properties.user_properties
     assert [value for name, value in found if name == "source-topic"] == [queue]
     await worker.leave()
+
+
+@pytest.mark.parametrize("options", [{}, {"delay": 0.01}])
+async def test_properties_that_are_passed_on_bring_no_expiry_or_reply_address(queues, queue, options):
+    device = Device(queues, "relay")
+    copied = {"kind": "mail", "millpond_expires": 1, "millpond_reply_to": "replies/0"}
+    await device.ok(f"$queue/{queue}", b"job", **copied, **options)
+    await device.subscribe(f"$queue/{queue}")
+    properties = told(await device.next())
+    assert (properties["kind"], properties.get("millpond-reply-to")) == ("mail", None)
+    await device.leave()
