@@ -443,7 +443,8 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
                     await self._reload()
             except Exception as error:  # any error stops the table, and is raised to later writers
                 if self._error is None:
-                    _log.error("table %s is no longer updated: %r", self.topic, error)
+                    if not isinstance(error, ClientClosed):  # the client may close the reader first
+                        _log.error("table %s is no longer updated: %r", self.topic, error)
                     self._error = error
                     self._wake_read_waiters()
 
