@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from millpond.v1 import queues_pb2 as pb
-from millpond.wire.errors import BrokerNotReady, CorruptBatch
+from millpond.wire.errors import BrokerNotReady, CorruptBatch, NotLeader
 from millpond.wire.ranges import Range
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL
@@ -23,7 +23,7 @@ from millpond_broker.queues import dispatcher as module
 from millpond_broker.queues import worker_stream as work
 from millpond_broker.queues.dispatcher import Dispatchers
 from millpond_broker.queues.flush_timer import AWAITED_MS, NEEDED_MS
-from millpond_broker.queues.worker_stream import NOTHING, WorkerOptions, WorkSession
+from millpond_broker.queues.worker_stream import NOTHING, Start, WorkerOptions, WorkSession
 from millpond_broker.replication.partition import Bounds
 from millpond_broker.rpc import queues as rpc
 from millpond_broker.system import SystemClock
@@ -349,3 +349,15 @@ async def test_dead_letters_that_a_leader_could_not_post_do_not_wait_for_a_worke
     await broker.dispatchers._ask(StoreProgress(key, loaded.load, 1, dead))
     await broker.dispatchers.view("g", TOPIC, 0)
     assert list(broker.dispatchers._running) == [key]
+
+
+async def test_a_subscription_that_another_leadership_has_overtaken_is_refused(broker):
+    """Rule Q3."""
+    broker.dispatchers.of("g", TOPIC, 0).leader.term = SimpleNamespace(leader_epoch=5)
+    session = WorkSession(broker.dispatchers, SystemClock(), lambda *_: False)
+    session.begin(WorkerOptions("g", "w"))
+    session.start(1, TOPIC, 0, Start(leader_epoch=3))
+    session.start(2, TOPIC, 0, Start(leader_epoch=4))
+    async with asyncio.timeout(WAIT_SECONDS):
+        ((handle, error),) = (await taken(session, NOTHING)).ended
+    assert (handle, type(error)) == (1, NotLeader)

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
+from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, NotLeader
 from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.access.quotas import Hold
 from millpond_broker.core.queues.lease_table import LeaseTable
@@ -59,6 +59,8 @@ class Start(NamedTuple):
     """The offset at which the group begins if it is new to the partition; None for the log start."""
     redriven_only: bool = False
     """From a dead-letter topic, take only the messages that were redriven."""
+    leader_epoch: int | None = None
+    """The one that the worker knew; None from older workers."""
 
 
 class Leased(NamedTuple):
@@ -133,7 +135,7 @@ class PartitionWork:
     def _connect(self) -> None:
         table, options = self.dispatcher.table, self.session.options
         assert table is not None, "it has loaded its state"
-        now, (held, begin, redriven_only) = self.session.clock.monotonic(), self._start
+        now, (held, begin, redriven_only, _) = self.session.clock.monotonic(), self._start
         log = self.dispatcher.partition.log
         if begin is not None and log is not None:
             begin = min(begin, log.log_end)
@@ -231,6 +233,12 @@ class WorkSession:
                 self.admit(topic_id)
             may_dead_letter = self.may_dead_letter(topic_id, False)
             dispatcher = self._dispatchers.of(self.options.group, topic_id, number)
+            if (
+                start.leader_epoch is not None
+                and start.leader_epoch + 1 < dispatcher.leader.term.leader_epoch
+            ):
+                # It may have been delayed while the worker took messages from another leader (rule Q3).
+                raise NotLeader(topic=dispatcher.partition.name.topic, partition=number)
         except MillpondError as error:
             self._ended.append((handle, error))
             self.wake()

@@ -287,7 +287,8 @@ def _handle_work_request(session: WorkSession, request: pb.WorkRequest, client_i
     for start in request.start:
         held = [(each.ticket, Range(each.start, each.end)) for each in start.held]
         begin = start.begin if start.HasField("begin") else None
-        work_start = Start(held, begin, start.redriven_only)
+        epoch = start.leader_epoch if start.HasField("leader_epoch") else None
+        work_start = Start(held, begin, start.redriven_only, epoch)
         session.start(start.handle, start.topic_id, start.partition, work_start)
     for handle, settlements in groupby(request.settlements, attrgetter("handle")):
         session.settle(handle, [*map(_decode_settlement, settlements)])

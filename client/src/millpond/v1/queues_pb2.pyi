@@ -94,20 +94,22 @@ class RetryDelays(_message.Message):
     def __init__(self, delays_ms: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class WorkStart(_message.Message):
-    __slots__ = ("handle", "topic_id", "partition", "held", "begin", "redriven_only")
+    __slots__ = ("handle", "topic_id", "partition", "held", "begin", "redriven_only", "leader_epoch")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     BEGIN_FIELD_NUMBER: _ClassVar[int]
     REDRIVEN_ONLY_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     handle: int
     topic_id: bytes
     partition: int
     held: _containers.RepeatedCompositeFieldContainer[HeldMessages]
     begin: int
     redriven_only: bool
-    def __init__(self, handle: _Optional[int] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., held: _Optional[_Iterable[_Union[HeldMessages, _Mapping]]] = ..., begin: _Optional[int] = ..., redriven_only: bool = ...) -> None: ...
+    leader_epoch: int
+    def __init__(self, handle: _Optional[int] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., held: _Optional[_Iterable[_Union[HeldMessages, _Mapping]]] = ..., begin: _Optional[int] = ..., redriven_only: bool = ..., leader_epoch: _Optional[int] = ...) -> None: ...
 
 class HeldMessages(_message.Message):
     __slots__ = ("ticket", "start", "end")

@@ -69,6 +69,8 @@ class Partition:
     """The offset at which a new group begins; None: at the log start."""
     is_redriven: bool = False
     """Whether to take only dead letters that were redriven."""
+    leader_epoch: int | None = None
+    """As known when it was last subscribed to."""
     has_letters: bool = False
     """Whether the partition belongs to a dead-letter topic."""
     broker: int | None = None
@@ -107,6 +109,7 @@ class WorkStart(NamedTuple):
     held: Sequence[tuple[int, int, int]]
     begin: int | None = None
     is_redriven: bool = False
+    leader_epoch: int | None = None
 
 
 class Request(NamedTuple):
@@ -274,6 +277,7 @@ class Lane:
                 stream = self.streams[leader.id] = Stream(self, leader.id, now)
                 opened.append(stream)
             partition.broker, partition.handle = leader.id, self._next_number()
+            partition.leader_epoch = view.topics[key.topic].partitions[key.partition].leader_epoch
             stream.partitions[partition.handle] = partition
             stream.start.append(partition)
         return opened
@@ -352,6 +356,7 @@ class Lane:
                 _held_ranges(each),
                 each.begin,
                 each.is_redriven,
+                each.leader_epoch,
             )
             for each in start
         ]

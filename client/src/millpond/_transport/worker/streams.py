@@ -405,6 +405,7 @@ def _encode_request(request: Request) -> pb.WorkRequest:
                 ],
                 begin=each.begin,
                 redriven_only=each.is_redriven,
+                leader_epoch=each.leader_epoch,
             )
             for each in request.start
         ],
