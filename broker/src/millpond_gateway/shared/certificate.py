@@ -62,7 +62,10 @@ async def _reload_on_change(context: ssl.SSLContext, files: Sequence[str], seen:
         now = await asyncio.to_thread(_modification_times, files)
         if now == seen:
             continue
-        reason = await asyncio.to_thread(why_clients_refuse, files[0], files[-1])
+        try:
+            reason = await asyncio.to_thread(why_clients_refuse, files[0], files[-1])
+        except OSError as error:
+            reason = str(error)
         if now != await asyncio.to_thread(_modification_times, files):
             continue  # these are no longer the files that were tried
         if reason is None:

@@ -14,7 +14,7 @@ def why_clients_refuse(certificate: str, key: str, host: str | None = None) -> s
     """Return why a client that trusts the issuer fails with a server that has these files, or None.
 
     The client checks dates, purposes and the strength of keys, and the name if there is a `host`. This blocks
-    for some milliseconds.
+    for some milliseconds. Raises OSError if the files cannot be read.
     """
     serving, trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     trusting.check_hostname = host is not None
@@ -33,6 +33,6 @@ def why_clients_refuse(certificate: str, key: str, host: str | None = None) -> s
                 server.do_handshake()
     except ssl.SSLCertVerificationError as error:
         return error.verify_message
-    except (OSError, ValueError) as error:
+    except (ssl.SSLError, ValueError) as error:
         return str(error)
     return "the handshake does not end"
