@@ -25,17 +25,21 @@ class UnwrittenBatches:
     """For each partition, the earliest batch of one connection that is under way or will be sent again."""
 
     def __init__(self, _caller: object = None) -> None:
-        self._earliest: dict[Hashable, int] = {}
+        # Its sequence number, and that of the first later batch that has come since.
+        self._earliest: dict[Hashable, tuple[int, int | None]] = {}
 
     def arrived(self, partition: Hashable, batch: bytes | None) -> int | None:
         """Note a batch. Return the sequence number of an earlier one that may not be written, or None."""
         if (found := _place_of(partition, batch)) is None:
             return None
         key, sequence = found
-        earliest = self._earliest.get(key, sequence)
-        if 0 < (sequence - earliest) % _SEQUENCES < _SEQUENCES // 2:
+        earliest, later = self._earliest.get(key, (sequence, None))
+        # Clients retry in order. If only the later batch comes again, the earlier went over another
+        # connection.
+        if 0 < (sequence - earliest) % _SEQUENCES < _SEQUENCES // 2 and sequence != later:
+            self._earliest[key] = earliest, sequence if later is None else later
             return earliest
-        self._earliest[key] = sequence
+        self._earliest[key] = sequence, None
         if len(self._earliest) > PARTITIONS_MAX:
             del self._earliest[next(iter(self._earliest))]
         return None
@@ -44,7 +48,7 @@ class UnwrittenBatches:
         """Note the answer to a batch. Nothing has to wait for one that is written, or refused for good."""
         if not code.retriable and code not in _ALSO_RETRIED and (found := _place_of(partition, batch)):
             key, sequence = found
-            if code is ErrorCode.none or self._earliest.get(key) == sequence:
+            if code is ErrorCode.none or self._earliest.get(key, (None,))[0] == sequence:
                 self._earliest.pop(key, None)
 
 

@@ -31,3 +31,8 @@ def test_sequence_numbers_wrap_and_the_oldest_partition_is_forgotten():
     for partition in range(PARTITIONS_MAX + 1):
         batches.arrived(partition, numbered(last))
     assert [batches.arrived(partition, numbered(0)) for partition in (1, 0)] == [last, None]
+
+
+def test_a_batch_that_was_retried_over_another_connection_is_not_awaited_for_ever():
+    batches = UnwrittenBatches()
+    assert [batches.arrived("p", numbered(each)) for each in (0, 900, 901, 900)] == [None, 0, 0, None]
