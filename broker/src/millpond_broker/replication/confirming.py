@@ -19,8 +19,10 @@ from millpond_broker.replication.replica_manager import ReplicaManager
 
 ROLL_CALL_SECONDS_MAX: Final = 0.25
 """How long followers may take before the voters are asked instead."""
-BARRIER_SECONDS_MAX: Final = 1.5
-"""After this, the client is told to ask again, and so finds a new leader."""
+BARRIER_SECONDS_MAX: Final = 3.0
+CONFIRM_SECONDS_MAX: Final = 4.0
+"""Without a barrier, followers may take so long in all: those with full disks answer every three seconds.
+Then the client is told to ask again, and so finds a new leader."""
 
 
 class _RollCall:
@@ -39,6 +41,14 @@ class _RollCall:
             self._done.set()
 
 
+async def _answers(waiting: set[_RollCall], done: asyncio.Event, seconds: float) -> None:
+    if waiting:
+        done.clear()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await done.wait()
+
+
 class Confirmations:
     """Confirms leaderships. Callers that need a barrier at the same time share one."""
 
@@ -52,6 +62,8 @@ class Confirmations:
     async def confirm(self, keys: Iterable[Key]) -> dict[Key, MillpondError]:
         """Return an error for each partition, except those that had no later leader when this was called."""
         begun, done = self._begun, asyncio.Event()
+        loop = asyncio.get_running_loop()
+        until = loop.time() + CONFIRM_SECONDS_MAX
         errors: dict[Key, MillpondError] = {}
         calls: dict[Partition, _RollCall] = {}
         waiting: set[_RollCall] = set()
@@ -69,12 +81,10 @@ class Confirmations:
                     partition.confirm(call)
             except MillpondError as error:
                 errors[key] = error
-        if waiting:
-            done.clear()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(ROLL_CALL_SECONDS_MAX):
-                    await done.wait()
+        await _answers(waiting, done, ROLL_CALL_SECONDS_MAX)
         is_current = all(call.is_confirmed for call in calls.values()) or await self._pass_barrier(begun)
+        if not is_current:
+            await _answers(waiting, done, until - loop.time())
         for partition, call in calls.items():
             if not call.is_confirmed and (refusal := self._refusal(partition, call, is_current=is_current)):
                 errors[partition.key] = refusal

@@ -174,6 +174,8 @@ class Following:
             log.adopt_settled(push.settled_below)
             log.append_replica(parsed)
         except (StorageFull, StorageFailed, CorruptBatch, UnsupportedFormat) as error:
+            if push.roll_call and log.failure is None:  # it still follows, although it has no room (rule 49)
+                self._send_to_leader(self._machine.synced(log.position()))
             self._handle_log_failure(log, error)
             return
         self._again_seconds, self._write_error = AGAIN_SECONDS_MIN, ""
