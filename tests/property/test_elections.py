@@ -3,12 +3,14 @@
 import asyncio
 import json
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from millpond.errors import MillpondError
 from millpond_broker.core.metadata.partition_transitions import has_last_copy
 from millpond_broker.replication import follower_stream
+from millpond_broker.storage.directory import remove_log
 from tests.sim.cluster.disks import forgettable
 from tests.sim.cluster.script import play, replica, state_of, troubles, values_of, within
 
@@ -284,3 +286,78 @@ def test_a_leader_whose_streams_open_but_carry_nothing_hands_over():
         await within(20, lambda: state_of(world, "orders").leader == leader)
 
     play(story)
+
+
+async def placed(world, client, replicas, **settings):
+    await client.admin.create_topic("orders", partitions=1, min_insync=2, **settings)
+    await client.admin.reassign("orders", {0: replicas}, wait=True)
+    await within(60, lambda: state_of(world, "orders").leader == replicas[0])
+
+
+async def forgets_one(world, broker):
+    place = forgettable(replica(world, broker, "orders").log)[-1]
+    world.hosts[broker].kill()
+    world.hosts[broker].disk.cut(*place)
+    await within(15, lambda: broker in state_of(world, "orders").elr)
+
+
+def test_an_emptied_compacted_log_is_not_eligible():
+    async def story(world, client):
+        await placed(world, client, [4, 5], config={"cleanup_policy": "compact", "catch_up_rate": 65536})
+        async with client.producer() as producer:
+            for key in range(300):
+                await producer.send("orders", Random(key).randbytes(5000), key=b"%d" % key)
+        await forgets_one(world, 5)
+        world.hosts[4].stop()
+        await within(90, lambda: world.hosts[4].owner is None and state_of(world, "orders").leader is None)
+        start(world, 5)
+        await within(60, lambda: state_of(world, "orders").leader == 5)
+        start(world, 4)
+        await within(15, lambda: world.image.brokers[4].is_lost is False)
+        async with asyncio.timeout(20):
+            while (log := replica(world, 4, "orders").log) is None or log.log_end >= 299:
+                await asyncio.sleep(0.0005)
+        world.hosts[5].kill()
+        await asyncio.sleep(10)
+        start(world, 5)
+        await within(120, world.is_whole)
+        async with client.table("orders") as table:
+            assert len(dict(table)) >= 299, "one record was forgotten, not more"
+
+    play(story, brokers=5)
+
+
+def test_a_replica_that_was_out_of_sync_is_no_witness():
+    async def story(world, client):
+        await placed(world, client, [4, 5, 6])
+        await send(client, *VALUES[:-1])
+        world.hosts[6].kill()
+        await within(15, lambda: 6 not in state_of(world, "orders").isr)
+        await send(client, VALUES[-1])
+        await forgets_one(world, 5)
+        world.network.block(4, [5, 6])
+        start(world, 6)
+        await comes_back(world, 5)
+        await asyncio.sleep(20)
+        world.network.mend_all()
+        await nothing_is_lost(world, client)
+
+    play(story, brokers=6)
+
+
+def test_after_the_last_eligible_log_is_gone_the_longest_other_one_leads():
+    async def story(world, client):
+        await placed(world, client, [4, 5, 6])
+        await client.admin.alter_topic("orders", min_insync=1)
+        for broker, values in (5, VALUES[:3]), (6, VALUES[3:]), (4, ()):
+            await send(client, *values)
+            directory = replica(world, broker, "orders").log.directory
+            world.hosts[broker].kill()
+            await asyncio.sleep(5)
+        remove_log(world.hosts[4].disk, directory)
+        start(world, 5, 6)
+        await asyncio.sleep(5)
+        start(world, 4)
+        await nothing_is_lost(world, client)
+
+    play(story, brokers=6)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+import pytest
+
 from millpond.client import Client
 from millpond_broker.core.cluster.internal_topics import topic_id_of
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL
@@ -25,7 +27,7 @@ def play(story: Callable[[World, Client], Awaitable[None]], brokers: int = 3, vo
         try:
             async with client:
                 await story(world, client)
-        except Exception as error:  # raised below, with its traceback
+        except (Exception, pytest.fail.Exception) as error:  # raised below, with its traceback
             ended.append(error)
         else:
             ended.append(None)

@@ -24,15 +24,15 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n millpond_broker/v1/control.proto\x12\x14millpond.v1.internal\"\xa4\t\n\x0e\x43ontrolMessage\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x37\n\x07propose\x18\x02 \x01(\x0b\x32$.millpond.v1.internal.ControlProposeH\x00\x12\x31\n\x04\x62\x65\x61t\x18\x03 \x01(\x0b\x32!.millpond.v1.internal.ControlBeatH\x00\x12/\n\x03who\x18\x04 \x01(\x0b\x32 .millpond.v1.internal.ControlWhoH\x00\x12\x33\n\x05\x66ound\x18\x05 \x01(\x0b\x32\".millpond.v1.internal.ControlFoundH\x00\x12\x41\n\rready_to_vote\x18\x06 \x01(\x0b\x32(.millpond.v1.internal.ControlReadyToVoteH\x00\x12:\n\thand_over\x18\x07 \x01(\x0b\x32%.millpond.v1.internal.ControlHandOverH\x00\x12=\n\ncoordinate\x18\x08 \x01(\x0b\x32\'.millpond.v1.internal.ControlCoordinateH\x00\x12<\n\npost_batch\x18\t \x01(\x0b\x32&.millpond.v1.internal.ControlPostBatchH\x00\x12:\n\tlag_query\x18\n \x01(\x0b\x32%.millpond.v1.internal.ControlLagQueryH\x00\x12@\n\x0cschema_query\x18\x0b \x01(\x0b\x32(.millpond.v1.internal.ControlSchemaQueryH\x00\x12\x39\n\x08transact\x18\x0c \x01(\x0b\x32%.millpond.v1.internal.ControlTransactH\x00\x12\x35\n\x06\x62orrow\x18\x0f \x01(\x0b\x32#.millpond.v1.internal.ControlBorrowH\x00\x12\x39\n\x08proposed\x18\x10 \x01(\x0b\x32%.millpond.v1.internal.ControlProposedH\x00\x12\x35\n\x06\x62\x65\x61ten\x18\x11 \x01(\x0b\x32#.millpond.v1.internal.ControlBeatenH\x00\x12\x31\n\x04here\x18\x12 \x01(\x0b\x32!.millpond.v1.internal.ControlHereH\x00\x12\x37\n\x07\x66ounded\x18\x13 \x01(\x0b\x32$.millpond.v1.internal.ControlFoundedH\x00\x12\x35\n\x06\x66\x61iled\x18\x14 \x01(\x0b\x32#.millpond.v1.internal.ControlFailedH\x00\x12\x33\n\x05ready\x18\x15 \x01(\x0b\x32\".millpond.v1.internal.ControlReadyH\x00\x12?\n\x0b\x63oordinated\x18\x16 \x01(\x0b\x32(.millpond.v1.internal.ControlCoordinatedH\x00\x12\x31\n\x04lags\x18\x17 \x01(\x0b\x32!.millpond.v1.internal.ControlLagsH\x00\x42\x06\n\x04kind\"6\n\x0e\x43ontrolPropose\x12\x10\n\x08\x65nvelope\x18\x01 \x01(\x0c\x12\x12\n\ntimeout_ms\x18\x02 \x01(\r\"\xeb\x01\n\x0f\x43ontrolProposed\x12\x13\n\x06leader\x18\x01 \x01(\rH\x01\x88\x01\x01\x12\x34\n\x02ok\x18\x02 \x01(\x0b\x32&.millpond.v1.internal.ControlCommittedH\x00\x12>\n\x0bnot_applied\x18\x03 \x01(\x0b\x32\'.millpond.v1.internal.ControlNotAppliedH\x00\x12\x37\n\x07unknown\x18\x04 \x01(\x0b\x32$.millpond.v1.internal.ControlUnknownH\x00\x42\t\n\x07outcomeB\t\n\x07_leader\"\x9b\x01\n\x10\x43ontrolCommitted\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x35\n\x07\x61pplied\x18\x02 \x01(\x0b\x32\".millpond.v1.internal.ControlValueH\x00\x12\x37\n\x07refused\x18\x03 \x01(\x0b\x32$.millpond.v1.internal.ControlRefusedH\x00\x42\x08\n\x06result\"#\n\x11\x43ontrolNotApplied\x12\x0e\n\x06reason\x18\x01 \x01(\t\"2\n\x0e\x43ontrolUnknown\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x10\n\x08sequence\x18\x02 \x01(\x04\"v\n\x0c\x43ontrolValue\x12\x10\n\x06number\x18\x01 \x01(\x12H\x00\x12\x0e\n\x04\x64\x61ta\x18\x02 \x01(\x0cH\x00\x12<\n\x07refused\x18\x03 \x01(\x0b\x32).millpond.v1.internal.ControlRefusedItemsH\x00\x42\x06\n\x04kind\"N\n\x13\x43ontrolRefusedItems\x12\x37\n\x05items\x18\x01 \x03(\x0b\x32(.millpond.v1.internal.ControlRefusedItem\"]\n\x12\x43ontrolRefusedItem\x12\x10\n\x08position\x18\x01 \x01(\r\x12\x35\n\x07refused\x18\x02 \x01(\x0b\x32$.millpond.v1.internal.ControlRefused\"P\n\x0e\x43ontrolRefused\x12\x0c\n\x04\x63ode\x18\x01 \x01(\t\x12\x30\n\x05\x66\x61\x63ts\x18\x02 \x03(\x0b\x32!.millpond.v1.internal.ControlFact\"F\n\x0b\x43ontrolFact\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x04text\x18\x02 \x01(\tH\x00\x12\x10\n\x06number\x18\x03 \x01(\x12H\x00\x42\x07\n\x05value\"\xff\x01\n\x0b\x43ontrolBeat\x12\x11\n\tbroker_id\x18\x01 \x01(\r\x12\x14\n\x0c\x62roker_epoch\x18\x02 \x01(\x04\x12\x15\n\rapplied_index\x18\x03 \x01(\x04\x12\x15\n\rfeature_level\x18\x04 \x01(\r\x12\x13\n\x0bloop_lag_ms\x18\x05 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x06 \x01(\x0c\x12\x31\n\x05\x63lock\x18\x07 \x01(\x0b\x32\".millpond.v1.internal.ControlClock\x12.\n\x04logs\x18\x08 \x03(\x0b\x32 .millpond.v1.internal.ControlLog\x12\x11\n\tunreached\x18\t \x03(\r\"\xa9\x01\n\nControlLog\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x17\n\x0fpartition_epoch\x18\x03 \x01(\r\x12\x11\n\tlog_start\x18\x04 \x01(\x04\x12\x0f\n\x07log_end\x18\x05 \x01(\x04\x12\x39\n\nepoch_ends\x18\x06 \x03(\x0b\x32%.millpond.v1.internal.ControlEpochEnd\"4\n\x0f\x43ontrolEpochEnd\x12\x14\n\x0cleader_epoch\x18\x01 \x01(\r\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x04\"l\n\x0c\x43ontrolClock\x12\x0e\n\x06own_ms\x18\x01 \x01(\x12\x12\x15\n\rcorrection_ms\x18\x02 \x01(\x12\x12\x14\n\x0cis_confirmed\x18\x03 \x01(\x08\x12\x0e\n\x06is_off\x18\x04 \x01(\x08\x12\x0f\n\x07held_ms\x18\x05 \x01(\x04\"D\n\x0b\x43ontrolTime\x12\x0e\n\x06now_ms\x18\x01 \x01(\x12\x12\x14\n\x0cis_confirmed\x18\x02 \x01(\x08\x12\x0f\n\x07held_ms\x18\x03 \x01(\x04\"\xe3\x01\n\rControlBeaten\x12\x31\n\x05heard\x18\x01 \x01(\x0e\x32\".millpond.v1.internal.ControlHeard\x12\x18\n\x10\x63ontroller_epoch\x18\x02 \x01(\x04\x12\x0f\n\x07version\x18\x03 \x01(\x04\x12\x13\n\x06leader\x18\x04 \x01(\rH\x00\x88\x01\x01\x12\x12\n\neverywhere\x18\x05 \x01(\x04\x12\x0f\n\x07\x64iffers\x18\x06 \x01(\x08\x12/\n\x04time\x18\x07 \x01(\x0b\x32!.millpond.v1.internal.ControlTimeB\t\n\x07_leader\"\x0c\n\nControlWho\"\"\n\x0b\x43ontrolHere\x12\x13\n\x0bincarnation\x18\x01 \x01(\x0c\"B\n\x0c\x43ontrolFound\x12\x32\n\x06voters\x18\x01 \x03(\x0b\x32\".millpond.v1.internal.ControlVoter\"2\n\x0c\x43ontrolVoter\x12\x11\n\tbroker_id\x18\x01 \x01(\r\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\"e\n\x0e\x43ontrolFounded\x12\x12\n\x05\x66irst\x18\x01 \x01(\x0cH\x00\x88\x01\x01\x12\x14\n\x07refused\x18\x02 \x01(\tH\x01\x88\x01\x01\x12\x13\n\x0bwithout_you\x18\x03 \x01(\x08\x42\x08\n\x06_firstB\n\n\x08_refused\"\x14\n\x12\x43ontrolReadyToVote\"5\n\x0c\x43ontrolReady\x12\x14\n\x0c\x64irectory_id\x18\x01 \x01(\t\x12\x0f\n\x07reached\x18\x02 \x03(\r\"\x11\n\x0f\x43ontrolHandOver\"3\n\x11\x43ontrolCoordinate\x12\r\n\x05group\x18\x01 \x01(\t\x12\x0f\n\x07request\x18\x02 \x01(\x0c\"F\n\x10\x43ontrolPostBatch\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\r\n\x05\x62\x61tch\x18\x02 \x01(\x0c\x12\x11\n\tpartition\x18\x03 \x01(\r\"1\n\x12\x43ontrolSchemaQuery\x12\x0f\n\x07subject\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\r\"Z\n\rControlBorrow\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x14\n\x0cskips_damage\x18\x04 \x01(\x08\"\"\n\x0f\x43ontrolTransact\x12\x0f\n\x07request\x18\x01 \x01(\x0c\"k\n\x12\x43ontrolCoordinated\x12\r\n\x05reply\x18\x01 \x01(\x0c\x12:\n\x07refused\x18\x02 \x01(\x0b\x32$.millpond.v1.internal.ControlRefusedH\x00\x88\x01\x01\x42\n\n\x08_refused\"\x1f\n\rControlFailed\x12\x0e\n\x06reason\x18\x01 \x01(\t\"O\n\x0f\x43ontrolLagQuery\x12<\n\tpositions\x18\x01 \x03(\x0b\x32).millpond.v1.internal.ControlReadPosition\"O\n\x13\x43ontrolReadPosition\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x13\n\x0bnext_offset\x18\x03 \x01(\x04\"=\n\x0b\x43ontrolLags\x12.\n\x04lags\x18\x01 \x03(\x0b\x32 .millpond.v1.internal.ControlLag\"T\n\nControlLag\x12\x14\n\x07records\x18\x01 \x01(\x04H\x00\x88\x01\x01\x12\x16\n\ttimestamp\x18\x02 \x01(\x12H\x01\x88\x01\x01\x42\n\n\x08_recordsB\x0c\n\n_timestamp*\x9a\x01\n\x0c\x43ontrolHeard\x12\x1d\n\x19\x43ONTROL_HEARD_UNSPECIFIED\x10\x00\x12\x1a\n\x16\x43ONTROL_HEARD_EXTENDED\x10\x01\x12\x18\n\x14\x43ONTROL_HEARD_FENCED\x10\x02\x12\x19\n\x15\x43ONTROL_HEARD_IGNORED\x10\x03\x12\x1a\n\x16\x43ONTROL_HEARD_STRANGER\x10\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n millpond_broker/v1/control.proto\x12\x14millpond.v1.internal\"\xa4\t\n\x0e\x43ontrolMessage\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x37\n\x07propose\x18\x02 \x01(\x0b\x32$.millpond.v1.internal.ControlProposeH\x00\x12\x31\n\x04\x62\x65\x61t\x18\x03 \x01(\x0b\x32!.millpond.v1.internal.ControlBeatH\x00\x12/\n\x03who\x18\x04 \x01(\x0b\x32 .millpond.v1.internal.ControlWhoH\x00\x12\x33\n\x05\x66ound\x18\x05 \x01(\x0b\x32\".millpond.v1.internal.ControlFoundH\x00\x12\x41\n\rready_to_vote\x18\x06 \x01(\x0b\x32(.millpond.v1.internal.ControlReadyToVoteH\x00\x12:\n\thand_over\x18\x07 \x01(\x0b\x32%.millpond.v1.internal.ControlHandOverH\x00\x12=\n\ncoordinate\x18\x08 \x01(\x0b\x32\'.millpond.v1.internal.ControlCoordinateH\x00\x12<\n\npost_batch\x18\t \x01(\x0b\x32&.millpond.v1.internal.ControlPostBatchH\x00\x12:\n\tlag_query\x18\n \x01(\x0b\x32%.millpond.v1.internal.ControlLagQueryH\x00\x12@\n\x0cschema_query\x18\x0b \x01(\x0b\x32(.millpond.v1.internal.ControlSchemaQueryH\x00\x12\x39\n\x08transact\x18\x0c \x01(\x0b\x32%.millpond.v1.internal.ControlTransactH\x00\x12\x35\n\x06\x62orrow\x18\x0f \x01(\x0b\x32#.millpond.v1.internal.ControlBorrowH\x00\x12\x39\n\x08proposed\x18\x10 \x01(\x0b\x32%.millpond.v1.internal.ControlProposedH\x00\x12\x35\n\x06\x62\x65\x61ten\x18\x11 \x01(\x0b\x32#.millpond.v1.internal.ControlBeatenH\x00\x12\x31\n\x04here\x18\x12 \x01(\x0b\x32!.millpond.v1.internal.ControlHereH\x00\x12\x37\n\x07\x66ounded\x18\x13 \x01(\x0b\x32$.millpond.v1.internal.ControlFoundedH\x00\x12\x35\n\x06\x66\x61iled\x18\x14 \x01(\x0b\x32#.millpond.v1.internal.ControlFailedH\x00\x12\x33\n\x05ready\x18\x15 \x01(\x0b\x32\".millpond.v1.internal.ControlReadyH\x00\x12?\n\x0b\x63oordinated\x18\x16 \x01(\x0b\x32(.millpond.v1.internal.ControlCoordinatedH\x00\x12\x31\n\x04lags\x18\x17 \x01(\x0b\x32!.millpond.v1.internal.ControlLagsH\x00\x42\x06\n\x04kind\"6\n\x0e\x43ontrolPropose\x12\x10\n\x08\x65nvelope\x18\x01 \x01(\x0c\x12\x12\n\ntimeout_ms\x18\x02 \x01(\r\"\xeb\x01\n\x0f\x43ontrolProposed\x12\x13\n\x06leader\x18\x01 \x01(\rH\x01\x88\x01\x01\x12\x34\n\x02ok\x18\x02 \x01(\x0b\x32&.millpond.v1.internal.ControlCommittedH\x00\x12>\n\x0bnot_applied\x18\x03 \x01(\x0b\x32\'.millpond.v1.internal.ControlNotAppliedH\x00\x12\x37\n\x07unknown\x18\x04 \x01(\x0b\x32$.millpond.v1.internal.ControlUnknownH\x00\x42\t\n\x07outcomeB\t\n\x07_leader\"\x9b\x01\n\x10\x43ontrolCommitted\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x35\n\x07\x61pplied\x18\x02 \x01(\x0b\x32\".millpond.v1.internal.ControlValueH\x00\x12\x37\n\x07refused\x18\x03 \x01(\x0b\x32$.millpond.v1.internal.ControlRefusedH\x00\x42\x08\n\x06result\"#\n\x11\x43ontrolNotApplied\x12\x0e\n\x06reason\x18\x01 \x01(\t\"2\n\x0e\x43ontrolUnknown\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x10\n\x08sequence\x18\x02 \x01(\x04\"v\n\x0c\x43ontrolValue\x12\x10\n\x06number\x18\x01 \x01(\x12H\x00\x12\x0e\n\x04\x64\x61ta\x18\x02 \x01(\x0cH\x00\x12<\n\x07refused\x18\x03 \x01(\x0b\x32).millpond.v1.internal.ControlRefusedItemsH\x00\x42\x06\n\x04kind\"N\n\x13\x43ontrolRefusedItems\x12\x37\n\x05items\x18\x01 \x03(\x0b\x32(.millpond.v1.internal.ControlRefusedItem\"]\n\x12\x43ontrolRefusedItem\x12\x10\n\x08position\x18\x01 \x01(\r\x12\x35\n\x07refused\x18\x02 \x01(\x0b\x32$.millpond.v1.internal.ControlRefused\"P\n\x0e\x43ontrolRefused\x12\x0c\n\x04\x63ode\x18\x01 \x01(\t\x12\x30\n\x05\x66\x61\x63ts\x18\x02 \x03(\x0b\x32!.millpond.v1.internal.ControlFact\"F\n\x0b\x43ontrolFact\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x04text\x18\x02 \x01(\tH\x00\x12\x10\n\x06number\x18\x03 \x01(\x12H\x00\x42\x07\n\x05value\"\xff\x01\n\x0b\x43ontrolBeat\x12\x11\n\tbroker_id\x18\x01 \x01(\r\x12\x14\n\x0c\x62roker_epoch\x18\x02 \x01(\x04\x12\x15\n\rapplied_index\x18\x03 \x01(\x04\x12\x15\n\rfeature_level\x18\x04 \x01(\r\x12\x13\n\x0bloop_lag_ms\x18\x05 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x06 \x01(\x0c\x12\x31\n\x05\x63lock\x18\x07 \x01(\x0b\x32\".millpond.v1.internal.ControlClock\x12.\n\x04logs\x18\x08 \x03(\x0b\x32 .millpond.v1.internal.ControlLog\x12\x11\n\tunreached\x18\t \x03(\r\"\xc1\x01\n\nControlLog\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x17\n\x0fpartition_epoch\x18\x03 \x01(\r\x12\x11\n\tlog_start\x18\x04 \x01(\x04\x12\x0f\n\x07log_end\x18\x05 \x01(\x04\x12\x39\n\nepoch_ends\x18\x06 \x03(\x0b\x32%.millpond.v1.internal.ControlEpochEnd\x12\x16\n\x0ehigh_watermark\x18\x07 \x01(\x04\"4\n\x0f\x43ontrolEpochEnd\x12\x14\n\x0cleader_epoch\x18\x01 \x01(\r\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x04\"l\n\x0c\x43ontrolClock\x12\x0e\n\x06own_ms\x18\x01 \x01(\x12\x12\x15\n\rcorrection_ms\x18\x02 \x01(\x12\x12\x14\n\x0cis_confirmed\x18\x03 \x01(\x08\x12\x0e\n\x06is_off\x18\x04 \x01(\x08\x12\x0f\n\x07held_ms\x18\x05 \x01(\x04\"D\n\x0b\x43ontrolTime\x12\x0e\n\x06now_ms\x18\x01 \x01(\x12\x12\x14\n\x0cis_confirmed\x18\x02 \x01(\x08\x12\x0f\n\x07held_ms\x18\x03 \x01(\x04\"\xe3\x01\n\rControlBeaten\x12\x31\n\x05heard\x18\x01 \x01(\x0e\x32\".millpond.v1.internal.ControlHeard\x12\x18\n\x10\x63ontroller_epoch\x18\x02 \x01(\x04\x12\x0f\n\x07version\x18\x03 \x01(\x04\x12\x13\n\x06leader\x18\x04 \x01(\rH\x00\x88\x01\x01\x12\x12\n\neverywhere\x18\x05 \x01(\x04\x12\x0f\n\x07\x64iffers\x18\x06 \x01(\x08\x12/\n\x04time\x18\x07 \x01(\x0b\x32!.millpond.v1.internal.ControlTimeB\t\n\x07_leader\"\x0c\n\nControlWho\"\"\n\x0b\x43ontrolHere\x12\x13\n\x0bincarnation\x18\x01 \x01(\x0c\"B\n\x0c\x43ontrolFound\x12\x32\n\x06voters\x18\x01 \x03(\x0b\x32\".millpond.v1.internal.ControlVoter\"2\n\x0c\x43ontrolVoter\x12\x11\n\tbroker_id\x18\x01 \x01(\r\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\"e\n\x0e\x43ontrolFounded\x12\x12\n\x05\x66irst\x18\x01 \x01(\x0cH\x00\x88\x01\x01\x12\x14\n\x07refused\x18\x02 \x01(\tH\x01\x88\x01\x01\x12\x13\n\x0bwithout_you\x18\x03 \x01(\x08\x42\x08\n\x06_firstB\n\n\x08_refused\"\x14\n\x12\x43ontrolReadyToVote\"5\n\x0c\x43ontrolReady\x12\x14\n\x0c\x64irectory_id\x18\x01 \x01(\t\x12\x0f\n\x07reached\x18\x02 \x03(\r\"\x11\n\x0f\x43ontrolHandOver\"3\n\x11\x43ontrolCoordinate\x12\r\n\x05group\x18\x01 \x01(\t\x12\x0f\n\x07request\x18\x02 \x01(\x0c\"F\n\x10\x43ontrolPostBatch\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\r\n\x05\x62\x61tch\x18\x02 \x01(\x0c\x12\x11\n\tpartition\x18\x03 \x01(\r\"1\n\x12\x43ontrolSchemaQuery\x12\x0f\n\x07subject\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\r\"Z\n\rControlBorrow\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x14\n\x0cskips_damage\x18\x04 \x01(\x08\"\"\n\x0f\x43ontrolTransact\x12\x0f\n\x07request\x18\x01 \x01(\x0c\"k\n\x12\x43ontrolCoordinated\x12\r\n\x05reply\x18\x01 \x01(\x0c\x12:\n\x07refused\x18\x02 \x01(\x0b\x32$.millpond.v1.internal.ControlRefusedH\x00\x88\x01\x01\x42\n\n\x08_refused\"\x1f\n\rControlFailed\x12\x0e\n\x06reason\x18\x01 \x01(\t\"O\n\x0f\x43ontrolLagQuery\x12<\n\tpositions\x18\x01 \x03(\x0b\x32).millpond.v1.internal.ControlReadPosition\"O\n\x13\x43ontrolReadPosition\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x13\n\x0bnext_offset\x18\x03 \x01(\x04\"=\n\x0b\x43ontrolLags\x12.\n\x04lags\x18\x01 \x03(\x0b\x32 .millpond.v1.internal.ControlLag\"T\n\nControlLag\x12\x14\n\x07records\x18\x01 \x01(\x04H\x00\x88\x01\x01\x12\x16\n\ttimestamp\x18\x02 \x01(\x12H\x01\x88\x01\x01\x42\n\n\x08_recordsB\x0c\n\n_timestamp*\x9a\x01\n\x0c\x43ontrolHeard\x12\x1d\n\x19\x43ONTROL_HEARD_UNSPECIFIED\x10\x00\x12\x1a\n\x16\x43ONTROL_HEARD_EXTENDED\x10\x01\x12\x18\n\x14\x43ONTROL_HEARD_FENCED\x10\x02\x12\x19\n\x15\x43ONTROL_HEARD_IGNORED\x10\x03\x12\x1a\n\x16\x43ONTROL_HEARD_STRANGER\x10\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'millpond_broker.v1.control_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_CONTROLHEARD']._serialized_start=4260
-  _globals['_CONTROLHEARD']._serialized_end=4414
+  _globals['_CONTROLHEARD']._serialized_start=4284
+  _globals['_CONTROLHEARD']._serialized_end=4438
   _globals['_CONTROLMESSAGE']._serialized_start=59
   _globals['_CONTROLMESSAGE']._serialized_end=1247
   _globals['_CONTROLPROPOSE']._serialized_start=1249
@@ -58,51 +58,51 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CONTROLBEAT']._serialized_start=2240
   _globals['_CONTROLBEAT']._serialized_end=2495
   _globals['_CONTROLLOG']._serialized_start=2498
-  _globals['_CONTROLLOG']._serialized_end=2667
-  _globals['_CONTROLEPOCHEND']._serialized_start=2669
-  _globals['_CONTROLEPOCHEND']._serialized_end=2721
-  _globals['_CONTROLCLOCK']._serialized_start=2723
-  _globals['_CONTROLCLOCK']._serialized_end=2831
-  _globals['_CONTROLTIME']._serialized_start=2833
-  _globals['_CONTROLTIME']._serialized_end=2901
-  _globals['_CONTROLBEATEN']._serialized_start=2904
-  _globals['_CONTROLBEATEN']._serialized_end=3131
-  _globals['_CONTROLWHO']._serialized_start=3133
-  _globals['_CONTROLWHO']._serialized_end=3145
-  _globals['_CONTROLHERE']._serialized_start=3147
-  _globals['_CONTROLHERE']._serialized_end=3181
-  _globals['_CONTROLFOUND']._serialized_start=3183
-  _globals['_CONTROLFOUND']._serialized_end=3249
-  _globals['_CONTROLVOTER']._serialized_start=3251
-  _globals['_CONTROLVOTER']._serialized_end=3301
-  _globals['_CONTROLFOUNDED']._serialized_start=3303
-  _globals['_CONTROLFOUNDED']._serialized_end=3404
-  _globals['_CONTROLREADYTOVOTE']._serialized_start=3406
-  _globals['_CONTROLREADYTOVOTE']._serialized_end=3426
-  _globals['_CONTROLREADY']._serialized_start=3428
-  _globals['_CONTROLREADY']._serialized_end=3481
-  _globals['_CONTROLHANDOVER']._serialized_start=3483
-  _globals['_CONTROLHANDOVER']._serialized_end=3500
-  _globals['_CONTROLCOORDINATE']._serialized_start=3502
-  _globals['_CONTROLCOORDINATE']._serialized_end=3553
-  _globals['_CONTROLPOSTBATCH']._serialized_start=3555
-  _globals['_CONTROLPOSTBATCH']._serialized_end=3625
-  _globals['_CONTROLSCHEMAQUERY']._serialized_start=3627
-  _globals['_CONTROLSCHEMAQUERY']._serialized_end=3676
-  _globals['_CONTROLBORROW']._serialized_start=3678
-  _globals['_CONTROLBORROW']._serialized_end=3768
-  _globals['_CONTROLTRANSACT']._serialized_start=3770
-  _globals['_CONTROLTRANSACT']._serialized_end=3804
-  _globals['_CONTROLCOORDINATED']._serialized_start=3806
-  _globals['_CONTROLCOORDINATED']._serialized_end=3913
-  _globals['_CONTROLFAILED']._serialized_start=3915
-  _globals['_CONTROLFAILED']._serialized_end=3946
-  _globals['_CONTROLLAGQUERY']._serialized_start=3948
-  _globals['_CONTROLLAGQUERY']._serialized_end=4027
-  _globals['_CONTROLREADPOSITION']._serialized_start=4029
-  _globals['_CONTROLREADPOSITION']._serialized_end=4108
-  _globals['_CONTROLLAGS']._serialized_start=4110
-  _globals['_CONTROLLAGS']._serialized_end=4171
-  _globals['_CONTROLLAG']._serialized_start=4173
-  _globals['_CONTROLLAG']._serialized_end=4257
+  _globals['_CONTROLLOG']._serialized_end=2691
+  _globals['_CONTROLEPOCHEND']._serialized_start=2693
+  _globals['_CONTROLEPOCHEND']._serialized_end=2745
+  _globals['_CONTROLCLOCK']._serialized_start=2747
+  _globals['_CONTROLCLOCK']._serialized_end=2855
+  _globals['_CONTROLTIME']._serialized_start=2857
+  _globals['_CONTROLTIME']._serialized_end=2925
+  _globals['_CONTROLBEATEN']._serialized_start=2928
+  _globals['_CONTROLBEATEN']._serialized_end=3155
+  _globals['_CONTROLWHO']._serialized_start=3157
+  _globals['_CONTROLWHO']._serialized_end=3169
+  _globals['_CONTROLHERE']._serialized_start=3171
+  _globals['_CONTROLHERE']._serialized_end=3205
+  _globals['_CONTROLFOUND']._serialized_start=3207
+  _globals['_CONTROLFOUND']._serialized_end=3273
+  _globals['_CONTROLVOTER']._serialized_start=3275
+  _globals['_CONTROLVOTER']._serialized_end=3325
+  _globals['_CONTROLFOUNDED']._serialized_start=3327
+  _globals['_CONTROLFOUNDED']._serialized_end=3428
+  _globals['_CONTROLREADYTOVOTE']._serialized_start=3430
+  _globals['_CONTROLREADYTOVOTE']._serialized_end=3450
+  _globals['_CONTROLREADY']._serialized_start=3452
+  _globals['_CONTROLREADY']._serialized_end=3505
+  _globals['_CONTROLHANDOVER']._serialized_start=3507
+  _globals['_CONTROLHANDOVER']._serialized_end=3524
+  _globals['_CONTROLCOORDINATE']._serialized_start=3526
+  _globals['_CONTROLCOORDINATE']._serialized_end=3577
+  _globals['_CONTROLPOSTBATCH']._serialized_start=3579
+  _globals['_CONTROLPOSTBATCH']._serialized_end=3649
+  _globals['_CONTROLSCHEMAQUERY']._serialized_start=3651
+  _globals['_CONTROLSCHEMAQUERY']._serialized_end=3700
+  _globals['_CONTROLBORROW']._serialized_start=3702
+  _globals['_CONTROLBORROW']._serialized_end=3792
+  _globals['_CONTROLTRANSACT']._serialized_start=3794
+  _globals['_CONTROLTRANSACT']._serialized_end=3828
+  _globals['_CONTROLCOORDINATED']._serialized_start=3830
+  _globals['_CONTROLCOORDINATED']._serialized_end=3937
+  _globals['_CONTROLFAILED']._serialized_start=3939
+  _globals['_CONTROLFAILED']._serialized_end=3970
+  _globals['_CONTROLLAGQUERY']._serialized_start=3972
+  _globals['_CONTROLLAGQUERY']._serialized_end=4051
+  _globals['_CONTROLREADPOSITION']._serialized_start=4053
+  _globals['_CONTROLREADPOSITION']._serialized_end=4132
+  _globals['_CONTROLLAGS']._serialized_start=4134
+  _globals['_CONTROLLAGS']._serialized_end=4195
+  _globals['_CONTROLLAG']._serialized_start=4197
+  _globals['_CONTROLLAG']._serialized_end=4281
 # @@protoc_insertion_point(module_scope)

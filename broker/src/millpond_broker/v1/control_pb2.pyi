@@ -175,20 +175,22 @@ class ControlBeat(_message.Message):
     def __init__(self, broker_id: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., applied_index: _Optional[int] = ..., feature_level: _Optional[int] = ..., loop_lag_ms: _Optional[int] = ..., digest: _Optional[bytes] = ..., clock: _Optional[_Union[ControlClock, _Mapping]] = ..., logs: _Optional[_Iterable[_Union[ControlLog, _Mapping]]] = ..., unreached: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ControlLog(_message.Message):
-    __slots__ = ("topic_id", "partition", "partition_epoch", "log_start", "log_end", "epoch_ends")
+    __slots__ = ("topic_id", "partition", "partition_epoch", "log_start", "log_end", "epoch_ends", "high_watermark")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     PARTITION_EPOCH_FIELD_NUMBER: _ClassVar[int]
     LOG_START_FIELD_NUMBER: _ClassVar[int]
     LOG_END_FIELD_NUMBER: _ClassVar[int]
     EPOCH_ENDS_FIELD_NUMBER: _ClassVar[int]
+    HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     topic_id: bytes
     partition: int
     partition_epoch: int
     log_start: int
     log_end: int
     epoch_ends: _containers.RepeatedCompositeFieldContainer[ControlEpochEnd]
-    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., partition_epoch: _Optional[int] = ..., log_start: _Optional[int] = ..., log_end: _Optional[int] = ..., epoch_ends: _Optional[_Iterable[_Union[ControlEpochEnd, _Mapping]]] = ...) -> None: ...
+    high_watermark: int
+    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., partition_epoch: _Optional[int] = ..., log_start: _Optional[int] = ..., log_end: _Optional[int] = ..., epoch_ends: _Optional[_Iterable[_Union[ControlEpochEnd, _Mapping]]] = ..., high_watermark: _Optional[int] = ...) -> None: ...
 
 class ControlEpochEnd(_message.Message):
     __slots__ = ("leader_epoch", "end")

@@ -27,6 +27,8 @@ class LogReport(NamedTuple):
     """From a leader: the end of what may be committed."""
     epoch_ends: tuple[tuple[int, int], ...]
     """The latest (leader epoch, end of its batches), the oldest first. Empty for an empty log."""
+    high_watermark: int = 0
+    """Only from a leader."""
 
     @property
     def rank(self) -> tuple[int, int]:

@@ -288,9 +288,11 @@ def _choose_by_comparison(
         return None
     is_synced, winner = topic.config.flush == "commit", longest_log(partition, reports)
     if partition.leader is not None:  # it is whole, so no wait makes a shorter log good enough
-        if leaders is not None and reports[winner].log_end >= leaders.log_end:
+        if leaders is None or reports[winner].log_end < leaders.high_watermark:
+            return None
+        if reports[winner].log_end >= leaders.log_end:
             return winner, ElectionKind.COMPARED
-        is_safe = leaders is not None and is_synced and has_witness(partition, reports, winner)
+        is_safe = is_synced and has_witness(partition, reports, winner)
         return (winner, ElectionKind.COMPARED_IN_DOUBT) if is_safe else None
     if not is_synced and trusted_members(partition, partition.elr) and not allows_unclean_election(topic):
         return None  # even a sound disk may have lost records, and an absent member has them
@@ -311,7 +313,15 @@ def _choose_leader(inputs: _PlanInput, topic: TopicImage, number: int) -> tuple[
     partition = topic.partitions[number]
     if (leader := next_leader(partition, inputs.alive)) is not None:
         return leader, ElectionKind.CLEAN
-    if partition.elr and (emptied := _members_that_lost_everything(partition)).issuperset(partition.elr):
+    unverified = set() if partition.is_offline else inputs.live.keys() & partition.unverified
+    cut, emptied = [each.broker_id for each in partition.cuts], _members_that_lost_everything(partition)
+    choice = _choose_by_comparison(inputs, topic, number) if unverified else None
+    if choice is not None and not (choice[0] in emptied and emptied.issuperset(partition.elr)):
+        return choice
+    may_win = unverified.difference(cut) or unverified.intersection(recovery_candidates(topic, partition))
+    if choice is None and may_win and not _is_grace_over(inputs, unverified):
+        return None
+    if partition.elr and emptied.issuperset(partition.elr):
         # All members that were in sync have lost everything. Any other replica has at least as much, which it
         # would truncate if an empty one led. So wait for such a replica, unless the topic prefers
         # availability.
@@ -321,14 +331,9 @@ def _choose_leader(inputs: _PlanInput, topic: TopicImage, number: int) -> tuple[
                 return member, ElectionKind.UNCLEAN
         if others and not allows_unclean_election(topic):
             return None
-    cut = [each.broker_id for each in partition.cuts]
-    if not partition.is_offline and (unverified := inputs.alive.intersection(partition.unverified)):
-        if (choice := _choose_by_comparison(inputs, topic, number)) is not None:
-            return choice
-        may_win = unverified.difference(cut) or unverified.intersection(recovery_candidates(topic, partition))
-        if may_win and not _is_grace_over(inputs, unverified):
-            return None
-    elif len(cut) in (0, len(partition.elr)) or _is_grace_over(inputs, cut):
+    if choice is not None:
+        return choice
+    if not unverified and (len(cut) in (0, len(partition.elr)) or _is_grace_over(inputs, cut)):
         for member in recovery_candidates(topic, partition):
             if member in inputs.alive:
                 return member, ElectionKind.RECOVERING

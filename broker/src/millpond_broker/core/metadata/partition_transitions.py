@@ -82,16 +82,13 @@ def _with_new_leader(
     )
 
 
-def with_compared_leader(
-    old: PartitionImage, leader: int, min_insync: int, *, is_in_doubt: bool
-) -> PartitionImage:
+def with_compared_leader(old: PartitionImage, leader: int, min_insync: int) -> PartitionImage:
     """Return the partition with the leader that has won a comparison of logs (rule 50). Members that have
     reported losses leave the ELR.
     """
     new = with_clean_leader(old, leader, min_insync)
     elr = _untruncated_members(old, new.elr)
-    recovering_epoch = new.leader_epoch if is_in_doubt else old.recovering_epoch
-    return replace(new, elr=elr, unverified=_unverified_of(old, elr), recovering_epoch=recovering_epoch)
+    return replace(new, elr=elr, unverified=_unverified_of(old, elr))
 
 
 def with_recovering_leader(old: PartitionImage, leader: int) -> PartitionImage:

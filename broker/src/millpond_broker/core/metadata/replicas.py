@@ -162,8 +162,9 @@ def elect_leaders(image: MetadataImage, _index: int, command: ElectLeaders) -> t
         if item.kind in (ElectionKind.COMPARED, ElectionKind.COMPARED_IN_DOUBT) and can_compare:
             if not old.unverified or old.is_offline or leader == old.leader:
                 raise InvalidRequest(reason="there are no logs to compare")
-            is_in_doubt = item.kind == ElectionKind.COMPARED_IN_DOUBT
-            return with_compared_leader(old, leader, min_insync, is_in_doubt=is_in_doubt)
+            if item.kind == ElectionKind.COMPARED_IN_DOUBT:
+                return with_recovering_leader(old, leader)
+            return with_compared_leader(old, leader, min_insync)
         if why := _why_not_elected(alive, topic, old, item):
             raise InvalidRequest(reason=why)
         if item.kind in (ElectionKind.CLEAN, ElectionKind.PREFERRED):
