@@ -20,7 +20,7 @@ BENCH_ARGS ?=
 
 # `make search` begins at a seed that no earlier search had, unless FIRST is given, and upgrades from these versions.
 SEARCH_SEEDS ?= 200
-SEARCH_FROM ?= aca6f84 519d3508
+SEARCH_FROM ?= aca6f84 519d3508 6b4fd346
 
 # Compose: found by itself, v2 before v1, or named: make up COMPOSE=docker-compose. Where containers reach the package
 # index through this machine's own network only: MILLPOND_BUILD_NETWORK=host make up

@@ -38,6 +38,7 @@ next one. What each level adds:
   single messages of queues can be found, cancelled, and parked until their key has a slot;
   a reassignment keeps the ELR.
 - 11: replicas compare their logs after an unclean stop; a leader that nobody reaches hands over;
+  a change of `min_insync` keeps the ELR; damaged batches can be given up; a backup holds commits;
   queues store their workers, and groups their patterns; brokers check ordered queues before a topic grows.
 """
 FEATURE_LEVEL_FIRST: Final = 1
