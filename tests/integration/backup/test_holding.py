@@ -67,9 +67,9 @@ async def restore_all(client, store):
 async def test_a_commit_waits_while_positions_are_read_and_is_left_out(client, store, monkeypatch, kind):
     enter, commits = CommitGate.enter, asyncio.Event()
 
-    async def noticed(gate):
+    async def noticed(gate, name):
         commits.set()
-        await enter(gate)
+        await enter(gate, name)
 
     async def begin_billing():
         tasks.create_task(bill(client, kind))

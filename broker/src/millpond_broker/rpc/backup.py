@@ -97,7 +97,9 @@ class BackupService:
 
     async def _hold_commits(self, request: pb.HoldCommitsRequest) -> pb.HoldCommitsResponse:
         hold = self._broker.transactions().hold_commits
-        leader_epoch, commits = await hold(request.partition, request.holder, request.hold_ms / 1000)
+        leader_epoch, commits = await hold(
+            request.partition, request.holder, request.hold_ms / 1000, {*request.topic_ids}
+        )
         return pb.HoldCommitsResponse(leader_epoch=leader_epoch, commits=commits)
 
     async def _restore_records(self, request: pb.RestoreRecordsRequest) -> pb.RestoreRecordsResponse:

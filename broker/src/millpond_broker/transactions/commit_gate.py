@@ -12,6 +12,8 @@ HOLD_SECONDS_MAX: Final = 30.0
 """Half of a transaction's default time-out. No commit waits longer, however many holds follow each other."""
 HOLDS_MAX: Final = 100
 """More backups than ever run at once."""
+GRACE_SECONDS: Final = 2.0
+"""How long after a hold a delayed commit may take to arrive again, if its call has timed out."""
 
 
 class CommitGate:
@@ -20,6 +22,7 @@ class CommitGate:
     def __init__(self) -> None:
         self.passed = 0
         self._held_until: dict[int, float] = {}
+        self._delayed_until: dict[str, float] = {}
         self._changed = asyncio.Event()
 
     def hold(self, holder: int, seconds: float) -> None:
@@ -40,15 +43,22 @@ class CommitGate:
 
     def _replace(self, holds: dict[int, float]) -> None:
         self._held_until = holds
+        self._delayed_until = {name: at for name, at in self._delayed_until.items() if self.delays(name)}
         self._changed.set()
         self._changed = asyncio.Event()
 
-    async def enter(self) -> None:
+    def delays(self, name: str) -> bool:
+        """Whether this transactional id would have committed, but for a hold."""
+        return name in self._delayed_until and self._delayed_until[name] > asyncio.get_running_loop().time()
+
+    async def enter(self, name: str) -> None:
         """Wait until a commit may be decided, which the caller does without yielding."""
         clock = asyncio.get_running_loop().time
         latest = clock() + HOLD_SECONDS_MAX
         with suppress(TimeoutError):
             while self._held_until and (until := min(latest, max(self._held_until.values()))) > clock():
+                self._delayed_until[name] = until + GRACE_SECONDS
                 async with asyncio.timeout_at(until):
                     await self._changed.wait()
+        self._delayed_until.pop(name, None)
         self.passed += 1

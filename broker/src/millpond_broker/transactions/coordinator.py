@@ -18,7 +18,7 @@ from millpond.wire.partitioner import partition_for
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.coordinators.transaction_inquiry import TransactionInquiry
-from millpond_broker.core.cluster.internal_topics import GROUPS, TRANSACTIONS
+from millpond_broker.core.cluster.internal_topics import GROUPS, SCHEDULED, TRANSACTIONS
 from millpond_broker.core.groups.requests import EndStaged
 from millpond_broker.core.metadata.commands import TRANSACTIONS_LEVEL
 from millpond_broker.core.metadata.replicas import running
@@ -107,6 +107,8 @@ class TransactionCoordinator:
         self._tasks: asyncio.TaskGroup | None = None
         self._announcing: dict[Transaction, asyncio.Future[None]] = {}
         """Ended transactions whose partitions or groups still have to be told the outcome."""
+        self._lacking: dict[Transaction, set[bytes]] = {}
+        """For those of them that all groups know: the ids of the topics that could not be told so far."""
         self._told: dict[Transaction, None] = {}
         """Transactions whose outcome all participants know. This is stored when the next transaction ends."""
         self._checks: dict[int, asyncio.Task[None]] = {}
@@ -189,7 +191,7 @@ class TransactionCoordinator:
         """
         self._used[request.name] = None
         if request.is_committed:
-            await self._gate.enter()
+            await self._gate.enter(request.name)
         following: Transaction | None = await self._ask(request._replace(told=self._next_announced()))
         await self._wait_for_markers(request.transaction)
         return following
@@ -218,19 +220,21 @@ class TransactionCoordinator:
         """Commit or abort a delegated producer's transaction. Waits for markers as `end` does."""
         self._used[request.name] = None
         if request.is_committed:
-            await self._gate.enter()
+            await self._gate.enter(request.name)
         await self._wait_for_markers(await self._ask(request._replace(told=self._next_announced())))
 
-    async def hold_commits(self, holder: int, seconds: float) -> tuple[int, int]:
+    async def hold_commits(self, holder: int, seconds: float, topic_ids: set[bytes]) -> tuple[int, int]:
         """Delay commits for so long, and wait until all participants have the earlier ones (rule 60). Return
         the leader epoch, and the number of commits in it. Raises BrokerNotReady, and as `CommitGate.hold`.
+
+        If there are `topic_ids`, the partitions and queues of other topics are not waited for.
         """
         passed, partition = self._gate.passed, self.host.partition
         self._gate.hold(holder, seconds)
         try:
             async with asyncio.timeout(TELL_SECONDS_MAX):
                 for decision in await self._ask(r.ListUnannounced()):
-                    while decision.is_committed and not self._is_announced(decision.transaction):  # noqa: ASYNC110 - commits pay for no event
+                    while decision.is_committed and not self._is_announced(decision.transaction, topic_ids):  # noqa: ASYNC110 - commits pay for no event
                         await asyncio.sleep(RETRY_SECONDS[0])
                 await partition.confirm_leadership()  # a successor would know of no hold
         except TimeoutError:
@@ -238,7 +242,9 @@ class TransactionCoordinator:
         self.host.check_serving()
         return self.host.leader.term.leader_epoch, passed
 
-    def _is_announced(self, transaction: Transaction) -> bool:
+    def _is_announced(self, transaction: Transaction, topic_ids: set[bytes]) -> bool:
+        if topic_ids and (lacking := self._lacking.get(transaction)):
+            return lacking.isdisjoint(topic_ids) and SCHEDULED.topic_id not in lacking
         return transaction in self._told or transaction not in self._machine.state.untold
 
     def open_delegated(self) -> Sequence[Transaction]:
@@ -262,7 +268,8 @@ class TransactionCoordinator:
         for inquiry in request.inquiries:
             if not inquiry.group and self._is_open(inquiry.transaction):
                 self._asked[inquiry.transaction] = None
-        outcomes: Sequence[r.Outcome] = await self._ask(request)
+        inquiries = [*map(self._excuse_if_delayed, request.inquiries)]
+        outcomes: Sequence[r.Outcome] = await self._ask(request._replace(inquiries=inquiries))
         left: list[Marker] = []
         metadata_version = 0
         for inquiry, outcome, decision in zip(request.inquiries, outcomes, decisions, strict=True):
@@ -279,6 +286,11 @@ class TransactionCoordinator:
                         break
                     await asyncio.sleep(RETRY_SECONDS[0])
         return outcomes
+
+    def _excuse_if_delayed(self, inquiry: r.Inquiry) -> r.Inquiry:
+        """Keep an inquiry from aborting a transaction whose commit waits for a backup."""
+        name = self._machine.state.names.get(inquiry.transaction.producer_id, "")
+        return inquiry._replace(open_ms=0, is_abandoned=False) if self._gate.delays(name) else inquiry
 
     def _is_open(self, transaction: Transaction) -> bool:
         name = self._machine.state.names.get(transaction.producer_id)
@@ -336,9 +348,12 @@ class TransactionCoordinator:
             groups = tuple(group for group, knows in zip(groups, told, strict=True) if not knows)
             if not (left or groups):
                 break
+            if not groups:
+                self._lacking[decision.transaction] = {marker.topic_id for marker in left}
             await asyncio.sleep(RETRY_SECONDS[min(failures, len(RETRY_SECONDS) - 1)])
             failures += 1
         self._told[decision.transaction] = None
+        self._lacking.pop(decision.transaction, None)
         self._announcing.pop(decision.transaction).set_result(None)
 
     def _next_announced(self) -> r.Told:
@@ -446,7 +461,9 @@ class Transactions:
             raise BrokerNotReady(reason="transactions are available once all brokers have been upgraded")
         return self._coordinators.of(name)
 
-    async def hold_commits(self, number: int, holder: int, seconds: float) -> tuple[int, int]:
+    async def hold_commits(
+        self, number: int, holder: int, seconds: float, topic_ids: set[bytes]
+    ) -> tuple[int, int]:
         """Call `hold_commits` of a partition's coordinator. Also raises as `Coordinators.at`."""
         if self._metadata.image.feature_level < HELD_COMMITS_LEVEL:
             raise UnsupportedFormat(what="commits can be held once all brokers have been upgraded")
@@ -454,7 +471,7 @@ class Transactions:
             raise UnknownPartition(
                 topic=TRANSACTIONS.name, partition=number, partitions=TRANSACTIONS.partitions
             )
-        return await self._coordinators.at(number).hold_commits(holder, seconds)
+        return await self._coordinators.at(number).hold_commits(holder, seconds, topic_ids)
 
     async def list(self) -> list[r.Listed]:
         """Return the transactional ids that this broker coordinates. Raises CoordinatorLoading."""

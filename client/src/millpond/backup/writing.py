@@ -375,7 +375,8 @@ class _BackupRun:
 
         if is_dry or self._stopped:
             return await read(), None
-        return await between_commits(connection, self._outage, read)
+        chosen = [topic.id for topic in self._topics.values()] if self._topic_names else []
+        return await between_commits(connection, self._outage, chosen, read)
 
     def _report(self, hold: Hold | None) -> None:
         risk = "transactions that committed during the backup may lack their offsets and acknowledgements"

@@ -99,14 +99,16 @@ class WaitingMessage(_message.Message):
     def __init__(self, number: _Optional[int] = ..., message: _Optional[_Union[_schedules_pb2.MessageToSchedule, _Mapping]] = ...) -> None: ...
 
 class HoldCommitsRequest(_message.Message):
-    __slots__ = ("partition", "holder", "hold_ms")
+    __slots__ = ("partition", "holder", "hold_ms", "topic_ids")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     HOLDER_FIELD_NUMBER: _ClassVar[int]
     HOLD_MS_FIELD_NUMBER: _ClassVar[int]
+    TOPIC_IDS_FIELD_NUMBER: _ClassVar[int]
     partition: int
     holder: int
     hold_ms: int
-    def __init__(self, partition: _Optional[int] = ..., holder: _Optional[int] = ..., hold_ms: _Optional[int] = ...) -> None: ...
+    topic_ids: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, partition: _Optional[int] = ..., holder: _Optional[int] = ..., hold_ms: _Optional[int] = ..., topic_ids: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class HoldCommitsResponse(_message.Message):
     __slots__ = ("leader_epoch", "commits")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, TypeVar
 
 from millpond._transport.admin.metadata import catch_up
@@ -20,8 +20,10 @@ from millpond.wire.record import TopicPartition
 
 T = TypeVar("T")
 
-HOLD_SECONDS: Final = (3.0, 3.0, 10.0, 30.0)
-"""How long each attempt may delay commits. The first are short, since they may meet a fail-over."""
+HOLD_SECONDS: Final = (3.0, 3.0, 8.0, 8.0)
+"""How long each attempt may delay commits. The first are short, since they may meet a fail-over, and all
+are well within a client's default timeout.
+"""
 
 
 class Hold(enum.Enum):
@@ -33,10 +35,13 @@ class Hold(enum.Enum):
 
 
 async def between_commits(
-    connection: Connection, outage: Outage, read: Callable[[], Awaitable[T]]
+    connection: Connection, outage: Outage, topic_ids: Sequence[bytes], read: Callable[[], Awaitable[T]]
 ) -> tuple[T, Hold]:
-    """Call `read` until no transaction commits meanwhile, or no attempt is left. Return its last result."""
-    coordinators = _Coordinators(connection, outage)
+    """Call `read` until no transaction commits meanwhile, or no attempt is left. Return its last result.
+
+    `topic_ids`: the topics that it reads; none means all.
+    """
+    coordinators = _Coordinators(connection, outage, topic_ids)
     for seconds in HOLD_SECONDS:
         # Outages are waited for before anybody is held up.
         if await coordinators.hold(0.0, SHORT_SECONDS if outage.down else None) is None:
@@ -57,10 +62,11 @@ async def between_commits(
 class _Coordinators:
     """All coordinators of transactions."""
 
-    def __init__(self, connection: Connection, outage: Outage) -> None:
+    def __init__(self, connection: Connection, outage: Outage, topic_ids: Sequence[bytes]) -> None:
         self.are_too_old = False
         self._connection = connection
         self._outage = outage
+        self._topic_ids = topic_ids
         self._holder = random.getrandbits(64)
 
     async def hold(self, seconds: float, timeout: float | None) -> list[object] | None:
@@ -80,6 +86,8 @@ class _Coordinators:
         return None if errors else answers
 
     async def _ask(self, number: int, seconds: float, timeout: float | None) -> object:
-        request = pb.HoldCommitsRequest(partition=number, holder=self._holder, hold_ms=round(1000 * seconds))
+        request = pb.HoldCommitsRequest(
+            partition=number, holder=self._holder, hold_ms=round(1000 * seconds), topic_ids=self._topic_ids
+        )
         key, deadline = TopicPartition(TRANSACTIONS_TOPIC, number), self._connection.deadline(timeout)
         return await ask_leader(self._connection, key, "HoldCommits", request, deadline=deadline)
