@@ -48,6 +48,7 @@ from millpond._transport.tasks import Tasks
 from millpond.producer import Producer
 from millpond.wire.batch import Batch
 from millpond.wire.errors import (
+    BrokerNotReady,
     ClientClosed,
     InvalidRequest,
     MillpondError,
@@ -61,6 +62,8 @@ V = TypeVar("V")
 
 OnChange = Callable[[Any, Any], Awaitable[None] | None]
 
+ATTEMPTS_MAX: Final = 10
+"""How often reading a topic may begin in a row, for any reason."""
 LOADS_MAX: Final = 3
 """How often a topic is read in a row if deletions may have expired during the reading."""
 
@@ -358,7 +361,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
     async def _read_all(self) -> tuple[TableReader, TableValues]:
         """Read the topic up to its current end. Return the values, and the reader to continue with."""
         loads = 0
-        while True:
+        for _ in range(ATTEMPTS_MAX):
             await catch_up(self._connection, self._connection.deadline(None))
             view = await self._require_compacted_topic()
             reader, began = TableReader(self._connection, view), time.time()  # counts a machine's sleep, too
@@ -379,6 +382,10 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
                 _log.warning("table %s may keep deleted keys: %s", self.topic, why)
                 return reader, values
             await reader.close()
+        raise BrokerNotReady(
+            reason=f"reading table {self.topic} began {ATTEMPTS_MAX} times: its log keeps being cut, "
+            "or too much waits behind a transaction"
+        )
 
     async def _load(self, reader: TableReader, view: TopicView) -> TableValues:
         self._is_kafkas = view.key_hash != "murmur3"
