@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.consumer.fetch_buffer import FetchedBatch, FetchedDivergence, FetchedError, FetchedGap
-from millpond._core.consumer.whole import transaction_of
+from millpond._core.consumer.whole import lacks_records, transaction_of
 from millpond._core.held_batches import HeldBatches, Offsets
 from millpond._core.retry import Deadline
 from millpond._transport.admin.ends import find_ends, written_ends
@@ -23,7 +23,6 @@ from millpond._transport.retry import is_transient
 from millpond._transport.tasks import Tasks
 from millpond.consumer import Consumer
 from millpond.wire.errors import MillpondError, OperationTimeout, UnknownTopic
-from millpond.wire.header import Attributes
 from millpond.wire.record import TopicPartition
 
 ROUND_SECONDS_MIN: Final = 0.01
@@ -196,7 +195,7 @@ class TableReader(Consumer[Any, Any]):
             self.has_met_compaction |= cursor.compacted_to > first
             if item.start < self._load_to[cursor.key]:
                 self._load_deadline = None
-        elif _lacks_records(item):
+        elif lacks_records(header, item.start, cursor.compacted_to):
             raise ReadAgain  # a deletion may be among them
         cursor.next_offset = item.next_offset
         if item.next_offset > self._ended_below[cursor.key]:
@@ -248,14 +247,3 @@ class TableReader(Consumer[Any, Any]):
             self._ahead.is_spoilt = False
             self._held.doubt()
         return self._held.end_round(self._read_to(), result, now)
-
-
-def _lacks_records(item: FetchedBatch) -> bool:
-    """Whether compaction has removed records between the previous batch and the end of this one."""
-    header = item.batch.header
-    if item.start >= item.cursor.compacted_to:
-        return False
-    is_thinned = (
-        header.record_count <= header.last_offset_delta and not header.attributes & Attributes.CONTROL
-    )
-    return is_thinned or header.base_offset > item.start

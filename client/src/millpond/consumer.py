@@ -297,8 +297,12 @@ class Consumer(Openable, Generic[K, V]):
 
     async def _end(self, timeout: float | None) -> None:
         """Stop the background work."""
-        if self._fetching is not None:
-            await self._fetching.close(timeout)
+        try:
+            if self._own_end is not None:
+                await self._own_end.tasks.stop()
+        finally:
+            if self._fetching is not None:
+                await self._fetching.close(timeout)
 
     def _is_fenced(self) -> bool:
         """Whether the consumer must not return the records that it has buffered."""
@@ -594,8 +598,7 @@ class Consumer(Openable, Generic[K, V]):
             raise UnknownTopic(topic=min(gone))
         if self.finished:
             return False
-        if self._own_end is not None and self._hand.finished:
-            await self._own_end.move_on()
+        if self._own_end is not None and self._hand.finished and self._own_end.move_on(self._ready.set):
             assert self._fetching is not None, "it is open"
             self._fetching.moved()
             return True

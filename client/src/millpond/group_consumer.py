@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import sys
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
@@ -89,8 +90,7 @@ class _LeaveGroupAtExit:
 
     async def deliver(self, timeout: float) -> None:
         """Commit the finished records, and leave the group."""
-        binding = self._consumer._binding  # noqa: SLF001 - its other half
-        binding.is_auto = binding.commits_by_itself()  # the program may have failed before its transaction
+        self._consumer._binding.ends(getattr(sys, "last_value", None))  # noqa: SLF001 - its other half
         await self._consumer.close(timeout)
 
 
@@ -162,6 +162,8 @@ class GroupConsumer(Consumer[K, V]):
         self._create_components(is_auto=commit == "auto" and producer is None)
 
     def _create_components(self, *, is_auto: bool) -> None:
+        connection, opens = self._connection, self._connection.transactional_opens
+        had_producer = any(getattr(each, "_transactional", None) for each in [*connection.children.values()])
         self._share = Share(self._member, self._fetcher, self._hand, self._interrupt)
         self._reader = ReadingTask(self._group, self._put_back, self._interrupt)
         self._binding = Binding(
@@ -170,7 +172,7 @@ class GroupConsumer(Consumer[K, V]):
             self._share,
             self._reader,
             is_auto=is_auto,
-            may_transact=self._has_transactional_producer,
+            may_transact=lambda: had_producer or connection.transactional_opens > opens,
             changed=self._wake_all,
         )
         self._giving_up = PartitionReleaser(
@@ -196,9 +198,6 @@ class GroupConsumer(Consumer[K, V]):
         self._begins: dict[Partition, StartReading] = {}
         """Partitions that are not read yet, each with the latest event that says where to start."""
         self._fenced_since: float | None = None
-
-    def _has_transactional_producer(self) -> bool:
-        return any(getattr(each, "_transactional", None) for each in self._connection.children.values())
 
     # --- opening and closing ---------------------------------------------------------------------------
 
@@ -244,8 +243,8 @@ class GroupConsumer(Consumer[K, V]):
                 await self._wait_for(
                     lambda: not (self._is_fenced() or self._share.has_dropped), LEAVE_SECONDS
                 )
-        elif kind is not None:  # the records may have been meant for a transaction that never came
-            self._binding.is_auto = self._binding.commits_by_itself()
+        elif kind is not None and not self._closed:
+            self._binding.ends(error)
         await self.close()
 
     async def _wait_for(self, holds: Callable[[], bool], seconds: float) -> None:
@@ -267,6 +266,7 @@ class GroupConsumer(Consumer[K, V]):
         began = self._now()
         try:
             if not (self._closed or self._giving_up.is_closing):
+                self._binding.ends()
                 await self._giving_up.close(timeout, is_fenced=self._is_fenced())
         finally:
             self._binding.closed()
@@ -274,6 +274,12 @@ class GroupConsumer(Consumer[K, V]):
 
     async def _end(self, timeout: float | None) -> None:
         began = self._now()
+        if self._fetcher.ends_moved:
+            _log.warning(
+                "compaction has moved the end of group %r; if that divided a transaction, a later read gets "
+                "its rest",
+                self._group,
+            )
         try:
             await self._leave(COMMIT_SECONDS if timeout is None else min(timeout, COMMIT_SECONDS))
         finally:

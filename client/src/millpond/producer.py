@@ -191,6 +191,7 @@ class Producer(Delivering, Generic[K, V]):
         self._pipeline.start()
         _open.add(self._pipeline)
         if self._transactional is not None:
+            self._connection.transactional_opens += 1
             await self._transactional.take(self._connection.deadline(None))
 
     async def close(self, timeout: Duration | None = None) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 from contextlib import suppress
 
 import pytest
@@ -509,3 +511,27 @@ async def test_commit_offsets_warns_once_of_automatic_commits(
             async with producer.transaction() as transaction:
                 await transaction.commit_offsets(consumer)
     assert caplog.text.count("CAN BE SKIPPED") == warnings
+
+
+@pytest.mark.parametrize(
+    ("ending", "offset"),
+    [("", 5), ("1 / 0", 0), ("try: 1 / 0\nfinally: consumer.close()", 0), ("with client: 1 / 0", 0)],
+    ids=["exit", "crash", "consumer closed", "client closed"],
+)
+async def test_a_script_without_a_transaction_commits_unless_it_fails(
+    client, millpond_cluster, names, ending, offset
+) -> None:
+    await fill(client, names.source, 5)
+    script = f"""
+import millpond.sync
+client = millpond.sync.connect({millpond_cluster.bootstrap!r})
+producer = client.producer(transactional_id={names.name!r})
+consumer = client.consumer({names.source!r}, group={names.name!r}, stop="end")
+print(len(list(consumer)))
+{ending}
+"""
+    done = await asyncio.to_thread(
+        subprocess.run, [sys.executable, "-c", script], capture_output=True, timeout=120
+    )
+    assert done.stdout.strip() == b"5", done.stderr
+    assert await committed(client, names.name) == offset

@@ -768,7 +768,7 @@ WHOLENESS: Final = (
     Mutant(
         "a table reads on where a deletion has expired (rule 63)",
         ("wrong-sum",),
-        ((_table_reader, "_lacks_records", _nothing),),
+        ((_table_reader, "lacks_records", _nothing),),
         _bank(seconds=3, falls_behind=1, compactions=2, teller_rests=0.1),
     ),
     Mutant(

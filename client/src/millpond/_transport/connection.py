@@ -159,6 +159,8 @@ class Connection:
         self.links: dict[str, Link] = {}
         self._tasks = Tasks("client")
         self.children: dict[int, Child] = {}
+        self.transactional_opens = 0
+        """How many transactional producers were opened so far."""
         self._holding: dict[int, ExitWork] = {}
         """What children have to do before the program ends."""
         self._closed = False

@@ -13,6 +13,7 @@ from millpond import worker as asyncio_worker
 from millpond._core.durations import Duration
 from millpond._core.keys.entries import check_lazy_options
 from millpond._core.serdes import Deserializer, Key, MaybeNone, Serializer, Value
+from millpond._transport.failing import with_callers_error
 from millpond._transport.loop_thread import LoopThread
 from millpond._transport.signatures import shows_options_of
 from millpond._transport.tls import FilePath
@@ -275,7 +276,7 @@ class Client(Closing):
 
     def _end(self, close: Callable[[], Coroutine[Any, Any, None]]) -> None:
         try:
-            self._thread.finish(close)
+            self._thread.finish(with_callers_error(close))
         finally:
             if not self._closed:
                 self._closed = True

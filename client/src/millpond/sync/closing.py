@@ -6,6 +6,7 @@ from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, Self
 
+from millpond._transport.failing import with_callers_error
 from millpond._transport.loop_thread import LoopThread
 from millpond._transport.opening import Openable
 
@@ -25,4 +26,4 @@ class Closing:
         self._end(lambda: self._inner.__aexit__(kind, error, trace))
 
     def _end(self, close: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        self._thread.finish(close)
+        self._thread.finish(with_callers_error(close))

@@ -587,10 +587,16 @@ def test_a_stream_that_ended_politely_is_told_as_that() -> None:
     assert isinstance(made.overdue(60.0, 30.0), BrokerNotReady)
 
 
-@pytest.mark.parametrize(("is_stop_exact", "stop_at"), [(False, 9), (True, 3)])
-def test_compaction_moves_the_end_but_not_a_stop_that_the_user_chose(is_stop_exact, stop_at) -> None:
+@pytest.mark.parametrize(
+    ("is_stop_exact", "first", "stop_at"), [(False, 1, 9), (False, 5, 9), (False, 0, 3), (True, 1, 3)]
+)
+def test_compaction_moves_the_end_but_not_a_stop_that_the_user_chose(is_stop_exact, first, stop_at) -> None:
     made = Fetcher(buffer_bytes=1 << 20, raise_on_gap=False, jitter=lambda: 0.0, is_stop_exact=is_stop_exact)
-    cursor = made.add(KEY, TOPIC_ID, 0, stop_at=3)
+    cursor = made.add(KEY, TOPIC_ID, 0, stop_at=3, holes=True)
     session = opened(made)
-    made.received(session, [FetchedPart(cursor.handle, b"", 9, 0, None, compacted_to=7)], 0.0)
+    made.received(
+        session,
+        [FetchedPart(cursor.handle, bytes(placed([b"v"], first).data), 9, 0, None, compacted_to=7)],
+        0.0,
+    )
     assert cursor.stop_at == stop_at

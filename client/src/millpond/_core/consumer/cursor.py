@@ -84,6 +84,8 @@ class Cursor:
     """
     compacted_to: int = 0
     """Newer values of compacted records may lie up to here: a reader that stops earlier misses keys."""
+    seen_compacted_to: int = 0
+    """For a reader with an end: the same, as told with batches that compaction may have changed."""
     log_start: int = 0
     high_watermark: int = -1
     """The last value from the leader; -1 if there is none yet."""

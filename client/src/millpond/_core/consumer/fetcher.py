@@ -36,6 +36,7 @@ from millpond._core.consumer.fetch_buffer import (
     FetchedGap,
 )
 from millpond._core.consumer.nearest import AGAIN_SECONDS, nearest
+from millpond._core.consumer.whole import lacks_records, may_hide_transaction
 from millpond._core.retry import Backoff
 from millpond.wire.batch import Batch, parse_batch
 from millpond.wire.compacted import is_lost
@@ -371,9 +372,6 @@ class Fetcher:
     def _update_log_bounds(self, cursor: Cursor, part: FetchedPart) -> None:
         """Note where the log begins and ends. A follower may know less than another one did."""
         cursor.compacted_to = max(cursor.compacted_to, part.compacted_to)
-        if cursor.stop_at is not None and part.compacted_to > cursor.stop_at and not self._is_stop_exact:
-            cursor.stop_at = part.high_watermark  # rule 24
-            self.ends_moved += 1
         if cursor.follows:
             cursor.high_watermark = max(cursor.high_watermark, part.high_watermark)
             return
@@ -431,6 +429,8 @@ class Fetcher:
                 return
             if not header.record_count and is_lost(header) and not self._pass_lost(cursor, header, part):
                 return
+            if part.compacted_to:
+                self._look_for_compaction(cursor, header, part)
             fetched = FetchedBatch(
                 cursor,
                 cursor.generation,
@@ -451,6 +451,19 @@ class Fetcher:
             if cursor.fetched_all:
                 self._detach(cursor)
                 return
+
+    def _look_for_compaction(self, cursor: Cursor, header: BatchHeader, part: FetchedPart) -> None:
+        """Move the end if a record before it may have been replaced by one behind it (rule 24). The broker's
+        bound alone does not say so: a new leader names all that it has.
+        """
+        if cursor.stop_at is None or self._is_stop_exact:
+            return
+        is_lacking = lacks_records(header, cursor.fetch_offset, part.compacted_to)
+        if is_lacking or may_hide_transaction(header, cursor.fetch_offset, part.compacted_to):
+            cursor.seen_compacted_to = max(cursor.seen_compacted_to, part.compacted_to)
+        if is_lacking and part.compacted_to > cursor.stop_at:
+            cursor.stop_at = part.high_watermark
+            self.ends_moved += 1
 
     def _check_for_gap(self, cursor: Cursor, header: BatchHeader, log_start: int) -> bool:
         """Check for a gap before a batch. Returns False if the gap is an error, and the batch must not be

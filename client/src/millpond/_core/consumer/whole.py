@@ -25,6 +25,14 @@ def may_hide_transaction(header: BatchHeader, expected: int, compacted_to: int) 
     return expected < compacted_to and (header.base_offset > expected or not header.attributes & _KINDS)
 
 
+def lacks_records(header: BatchHeader, expected: int, compacted_to: int) -> bool:
+    """Whether compaction has removed records from the offset `expected` to the end of this batch."""
+    is_thinned = (
+        header.record_count <= header.last_offset_delta and not header.attributes & Attributes.CONTROL
+    )
+    return expected < compacted_to and (is_thinned or header.base_offset > expected)
+
+
 class EndSearch:
     """Moves ends on until they divide no transaction. `see` gets each partition's batches in order."""
 

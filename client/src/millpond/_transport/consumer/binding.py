@@ -19,6 +19,7 @@ from millpond._core.producer.transaction import TransactionWrites
 from millpond._core.retry import Deadline
 from millpond._transport.consumer.membership import Membership
 from millpond._transport.consumer.reading_task import Hand, ReadingTask, stranded_hands
+from millpond._transport.failing import is_failing
 from millpond.wire.errors import CommitFenced, MillpondError, TransactionAborted
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ class Binding:
     """Ties a group consumer's offsets to the transactions of a producer.
 
     `changed` is called when partitions have moved, or can be given up. `may_transact` says whether the client
-    has a transactional producer.
+    has had a transactional producer during the consumer's life.
     """
 
     def __init__(
@@ -105,6 +106,16 @@ class Binding:
         if self._undecided_until is None:
             self._undecided_until = now + UNDECIDED_SECONDS
         return now >= self._undecided_until or not self._may_transact()
+
+    def ends(self, error: BaseException | None = None) -> None:
+        """Prepare for closing. After a failure, records may have waited for a transaction that never came."""
+        if self.is_auto and is_failing(error) and not self.commits_by_itself():
+            self.is_auto = False
+            _log.warning(
+                "group %r will read its last records again, since an error came before the client's first "
+                "transaction; if no transaction needs them, call commit() before closing",
+                self._member.group,
+            )
 
     def bind(self, producer: Transactional, *, is_declared: bool = False) -> None:
         """Let only transactions commit the offsets from now on."""

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from millpond._core.consumer.fetch_buffer import FetchedBatch
@@ -13,7 +14,8 @@ from millpond._transport.admin.ends import Logs
 from millpond._transport.admin.offsets import OffsetQuestion
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.whole_ends import WholeEnds, find_whole_ends
-from millpond.wire.errors import BrokerNotReady
+from millpond._transport.tasks import Tasks
+from millpond.wire.errors import BrokerNotReady, MillpondError
 from millpond.wire.record import TopicPartition
 
 _log: Final = logging.getLogger("millpond")
@@ -29,18 +31,28 @@ class OwnEnd:
         self._found = WholeEnds({})
         self._moves = 0
         self._is_resumed = False
+        self.tasks: Final = Tasks("consumer")
+        self._search: asyncio.Task[tuple[WholeEnds, int] | MillpondError] | None = None
 
     async def find(self, deadline: Deadline) -> Logs:
         """Find the ends. Raises as `find_ends`."""
-        self._found = await find_whole_ends(self._connection, self._questions, deadline)
-        self._moves = self._fetcher.ends_moved
+        found = await find_whole_ends(self._connection, self._questions, deadline)
+        return self._adopt(found, self._fetcher.ends_moved)
+
+    def _adopt(self, found: WholeEnds, moves: int) -> Logs:
+        self._found, self._moves = found, moves
         if self._is_resumed:
             self.resumes()
         return self._found.logs
 
     def resumes(self) -> None:
         """Note that the program keeps offsets itself. Its next run would miss what this one leaves out."""
-        self._is_resumed, self._found = True, WholeEnds(self._found.to_resume_from())
+        if not self._has_left_out:  # else only `position` still leads back to that
+            self._is_resumed, self._found = True, WholeEnds(self._found.to_resume_from())
+
+    @property
+    def _has_left_out(self) -> bool:
+        return self._found.left_out is not None and bool(self._found.left_out.first)
 
     def passes_over(self, item: FetchedBatch) -> bool:
         """Whether this batch is left out."""
@@ -74,13 +86,32 @@ class OwnEnd:
 
     def _is_compacted(self, key: TopicPartition) -> bool:
         left_out = self._found.left_out
-        return left_out is not None and self._fetcher.cursors[key].compacted_to > left_out.whole_below[key]
+        return (
+            left_out is not None and self._fetcher.cursors[key].seen_compacted_to > left_out.whole_below[key]
+        )
 
-    async def move_on(self) -> None:
-        """Find later ends, after reaching some that are not final. Raises BrokerNotReady, and as `find`."""
-        if self._found.left_out is not None and self._found.left_out.first:
+    def move_on(self, wake: Callable[[], None]) -> bool:
+        """Move on from ends that were reached and are not final. Return False while a task searches for later
+        ones, which then calls `wake`. Raises BrokerNotReady, and as `find`.
+        """
+        if self._has_left_out:
             raise BrokerNotReady(
                 reason="compaction has reached transactions that were left out; read the topic again"
             )
-        logs = await self.find(self._connection.deadline(None))
-        self._fetcher.stop_later({key: log.high_watermark for key, log in logs.items()})
+        if self._search is None or self._search.cancelled():
+            self._search = self.tasks.start(self._find_later(), "end-search")
+            self._search.add_done_callback(lambda _: wake())
+        if not self._search.done():
+            return False
+        found, self._search = self._search.result(), None
+        if isinstance(found, MillpondError):
+            raise found
+        self._fetcher.stop_later({key: log.high_watermark for key, log in self._adopt(*found).items()})
+        return True
+
+    async def _find_later(self) -> tuple[WholeEnds, int] | MillpondError:
+        moves, deadline = self._fetcher.ends_moved, self._connection.deadline(None)
+        try:
+            return await find_whole_ends(self._connection, self._questions, deadline), moves
+        except MillpondError as error:
+            return error
