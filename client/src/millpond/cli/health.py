@@ -122,7 +122,7 @@ _OF_PARTITIONS: Final = (
         "without a leader",
         "start the brokers that were in sync last (ELR in: millpond topic describe TOPIC{b}). If their disks"
         " are lost: millpond cluster elect-leaders --topic TOPIC --partition P --unclean{b}; this loses"
-        " records",
+        " records. If they run and report a damaged log, follow that advice instead",
     ),
     _PartitionProblemKind(
         "leader_silent",
@@ -378,10 +378,15 @@ _TROUBLE_TEXTS: Final = {
     "open_files": ("out of file descriptors", "raise the limit of open files (ulimit -n), and restart it"),
     "disk_hangs": ("whose disk does not finish writing", "check the disk and the system log of that machine"),
     "log_failed": ("whose disk failed", 'see "When a disk fails" in the runbook'),
-    "log_damaged": ("with a damaged log", 'see "When a disk fails" in the runbook'),
+    "log_damaged": (
+        "with a damaged log",
+        "other replicas repair it. If none has the batch and the partition has stopped, give up only that:"
+        " millpond topic give-up TOPIC --partition P{b}",
+    ),
     "records_lost": (
         "that lost records",
-        "when that is dealt with, clear it: millpond topic trim TOPIC --partition N --before OFFSET{b}",
+        "read on behind the gap with --from OFFSET. To clear this, which also deletes the records before the"
+        " gap: millpond topic trim TOPIC --partition N --before OFFSET{b}",
     ),
     "clock": (
         "whose clock is wrong, or has jumped",

@@ -337,7 +337,7 @@ def give_up(common: CommonOptions, name: str, partition: int) -> None:
     elif lost:
         print_table(("FIRST-LOST", "LAST-LOST"), [(part[0], part[-1]) for part in lost])
     else:
-        say(f"nothing was given up: no reader of {name}-{partition} has met damage that cannot be repaired")
+        say(f"nothing was given up: no damaged batch has stopped {name}-{partition}")
 
 
 @command.command("trim", epilog=TIMES)
