@@ -380,13 +380,17 @@ _TROUBLE_TEXTS: Final = {
     "log_failed": ("whose disk failed", 'see "When a disk fails" in the runbook'),
     "log_damaged": (
         "with a damaged log",
-        "other replicas repair it. If none has the batch and the partition has stopped, give up only that:"
-        " millpond topic give-up TOPIC --partition P{b}",
+        (
+            "other replicas repair it. If none has the batch and the partition has stopped, give up only"
+            " that: millpond topic give-up TOPIC --partition P{b}"
+        ),
     ),
     "records_lost": (
         "that lost records",
-        "read on behind the gap with --from OFFSET. To clear this, which also deletes the records before the"
-        " gap: millpond topic trim TOPIC --partition N --before OFFSET{b}",
+        (
+            "read on behind the gap with --from OFFSET. To clear this, which also deletes the records"
+            " before the gap: millpond topic trim TOPIC --partition N --before OFFSET{b}"
+        ),
     ),
     "clock": (
         "whose clock is wrong, or has jumped",

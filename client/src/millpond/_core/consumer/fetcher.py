@@ -603,6 +603,6 @@ def _check_batch_offsets(cursor: Cursor, header: BatchHeader, part: FetchedPart)
     expected = max(cursor.fetch_offset, part.log_start)
     if header.base_offset > expected and not (cursor.holes or cursor.floating):
         raise CorruptBatch(
-            reason=f"it begins at {header.base_offset} where {expected} is next; if `millpond cluster status` says"
-            f" that {cursor.key.topic}-{cursor.key.partition} has lost records, read on from there"
+            reason=f"it begins at {header.base_offset} where {expected} is next; if `cluster status`"
+            f" says that {cursor.key.topic}-{cursor.key.partition} has lost records, read on from there"
         )
