@@ -97,7 +97,8 @@ class PartitionKeys:
         self._waiting: dict[bytes, dict[Read, None]] = {}
         self._expiring: Iterator[list[bytes]] | None = None
         index.watched = self._waiting
-        self._ages = Ages(arrivals, 0 if clock.is_alone else self._log_end, clock.steady_ms())
+        foreign_end = 0 if clock.is_alone else partition.leading()[1].epoch_start
+        self._ages = Ages(arrivals, foreign_end, clock.steady_ms())
         self._now_ms()
 
     @property
