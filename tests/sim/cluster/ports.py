@@ -106,7 +106,8 @@ class SimBlocking:
         acts_at = began + takes * self._random.random()
         self._loop.call_at(acts_at, self._act, call, future, began + takes, context=self._owner.context)
         try:
-            return await asyncio.shield(future)
+            await asyncio.wait([future])  # not `shield`, which from Python 3.14 on logs an abandoned error
+            return future.result()
         except asyncio.CancelledError:
             await asyncio.wait([future])
             if not future.cancelled():
