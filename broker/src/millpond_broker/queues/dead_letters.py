@@ -14,11 +14,12 @@ from typing import Final
 
 from millpond.wire.batch import decode_batch
 from millpond.wire.companions import DEAD_LETTERS, companion_id
-from millpond.wire.errors import InvalidRequest, MillpondError, OutOfOrderSequence, TopicExists
+from millpond.wire.errors import InvalidRequest, MillpondError, OutOfOrderSequence, TopicExists, UnknownTopic
 from millpond.wire.record import NO_HEADERS, Record
 from millpond_broker.coordinators.outbox import POST_SECONDS_MAX, Outbox
 from millpond_broker.core.access.rules import is_tenant
 from millpond_broker.core.cluster.admin_requests import new_topic
+from millpond_broker.core.cluster.companions import owned_by
 from millpond_broker.core.queues.dead_letter_format import Message, encode_dead_letters
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.pending_dead_letters import Letter
@@ -104,11 +105,13 @@ class DeadLetters:
                 config={"retention_ms": str(RETENTION_MS)},
             )
             try:
-                await self._metadata.propose(command)
+                await self._metadata.propose(owned_by(image, command, source.topic_id))
             except TopicExists:  # another broker was faster
                 async with asyncio.timeout(POST_SECONDS_MAX):
                     await self._metadata.wait(lambda image: name in image.topic_ids)
         image = self._metadata.image
+        if name not in image.topic_ids:
+            raise UnknownTopic(topic=name)
         topic = image.topics[image.topic_ids[name]]
         if topic.config.cleanup_policy != "delete":
             raise InvalidRequest(reason=f"{name} is compacted, and would lose dead letters: delete it")

@@ -165,20 +165,22 @@ class Assignment(_message.Message):
     def __init__(self, replicas: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class CreateTopic(_message.Message):
-    __slots__ = ("topic_id", "name", "replicas", "min_insync", "config", "assignments")
+    __slots__ = ("topic_id", "name", "replicas", "min_insync", "config", "assignments", "owner_id")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     MIN_INSYNC_FIELD_NUMBER: _ClassVar[int]
     CONFIG_FIELD_NUMBER: _ClassVar[int]
     ASSIGNMENTS_FIELD_NUMBER: _ClassVar[int]
+    OWNER_ID_FIELD_NUMBER: _ClassVar[int]
     topic_id: bytes
     name: str
     replicas: int
     min_insync: int
     config: _containers.RepeatedCompositeFieldContainer[Setting]
     assignments: _containers.RepeatedCompositeFieldContainer[Assignment]
-    def __init__(self, topic_id: _Optional[bytes] = ..., name: _Optional[str] = ..., replicas: _Optional[int] = ..., min_insync: _Optional[int] = ..., config: _Optional[_Iterable[_Union[Setting, _Mapping]]] = ..., assignments: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ...) -> None: ...
+    owner_id: bytes
+    def __init__(self, topic_id: _Optional[bytes] = ..., name: _Optional[str] = ..., replicas: _Optional[int] = ..., min_insync: _Optional[int] = ..., config: _Optional[_Iterable[_Union[Setting, _Mapping]]] = ..., assignments: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., owner_id: _Optional[bytes] = ...) -> None: ...
 
 class DeleteTopic(_message.Message):
     __slots__ = ("topic_id",)

@@ -12,7 +12,7 @@ from typing import Final
 from millpond.wire.companions import DEAD_LETTERS, PRIORITIES, companion_id
 from millpond.wire.errors import InvalidRequest
 from millpond_broker.core.cluster.admin_requests import new_topic
-from millpond_broker.core.metadata.commands import CreateTopic, SetTopicConfig
+from millpond_broker.core.metadata.commands import OWNERS_LEVEL, CreateTopic, SetTopicConfig
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 
 ENDINGS: Final = (*(f".{priority}" for priority in PRIORITIES if priority != "normal"), DEAD_LETTERS)
@@ -40,7 +40,7 @@ def new_companion(
     left_out = {"has_grown"}
     if name.endswith(DEAD_LETTERS):  # dead letters are never compacted, and need no schema
         left_out |= {"cleanup_policy", "compaction_lag_ms_max", "key_index", "schema"}
-    return new_topic(
+    command = new_topic(
         image,
         topic_id=companion_id(random_id, owner.topic_id),
         name=name,
@@ -49,6 +49,12 @@ def new_companion(
         min_insync=owner.min_insync,
         config={key: value for key, value in owner.config_set if key not in left_out},
     )
+    return owned_by(image, command, owner.topic_id)
+
+
+def owned_by(image: MetadataImage, command: CreateTopic, owner_id: bytes) -> CreateTopic:
+    """Make the creation of a companion fail if its topic is deleted first, which would leave it behind."""
+    return replace(command, owner_id=owner_id) if image.feature_level >= OWNERS_LEVEL else command
 
 
 def passed_on(companion: TopicImage, change: SetTopicConfig) -> SetTopicConfig:

@@ -28,6 +28,7 @@ from millpond_broker.core.metadata.commands import (
     ID_BYTES,
     LEAVING_LEVEL,
     OTHER_KEYS_LEVEL,
+    OWNERS_LEVEL,
     QUEUE_SETTINGS_LEVEL,
     REPLICAS_LEVEL,
     REPLICATION_LEVEL,
@@ -225,6 +226,8 @@ def level_of(command: Command | Undecodable) -> int:
             return 0
         case RegisterBroker():
             return REPLICATION_LEVEL
+        case CreateTopic() if command.owner_id:
+            return OWNERS_LEVEL
         case SetUser(other_keys=(_, *_)):
             return OTHER_KEYS_LEVEL
         case SetTopicConfig(replicas=int()):

@@ -128,6 +128,8 @@ GIVING_UP_LEVEL: Final = 11
 """The feature level from which damaged batches can be given up: older coordinators would not notice (rule
 52).
 """
+OWNERS_LEVEL: Final = 11
+"""The feature level from which `CreateTopic` may have `owner_id`."""
 GROUP_NAMES_LEVEL: Final = 9
 """The feature level from which any text can name a consumer group, in rules too: older brokers would refuse
 its members.
@@ -221,6 +223,8 @@ class CreateTopic:
     min_insync: int
     config: Pairs
     assignments: tuple[Assignment, ...]
+    owner_id: bytes = b""
+    """Of a companion: its topic, which must still exist (rule Q8)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -55,6 +55,8 @@ EPOCH_MAX: Final = (1 << 31) - 1
 def create_topic(image: MetadataImage, _index: int, command: CreateTopic) -> tuple[MetadataImage, Applied]:
     """Create a topic. Each partition is led at once by the first of its replicas that is running."""
     check_topic_name(command.name)
+    if command.owner_id:
+        _topic(image, command.owner_id)
     if command.name in image.topic_ids:
         raise TopicExists(topic=command.name)
     if len(command.topic_id) != ID_BYTES or command.topic_id in image.topics:
