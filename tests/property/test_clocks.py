@@ -84,7 +84,7 @@ def test_after_a_power_cut_two_brokers_that_disagree_delete_nothing():
             ),
             seconds=30,
         )
-        await asyncio.sleep(20)
+        await asyncio.sleep(30 + 20)  # they first wait for the third log (rule 50)
         assert None not in leaders(world, "orders")
         assert [kept_by(world.hosts[key]) for key in (1, 2)] == [30, 30]
 

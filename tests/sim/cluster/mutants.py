@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from typing import Any, Final
+from unittest.mock import patch
 
 from millpond._core.consumer import fetcher
 from millpond._core.producer import batch as pending_batch
@@ -54,6 +55,8 @@ class Mutant:
     has_queue: bool = False
     story: Callable[[Run], None] | None = None
     """What happens instead of faults."""
+    also: tuple[Any, str, Any] | None = None
+    """A second guard that would hide the bug: its owner, attribute and replacement."""
 
     def run(self, seed: int, *, sound: bool = False) -> Report:
         """One seed of it; `sound`: of the code as it is."""
@@ -77,12 +80,16 @@ class Mutant:
         sound = self.owner.__dict__.get(self.attribute, self)
         setattr(self.owner, self.attribute, self.replacement)
         try:
-            yield
+            with nullcontext() if self.also is None else patch.object(*self.also):
+                yield
         finally:
             if sound is self:  # it is an attribute of instances only
                 delattr(self.owner, self.attribute)
             else:
                 setattr(self.owner, self.attribute, sound)
+
+
+_IGNORES_THE_ELR: Final = (in_sync.Committed, "has_elr", property(lambda _self: False, lambda *_: None))
 
 
 def _own_end(self: Any) -> int:
@@ -232,6 +239,7 @@ MUTANTS: Final = (
         property(lambda _self: True),
         ("isr-reaches-hw", "leader-completeness", "maximal-isr"),
         found_by=3,
+        also=_IGNORES_THE_ELR,
     ),
     Mutant(
         "who leaves the ISR counts no more before the controller said so",
@@ -300,6 +308,7 @@ MUTANTS: Final = (
         _eligible_for_ever,
         ("isr-reaches-hw", "leader-completeness", "maximal-isr"),
         found_by=3,
+        also=_IGNORES_THE_ELR,
     ),
     Mutant(
         "a damaged replica is not mended, but copies the leader's log (rule 48)",

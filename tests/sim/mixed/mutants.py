@@ -60,6 +60,7 @@ from tests.sim.mixed.stories import (
     Story,
     a_disk_is_slow,
     a_week_passes,
+    auditors_are_far_from_one_broker,
     connections_of_programs_break,
     coordinators_die_as_they_decide,
     leaders_change_between_clocks,
@@ -756,8 +757,13 @@ WHOLENESS: Final = (
         "an end stays within a transaction (rule 61)",
         ("wrong-sum",),
         ((EndSearch, "extend", _nothing),),
-        _bank(falls_behind=0, auditor_rests=0.02, teller_hesitates=0.02),
-        found_by=2,
+        _bank(
+            falls_behind=0,
+            auditor_rests=0.02,
+            teller_hesitates=0,
+            teller_rests=0.3,
+            then=auditors_are_far_from_one_broker,
+        ),
     ),
     Mutant(
         "a table shows each partition as it comes (rule 62)",

@@ -11,6 +11,7 @@ from millpond_broker.replication.partition import Partition
 from tests.sim.cluster.nemesis import Mix
 from tests.sim.cluster.process import BrokerHost
 from tests.sim.mixed.keepers import Archivist
+from tests.sim.mixed.ledger import Auditor
 from tests.sim.mixed.run import Plan
 from tests.sim.mixed.stage import Phase, Stage
 
@@ -148,3 +149,10 @@ def leaders_change_between_clocks(stage: Stage) -> None:
     for turn, host in enumerate(stage.random.sample(hosts, len(hosts))):
         host.clock.skew_ms = 4000 * host.broker_id
         stage.world.loop.call_later(1.2 * (turn + 1), host.stop)
+
+
+def auditors_are_far_from_one_broker(stage: Stage) -> None:
+    """So whole transactions fit between the answers to one question."""
+    for program in stage.programs:
+        if isinstance(program, Auditor):
+            stage.world.network.link(program.host_id, 1).delay = 0.03
