@@ -251,7 +251,10 @@ class Transactor(Writing):
     def _look_at_table(self, tools: Tools, act: Act) -> None:
         topic = tools.table_topic
         if tools.table is not None and topic is not None and not topic.is_deleted:
-            own = [entry for write in act.writes for entry in write.entries if entry.log.topic is topic]
+            sent = [
+                write for write in act.writes if not write.is_scheduled
+            ]  # a broker writes the others, later
+            own = [entry for write in sent for entry in write.entries if entry.log.topic is topic]
             judge_table(f"the table of {self.name}", topic, own, tools.table)
 
     # --- steps ------------------------------------------------------------------------------------------
