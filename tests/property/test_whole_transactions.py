@@ -10,7 +10,7 @@ from millpond import _table_reader
 from millpond._core.consumer import fetcher
 from millpond._transport.backup import calls
 from millpond._transport.consumer import whole_ends
-from millpond.backup import back_up
+from millpond.backup import back_up, restore, writing
 from millpond.errors import BrokerNotReady
 from millpond.wire.record import TopicPartition
 from tests.sim.cluster.script import play, state_of
@@ -232,5 +232,29 @@ def test_poll_keeps_its_timeout_when_the_end_moves(monkeypatch):
                     await consumer.poll(timeout=0.5)
                     assert clock() - began < 2
             assert [each.value async for each in consumer][-1] == b"behind"
+
+    play(story)
+
+
+def test_a_backup_brings_back_no_key_whose_tombstone_expired_between_its_rounds(monkeypatch):
+    async def story(world, client):
+        await client.admin.create_topic("prices", partitions=1, config={**COMPACT, "delete_retention_ms": 0})
+        async with client.producer() as producer:
+            await producer.send("prices", b"1", key=b"old")
+
+            async def delete_and_compact(_run):
+                monkeypatch.undo()
+                await producer.send("prices", None, key=b"old")
+                for _ in range(3):
+                    await producer.send("prices", b"2", key=b"new")
+                    await client.admin.compact_topic("prices")
+                return True  # asks for another round
+
+            monkeypatch.setattr(writing._BackupRun, "_adopt_changed_policies", delete_and_compact)
+            await back_up(client, shelf := Shelf())
+        await client.admin.delete_topic("prices")
+        await restore(client, shelf)
+        async with client.table("prices") as table:
+            assert dict(table) == {b"new": b"2"}
 
     play(story)

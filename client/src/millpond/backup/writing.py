@@ -276,6 +276,8 @@ class _BackupRun:
         """The snapshot's id. Its number is prepended once that is known."""
         self._writer = _PieceWriter(store, new_name(self._id), self._save_progress_if_due)
         self._copies: dict[TopicPartition, PartitionCopy] = {}
+        self._begun: dict[TopicPartition, tuple[float, int]] = {}
+        """When each copy began, and how far its log was compacted then."""
         self._topics: Mapping[str, calls.StoredTopic] = {}
         self._topic_names: tuple[str, ...] = ()
         self._notes: list[str] = []
@@ -669,7 +671,7 @@ class _BackupRun:
         topic = calls.topic_of(self._connection, key.topic)
         term = topic.partitions[key.partition].leader_epoch
         while True:
-            copy = self._copies[key]
+            copy, now = self._copies[key], self._connection.loop.time()
             if copy.end >= end and copy.term == term:
                 return
             try:
@@ -683,6 +685,15 @@ class _BackupRun:
                 ) as reader:
                     await self._read(key, reader)
                 cut.check(key, reader)
+                began, compacted_to = self._begun.setdefault(key, (now, reader.first_compacted_to))
+                kept_ms = int(topic.config.get("delete_retention_ms", -1))
+                took_ms = 1000 * (self._connection.loop.time() - began)
+                if reader.compacted_to > compacted_to and 0 <= kept_ms <= took_ms:
+                    # The tombstone of a value that was copied may have expired unread (rule 25).
+                    self._copies[key] = PartitionCopy(log_start=copy.log_start, end=copy.log_start, term=term)
+                    del self._begun[key]
+                    cut.is_spoilt = True
+                    return
                 self._copies[key] = replace(self._copies[key], end=max(end, reader.offset), term=term)
             except Diverged as error:
                 self._copies[key] = self._copies[key].up_to(error.offset)

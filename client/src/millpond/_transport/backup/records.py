@@ -61,6 +61,8 @@ class RecordReader:
         self.last_epoch = last_epoch
         self.compacted_to = 0
         """The newer records that replaced compacted ones may lie up to this offset (rule 24)."""
+        self.first_compacted_to = 0
+        """The same, as of the first answer."""
         self._is_uncommitted = is_uncommitted
         self._end = end
         self._topic = topic
@@ -112,7 +114,8 @@ class RecordReader:
                 raise Diverged(part.diverged_at)
             if part.HasField("error"):
                 raise error_of(part.error)
-            self._has_begun = True
+            if not self._has_begun:
+                self._has_begun, self.first_compacted_to = True, part.compacted_to
             self.compacted_to = max(self.compacted_to, part.compacted_to)
             if part.batches:
                 with suppress(*WRITE_ERRORS):  # the next read says why
