@@ -32,6 +32,12 @@ COUNTS_SUSPEND: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONI
 `time.monotonic`.
 """
 
+
+def booted_ms() -> int:
+    """Return when the machine started, by its wall clock."""
+    return int((time.time() - time.clock_gettime(COUNTS_SUSPEND)) * 1000)
+
+
 # --- files -----------------------------------------------------------------------------------------------
 
 _FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 import uuid
 from collections.abc import AsyncIterator
@@ -22,6 +23,7 @@ from millpond_broker.core.metadata.commands import (
 )
 from millpond_broker.core.metadata.outcomes import NotApplied, Ok, Unknown
 from millpond_broker.metadata.log import PROPOSALS_IN_FLIGHT_MAX
+from millpond_broker.metadata.raft.after_reboot import LogEnds
 from millpond_broker.metadata.raft.compaction import CompactionOptions
 from millpond_broker.metadata.raft.voter import VoterOptions
 from millpond_broker.metadata.single_voter import SoloMetadataLog
@@ -266,3 +268,19 @@ async def test_a_stopped_voter_group_leaves_no_threads(tmp_path: Path) -> None:
     await group.stop()
     group.disk.close()
     await until(lambda: threading.active_count() == threads)
+
+
+async def test_voters_with_journals_from_before_the_boot_wait_for_the_absent_one(tmp_path, monkeypatch):
+    allowed, allow = [], LogEnds.allow
+    monkeypatch.setattr(LogEnds, "allow", lambda *given: allowed.append(allow(*given)) or allowed[-1])
+    group = Group(tmp_path, 3)
+    for journal in tmp_path.glob("*/metadata/journal"):
+        os.utime(journal, (1, 1))
+    try:
+        await group.start(1, 2)
+        await until(lambda: len(allowed) > 10)
+        assert not any(allowed)
+        await group.start(3)
+        await group.controller()
+    finally:
+        await group.stop()

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from millpond_broker.metadata.journal import Base, Entry, EntryKind, Journal
+from millpond_broker.metadata.journal import JOURNAL, Base, Entry, EntryKind, Journal
 from millpond_broker.metadata.journal_records import JournalDamaged
 from millpond_broker.metadata.snapshots import (
     Snapshot,
@@ -38,6 +38,12 @@ agree."""
 def is_formatted(files: Files, directory: Path) -> bool:
     """Whether the data directory contains metadata."""
     return files.exists(directory / METADATA)
+
+
+def was_written_before(files: Files, directory: Path, time_ms: int) -> bool:
+    """Whether the last write to the journal is older than this time. Opening it may write. Raises OSError."""
+    journal = directory / METADATA / JOURNAL
+    return files.exists(journal) and files.written_ms(journal) < time_ms
 
 
 def format_directory(files: Files, directory: Path, first_command: bytes, *, term: int, vote: str) -> None:

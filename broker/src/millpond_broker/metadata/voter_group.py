@@ -26,7 +26,7 @@ from millpond_broker.metadata.raft.library import clock
 from millpond_broker.metadata.raft.thread import Progress, VoterThread
 from millpond_broker.metadata.raft.voter import Voter, VoterFailed, VoterOptions
 from millpond_broker.metadata.snapshots import Snapshot
-from millpond_broker.metadata.store import Store
+from millpond_broker.metadata.store import Store, was_written_before
 from millpond_broker.metadata.voter_base import (
     PendingOutcome,
     RunBlocking,
@@ -35,6 +35,7 @@ from millpond_broker.metadata.voter_base import (
     storage_errors,
 )
 from millpond_broker.peers.voter_port import PeerEvents, PeerLinks
+from millpond_broker.platforms import booted_ms
 from millpond_broker.storage.files import Files
 
 BARRIER_SECONDS_MAX: Final = 10.0
@@ -110,6 +111,7 @@ class GroupMetadataLog(VoterLogBase):
         options = options or GroupOptions()
 
         def make_voter(on_applied: Callable[..., None]) -> Voter:
+            has_rebooted = was_written_before(files, directory, booted_ms())
             store = Store.open(files, directory)
             try:
                 return Voter(
@@ -122,6 +124,7 @@ class GroupMetadataLog(VoterLogBase):
                     configured=configured,
                     address=address,
                     was_added=was_added,
+                    has_rebooted=has_rebooted,
                     on_applied=on_applied,
                 )
             except BaseException:  # closes the descriptor in every case; re-raised

@@ -70,7 +70,7 @@ class Ring:
         format_joiner(self.blank(broker_id), DIRECTORY)
         return self.start(broker_id)
 
-    def start(self, broker_id: int) -> Voter:
+    def start(self, broker_id: int, *, has_rebooted: bool = False) -> Voter:
         """Start it from its disk; all are connected."""
         voter = self.voters[broker_id] = Voter(
             Store.open(self.disks[broker_id], DIRECTORY),
@@ -80,6 +80,7 @@ class Ring:
             random=Random(broker_id),
             options=self.options,
             configured=self.configured,
+            has_rebooted=has_rebooted,
         )
         for other, peer in self.voters.items():
             if other != broker_id:

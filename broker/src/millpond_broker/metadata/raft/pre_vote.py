@@ -12,6 +12,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from random import Random
 
+from millpond_broker.metadata.raft.after_reboot import LogEnds
 from millpond_broker.metadata.raft.guards import Guards
 from millpond_broker.metadata.raft.library import AT_ONCE, NEVER, Library, Timing
 from millpond_broker.metadata.raft.messages import PreVote, PreVoted
@@ -29,7 +30,15 @@ class Elections:
     """Runs Raft pre-votes, and lets PySyncObj start an election only if a majority would vote for it."""
 
     def __init__(
-        self, library: Library, broker_id: int, *, guards: Guards, timing: Timing, random: Random, now: float
+        self,
+        library: Library,
+        broker_id: int,
+        *,
+        guards: Guards,
+        timing: Timing,
+        random: Random,
+        now: float,
+        has_rebooted: bool,
     ) -> None:
         self._library = library
         self._broker_id = broker_id
@@ -45,6 +54,7 @@ class Elections:
         # After a start, assume a leader: this voter may have heard one just before, and must not help to
         # depose it.
         self._leader_heard_at = now
+        self._log_ends = LogEnds(broker_id, now) if has_rebooted else None
 
     @property
     def due_at(self) -> float:
@@ -64,7 +74,7 @@ class Elections:
         self._stand_at = self.due_at
         library.election_at = NEVER
         if library.is_leader:
-            self._round = None
+            self._round = self._log_ends = None
             return None
         if set(voters) == {self._broker_id}:
             self._stand_at = min(self._stand_at, now)  # there are no other voters to ask
@@ -77,29 +87,41 @@ class Elections:
             library.election_at = AT_ONCE
             return None
         log_end = library.log_end()
-        self._round = _Round(log_end.term + 1, {self._broker_id})
+        question = PreVote(log_end.term + 1, log_end.last_index, log_end.last_term)
+        # The question is asked in any case, since it tells the others where this log ends.
+        may_lead = self._may_support(question, voters, now)
+        self._round = _Round(question.term, {self._broker_id}) if may_lead else None
         if self._has_pre_vote_majority(voters):
             library.election_at = AT_ONCE
             return None
         # A pre-vote disturbs no other voter, so it is repeated soon instead of after another time-out.
         self._stand_at = now + self._timing.heartbeat * self._random.uniform(1.0, 2.0)
-        return PreVote(log_end.term + 1, log_end.last_index, log_end.last_term)
+        return question
 
     def on_leader_message(self, now: float) -> None:
         """Note that a message of the current leader has arrived."""
         self._leader_heard_at = now
         self._round = None
 
+    def on_leader_commit(self, commit_index: int) -> None:
+        """Note how far the current leader has committed. A log that has all of that has forgotten nothing."""
+        if self._log_ends is not None:
+            end = self._library.log_end()
+            if end.last_term == end.term and end.last_index >= commit_index:
+                self._log_ends = None
+
     def has_heard_leader(self, now: float) -> bool:
         """Whether a leader was heard within the time of two elections."""
         return now - self._leader_heard_at <= 2 * self._timing.election_max
 
-    def answer(self, asked: PreVote, now: float) -> PreVoted:
+    def answer(self, peer: int, asked: PreVote, voters: Collection[int], now: float) -> PreVoted:
         """Answer the pre-vote request of another voter."""
         library = self._library
         hears_leader = library.is_leader or now - self._leader_heard_at < self._timing.election_min
         granted = self._guards.grants_pre_vote(asked, library.log_end(), hears_leader=hears_leader)
-        return PreVoted(library.term, granted, asked.term)
+        if self._log_ends is not None and peer in voters:
+            self._log_ends.note(peer, asked)
+        return PreVoted(library.term, granted and self._may_support(asked, voters, now), asked.term)
 
     def on_pre_vote_answer(self, voter: int, answer: PreVoted, voters: Collection[int]) -> None:
         """Count another voter's answer to a pre-vote. With a majority, the library may start an election in
@@ -115,6 +137,9 @@ class Elections:
         self._round.granted.add(voter)
         if self._has_pre_vote_majority(voters):
             self._stand_at = AT_ONCE
+
+    def _may_support(self, asked: PreVote, voters: Collection[int], now: float) -> bool:
+        return self._log_ends is None or self._log_ends.allow(asked, voters, now)
 
     def _has_pre_vote_majority(self, voters: Collection[int]) -> bool:
         granted = self._round.granted if self._round and self._round.term == self._library.term + 1 else ()

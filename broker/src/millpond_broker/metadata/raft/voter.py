@@ -103,12 +103,14 @@ class Voter:
         configured: Mapping[int, str] | None = None,
         address: str = "",
         was_added: bool = False,
+        has_rebooted: bool = False,
         on_applied: Callable[[CommittedEntry, CommandResult], None] | None = None,
     ) -> None:
         """`now` returns the time of the library's clock in seconds. `configured` has the addresses of voters,
         and `address` that of this one; both are used until the log contains them. If the voter `was_added`,
-        the log may begin with another directory under its id. Raises VoterFailed, and NotADataDirectory for
-        the metadata of another broker or directory.
+        the log may begin with another directory under its id. If the machine `has_rebooted` since the journal
+        was written, rule 53 applies. Raises VoterFailed, and NotADataDirectory for the metadata of another
+        broker or directory.
         """
         self._store = store
         self._broker_id = broker_id
@@ -148,6 +150,7 @@ class Voter:
             timing=self._options.timing,
             random=random,
             now=now(),
+            has_rebooted=has_rebooted,
         )
         self._proposals = Proposals(self._library, self._log, broker_id, guards=self._guards)
         self._compaction = Compaction(store, self._log, self._library, self._options.compaction)
@@ -337,7 +340,7 @@ class Voter:
             case Vote():
                 self._handle_vote(peer, message)
             case PreVote():
-                self.send(peer, self._elections.answer(message, self._now()))
+                self.send(peer, self._elections.answer(peer, message, self._voters, self._now()))
             case PreVoted() if peer in self._voters:
                 self._elections.on_pre_vote_answer(peer, message, self._voters)
             case Address():
@@ -359,6 +362,7 @@ class Voter:
     def _handle_append(self, peer: int, message: AppendEntries) -> None:
         if not self._accept_leader_term(peer, message.term):
             return
+        self._elections.on_leader_commit(message.commit_index)
         journal = self._store.journal
         message, agrees_up_to = self._guards.without_known_entries(
             journal.term_at, journal.first_index - 1, journal.last_index, message
