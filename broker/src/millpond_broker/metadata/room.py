@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from millpond.wire.companions import DEAD_LETTERS, companion_id
 from millpond.wire.errors import InvalidRequest
 from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
 from millpond_broker.core.metadata.commands import (
@@ -25,6 +26,8 @@ from millpond_broker.core.metadata.topic_config import NOTE
 
 TOPICS_BYTES_MAX: Final = 24 << 20
 """What all topics may take in a snapshot. The rest is for rights, and what other brokers add meanwhile."""
+LETTERS_BYTES: Final = 4 << 20
+"""Further room that only new dead-letter topics get, since failed jobs wait for them."""
 SETTING_CHARACTERS: Final = 32
 """Settings of a queue up to this length, such as its numbers, can always be changed."""
 
@@ -41,7 +44,8 @@ class MetadataRoom:
     def held_for(self, command: Command, image: MetadataImage) -> Iterator[None]:
         """Count a command for the length of the block. Raises InvalidRequest if there is no room for it."""
         size = len(ascii(command)) if _is_growth(command, image) else 0  # about what it adds
-        if size and self._measure(image) + self._proposed_bytes + size > TOPICS_BYTES_MAX:
+        bytes_max = TOPICS_BYTES_MAX + (LETTERS_BYTES if _creates_dead_letters(command, image) else 0)
+        if size and self._measure(image) + self._proposed_bytes + size > bytes_max:
             raise InvalidRequest(
                 reason=f"all topics with their notes and queues may take {TOPICS_BYTES_MAX >> 20} MiB"
                 " of metadata; delete some that are not used"
@@ -58,6 +62,13 @@ class MetadataRoom:
             known = before.get(topic_id)
             self._sizes[topic_id] = known if known and known[0] is topic else (topic, topic_bytes(topic))
         return sum(size for _, size in self._sizes.values())
+
+
+def _creates_dead_letters(command: Command, image: MetadataImage) -> bool:
+    if not isinstance(command, CreateTopic) or not command.name.endswith(DEAD_LETTERS):
+        return False
+    owner_id = image.topic_ids.get(command.name.removesuffix(DEAD_LETTERS))
+    return owner_id is not None and companion_id(command.topic_id, owner_id) == command.topic_id
 
 
 def _is_growth(command: Command, image: MetadataImage) -> bool:
