@@ -64,7 +64,7 @@ class Partition:
 
     def read(self, offset, bytes_max, end=None):
         self.reads += 1
-        header = SimpleNamespace(base_offset=0, max_timestamp=0, next_offset=10)
+        header = SimpleNamespace(base_offset=0, max_timestamp=0, next_offset=10, record_count=10)
         return [SimpleNamespace(batch=SimpleNamespace(header=header, data=b"ten records"))]
 
     def watch(self, watcher):

@@ -259,6 +259,7 @@ _LOOKED_UP: Final = {
     "queue_delivered_within_total": "Deliveries before any failure, at most `le` seconds after the timestamp",
     "queue_deaths_total": "Messages that have failed for good at this broker, by reason",
     "queue_cut_total": "Messages that retention_bytes deleted before they were settled",
+    "queue_lost_total": "Unsettled offsets that were passed because their records are lost",
     "queue_redelivered_total": "Failed attempts that are followed by another one",
     "queue_dead_total": "Messages that have failed for good, in partitions led by this broker",
     "queue_expired_total": "Messages past their time to live, in partitions led by this broker",

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
+from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.queues.leases import Lease
 from millpond_broker.core.queues.pending_changes import Death
 from millpond_broker.core.queues.progress import Change
@@ -25,6 +26,8 @@ class QueueCounters:
     """Attempts that failed and are followed by another one."""
     cut: int = 0
     """Messages that `retention_bytes` deleted before they were settled."""
+    lost: OffsetSet = field(default_factory=OffsetSet)
+    """Unsettled offsets whose records were given up, or went missing with their files."""
     delivered: int = 0
     waits: list[int] = field(default_factory=lambda: [0] * (len(WAITS_MS) + 1))
     """First deliveries by their bucket of WAITS_MS. The last bucket has no bound."""

@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 
 from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import BrokerNotReady, MillpondError, NotLeader, Outcome
+from millpond.wire.ranges import Range
 from millpond_broker.core.metadata.commands import (
     HOLDERS_LEVEL,
     LETTERS_LEVEL,
@@ -23,6 +24,7 @@ from millpond_broker.core.metadata.commands import (
     SINGLE_MESSAGES_LEVEL,
 )
 from millpond_broker.core.queues.cancelling import to_be_stopped
+from millpond_broker.core.queues.holders import HoldersChange
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Settlement
 from millpond_broker.core.queues.machine import (
@@ -435,6 +437,22 @@ class Dispatcher:
             self._wake.set()
         return min(room, taker.credit)
 
+    def note_lost(self, records: Range) -> None:
+        """Log and count, once, offsets that the group passes because their records are lost (rule 52)."""
+        group, log = self.key[0], str(self.partition.name)
+        for first, end in self.counters.lost.missing(*records):
+            event(
+                _log,
+                logging.WARNING,
+                "messages_lost",
+                group=group,
+                log=log,
+                first_offset=first,
+                next_offset=end,
+            )
+        self.counters.lost.add(*records)
+        self._wake.set()
+
     def charge_rate_limit(self, messages: int) -> None:
         """Charge messages that a worker has taken to the rate limit."""
         if self._bucket is not None:
@@ -466,7 +484,7 @@ class Dispatcher:
             change = table.next_change()
             if change is not None and self._level() < RECEIPTS_LEVEL:
                 change = change._replace(expired=0, dead=())  # older brokers have no field for them
-            if change is None or not await self._store_step(change, table.holders.next_list()):
+            if change is None or not await self._store_step(change, table.holders.next_change()):
                 continue
             self.counters.count(change)
             if deaths := table.stored(self._clock.monotonic(), self._clock.now_ms(), self._granted):
@@ -479,7 +497,7 @@ class Dispatcher:
                 taker.settled(type(answer)(number, *answer[1:]))
             self._wake.set()
 
-    async def _store_step(self, change: Change, holders: tuple[int, ...] | None) -> bool:
+    async def _store_step(self, change: Change, holders: HoldersChange | None) -> bool:
         """Store one step. Return False if another leader has loaded the state, or the leadership has
         ended.
         """

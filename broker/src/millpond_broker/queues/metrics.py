@@ -53,6 +53,7 @@ class QueueGauges:
                 counts["settled"] += counted.settled
                 counts["redelivered"] += counted.redelivered
                 counts["cut"] += counted.cut
+                counts["lost"] += counted.lost.count
                 counts["delivered"] += counted.delivered
                 counts.update(counted.dead)
                 counts.update(dict(zip(BOUNDS, accumulate(counted.waits), strict=True)))
@@ -65,7 +66,7 @@ class QueueGauges:
             yield "queue_oldest_seconds", labels, counts["oldest_ms"] / 1000
             yield "queue_unattended_days", labels, counts["unattended_days"]
             counts.update(counters.get((topic, group), {}))
-            for name in ("settled", "delivered", "redelivered", "dead", "expired", "cut"):
+            for name in ("settled", "delivered", "redelivered", "dead", "expired", "cut", "lost"):
                 yield f"queue_{name}_total", labels, counts[name]
             for cause in get_args(Cause):
                 yield "queue_deaths_total", labels | {"reason": cause}, counts[cause]

@@ -261,7 +261,8 @@ class WorkQueues:
     async def _hand_out(
         self, found: Dispatcher, table: LeaseTable, call: ReceiptCall, room: int, wanted: Wanted
     ) -> list[Leased]:
-        now, now_ms, sent = self._clock.monotonic(), self._clock.now_ms(), SentBatches(found.partition)
+        now, now_ms = self._clock.monotonic(), self._clock.now_ms()
+        sent = SentBatches(found.partition, found.note_lost)
         lease_s, leased = wanted.lease_s or table.lease_s, list[Leased]()
 
         def take(count: int, end: int) -> int:

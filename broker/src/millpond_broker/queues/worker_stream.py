@@ -121,7 +121,7 @@ class PartitionWork:
         """Whether the worker has been notified that dead letters were redriven."""
         self._told = OffsetSet()
         """The cancelled messages that the worker has been notified of."""
-        self.sent: Final = SentBatches(dispatcher.partition)
+        self.sent: Final = SentBatches(dispatcher.partition, dispatcher.note_lost)
 
     @property
     def credit(self) -> int:

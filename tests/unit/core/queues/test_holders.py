@@ -44,7 +44,8 @@ class Queue:
         table.changes.pending.has_claims = table.holders.plan(table.workers, may_store=self.may_store)
         if (change := table.next_change()) is not None:
             self.step += 1
-            self.ask(StoreProgress(KEY, self.load, self.step, change, holders=table.holders.next_list()))
+            self.last = StoreProgress(KEY, self.load, self.step, change, holders=table.holders.next_change())
+            self.ask(self.last)
             table.stored(now, 0)
 
     def come(self, worker, *leases, now=0.0):
@@ -73,11 +74,26 @@ def test_a_worker_gets_nothing_before_it_is_stored():
     assert len(queue.come("b")) == 10
 
 
+def test_thousands_of_workers_are_awaited_by_name_and_a_step_has_only_the_changes():
+    workers = [str(number) for number in range(9_999)]
+    queue = Queue(*workers)
+    assert len(messages.encode_request(queue.last)) < 200_000
+    assert queue.come("last")
+    assert len(messages.encode_request(queue.last)) < 500
+    queue.fail_over()
+    for worker in workers:
+        queue.table.connect(worker, (), 0.0)
+    assert not queue.come("0")
+    assert len(queue.come("last")) == 10
+
+
 @pytest.mark.parametrize(("count", "may_store"), [(HOLDERS_MAX + 1, True), (1, False)])
 def test_without_a_list_the_whole_time_is_waited(count, may_store):
     workers = [str(number) for number in range(count)]
     queue = Queue(*workers, may_store=may_store)
     assert queue.table.take("0", 1, 0.0)
     queue.fail_over()
-    assert not any(map(queue.come, workers))
+    for worker in workers:
+        queue.table.connect(worker, (), 0.0)
+    assert not queue.come("0")
     assert len(queue.come("0", now=LEADER_LEASE_SECONDS + AWAY_SECONDS)) == 10

@@ -90,12 +90,13 @@ class ProgressMarked(NamedTuple):
 
 
 class HoldersListed(NamedTuple):
-    """Only these workers may hold leases from now on (see `holders.py`)."""
+    """`holders` may hold leases from now on, and those `gone` no longer (see `holders.py`)."""
 
     group: str
     topic_id: str
     partition: int
     holders: tuple[int, ...]
+    gone: tuple[int, ...] = ()
 
 
 class ProgressDeleted(NamedTuple):

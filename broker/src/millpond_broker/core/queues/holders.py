@@ -7,12 +7,19 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from hashlib import blake2b
-from typing import Final
+from typing import Final, NamedTuple
 
 ANYBODY: Final = 0
 """Stands for workers that are not listed: below the feature level, or if there are too many."""
-HOLDERS_MAX: Final = 256
-"""The most workers that are listed. The whole list is stored whenever one comes or goes."""
+HOLDERS_MAX: Final = 10_000
+"""The most workers that are listed: as many as a broker has streams by default. Each takes up to 18 bytes."""
+
+
+class HoldersChange(NamedTuple):
+    """What a step adds to the stored list, and what it removes."""
+
+    came: tuple[int, ...]
+    gone: tuple[int, ...] = ()
 
 
 def _number_of(worker: str) -> int:
@@ -54,12 +61,12 @@ class Holders:
             return frozenset((ANYBODY,))
         return frozenset((*self.awaited, *self._numbers.values()))
 
-    def next_list(self) -> tuple[int, ...] | None:
-        """Return the list for the step that is about to be stored, or None if it stays."""
+    def next_change(self) -> HoldersChange | None:
+        """Return the change for the step that is about to be stored, or None if the list stays."""
         if (wanted := self._wanted()) == self._stored:
             return None
         self._storing = wanted
-        return tuple(sorted(self._storing))
+        return HoldersChange(tuple(sorted(wanted - self._stored)), tuple(sorted(self._stored - wanted)))
 
     def stored(self) -> None:
         """That step is durable."""

@@ -81,6 +81,7 @@ class LeaseTable:
         """The claims of the step that is being stored."""
         self.outcomes: Final = Outcomes(self.changes, self.waiting, jitter, has_letters=has_letters)
         self.workers: Final[dict[str, Worker]] = {}
+        self._ordered_workers: Final[set[str]] = set()
         self.settings: QueueSettings = DEFAULTS
         self.has_letters: Final = has_letters
         self._progress = progress
@@ -139,6 +140,12 @@ class LeaseTable:
                 self.doubtful.discard(*part)
                 self.receipts.end(part)
             self._advance_next_offset(log_start)
+
+    def skip_to(self, end: int) -> None:
+        """Settle the offsets from the next one to lease up to `end`, where the log has lost its records."""
+        for part in self._progress.settled.missing(self._next, end):
+            self.changes.settle(part)
+        self._advance_next_offset(end)
 
     def _advance_next_offset(self, offset: int) -> None:
         """Advance the next offset to lease to at least `offset`, and past any settled records there."""
@@ -231,6 +238,7 @@ class LeaseTable:
         self.holders.join(worker)
         known.away_since, known.silent_since = None, now
         known.terms, known.redriven_only = terms, redriven_only
+        (self._ordered_workers.add if terms.is_in_order else self._ordered_workers.discard)(worker)
         self._update_delivery_order()
         self._look_at = min(self._look_at, now + self.silence_s)
         named: dict[int, OffsetSet] = {}
@@ -283,6 +291,7 @@ class LeaseTable:
     def leave(self, worker: str, now_ms: int) -> None:
         """Remove a worker that has finished. Its remaining records are redelivered without a failure."""
         known = self.workers.pop(worker, None)
+        self._ordered_workers.discard(worker)
         self.members += 1
         for held in [] if known is None else known.held.values():
             for part in list(held.left):
@@ -319,8 +328,7 @@ class LeaseTable:
 
     def _update_delivery_order(self) -> None:
         """Deliver in order if the queue's settings or any one worker ask for it."""
-        wants_order = any(worker.terms.is_in_order for worker in self.workers.values())
-        self.is_in_order = wants_order or self.settings.order != "none"
+        self.is_in_order = bool(self._ordered_workers) or self.settings.order != "none"
         self.waiting.sort(in_order=self.is_in_order)
 
     @property
@@ -541,6 +549,7 @@ class LeaseTable:
                 self._look_at = min(self._look_at, ends)
                 continue
             del self.workers[name]
+            self._ordered_workers.discard(name)
             self.members += 1
             is_silent = now >= worker.silent_since + self.silence_s
             self._free_dead_workers_records(

@@ -15,7 +15,7 @@ from millpond.wire.errors import InvalidRequest, MillpondError, NotLeader
 from millpond.wire.ranges import Range
 from millpond_broker.core.coordination import Decision, Event
 from millpond_broker.core.queues import events as e
-from millpond_broker.core.queues.holders import ANYBODY
+from millpond_broker.core.queues.holders import ANYBODY, HoldersChange
 from millpond_broker.core.queues.progress import Change, Limit, Posting, Progress, Redelivery
 from millpond_broker.core.queues.slots import Line
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
@@ -63,8 +63,8 @@ class StoreProgress(NamedTuple):
     change: Change
     weight: int = WEIGHTS["normal"]
     """The weight of the partition's priority, which counts when partitions claim the same slots."""
-    holders: tuple[int, ...] | None = None
-    """The workers that may hold leases from this step on; None: as before."""
+    holders: HoldersChange | None = None
+    """How this step changes the workers that may hold leases."""
 
 
 class Granted(NamedTuple):
@@ -92,7 +92,7 @@ class _StoredProgress:
     step: int = 0
     epochs: tuple[tuple[int, int], ...] = ()
     progress: Progress = field(default_factory=Progress)
-    holders: tuple[int, ...] = (ANYBODY,)
+    holders: frozenset[int] = frozenset((ANYBODY,))
 
 
 class QueueMachine:
@@ -143,7 +143,7 @@ class QueueMachine:
         epochs, starts = zip(*request.epochs, strict=True)
         load = self._load + 1
         event = e.ProgressLoaded(*request.key, load, -1 if cut_from is None else cut_from, epochs, starts)
-        return Decision([event], reply=Loaded(load, progress, stored.holders))
+        return Decision([event], reply=Loaded(load, progress, tuple(sorted(stored.holders))))
 
     def _decide_store(self, request: StoreProgress) -> Decision:
         stored = self._stored.get(request.key)
@@ -158,7 +158,7 @@ class QueueMachine:
             raise InvalidRequest(reason=f"step {request.step} cannot follow step {stored.step}")
         events = changed(request.key, request.step, request.change)
         if request.holders is not None:
-            events.append(e.HoldersListed(*request.key, request.holders))
+            events.append(e.HoldersListed(*request.key, *request.holders))
         return self._decide_claims(request, stored.progress, events) if claims else Decision(events)
 
     def _decide_claims(self, request: StoreProgress, progress: Progress, events: list[Event]) -> Decision:
@@ -214,7 +214,8 @@ class QueueMachine:
         progress.apply(Change(again=_with_marks(progress.again, event)))
 
     def _apply_listed(self, event: e.HoldersListed) -> None:
-        self._stored[event[:3]].holders = event.holders
+        stored = self._stored[event[:3]]
+        stored.holders = stored.holders.difference(event.gone).union(event.holders)
 
     def _apply_deleted(self, event: e.ProgressDeleted) -> None:
         for key in [key for key in self._stored if key[:2] == event]:
@@ -247,7 +248,7 @@ def _snapshot_events(copies: Sequence[tuple[Key, _StoredProgress]], load: int) -
         epochs, starts = zip(*stored.epochs, strict=True)
         yield e.ProgressLoaded(*key, stored.load, -1, epochs, starts)
         if ANYBODY not in stored.holders:
-            yield e.HoldersListed(*key, stored.holders)
+            yield e.HoldersListed(*key, tuple(sorted(stored.holders)), gone=(ANYBODY,))
         whole = stored.progress.whole()
         yield from changed(key, stored.step, whole._replace(settled=(), again=(), reopened=(), finished=()))
         for at in range(0, len(whole.settled), RANGES_MAX):

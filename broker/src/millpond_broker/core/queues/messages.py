@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from millpond_broker.core.coordination import Event, EventCodec
 from millpond_broker.core.groups.requests import ClaimName, ReleaseName
 from millpond_broker.core.queues import events as e
-from millpond_broker.core.queues.holders import ANYBODY
+from millpond_broker.core.queues.holders import ANYBODY, HoldersChange
 from millpond_broker.core.queues.machine import (
     DeleteProgress,
     Granted,
@@ -52,12 +52,6 @@ class _Claim(NamedTuple):
     weight: int
 
 
-class _Holders(NamedTuple):
-    """Follows the change of a step that lists workers."""
-
-    holders: tuple[int, ...]
-
-
 class _Loaded(NamedTuple):
     load: int
     holders: tuple[int, ...] = (ANYBODY,)
@@ -85,7 +79,7 @@ _CODEC: Final = EventCodec(
         "claim": _Claim,
         "granted": Granted,
         # From feature level 11 on.
-        "holders": _Holders,
+        "holders": HoldersChange,
     }
 )
 
@@ -113,7 +107,7 @@ def encode_request(request: Request) -> bytes:
         return _CODEC.encode(_Read(*request.key))
     claims = tuple(request.change.claims)
     first = _Claim(request.load, claims, request.weight) if claims else _Store(request.load)
-    listed = [] if request.holders is None else [_Holders(request.holders)]
+    listed = [] if request.holders is None else [request.holders]
     return _encode_events(first, *changed(request.key, request.step, request.change), *listed)
 
 
@@ -128,7 +122,7 @@ def decode_request(data: bytes) -> Request:
     if isinstance(first, _Read):
         return ReadProgress(first[:3])
     step: Any = others[0]
-    holders = next((each.holders for each in others if isinstance(each, _Holders)), None)
+    holders = next((each for each in others if isinstance(each, HoldersChange)), None)
     if isinstance(first, _Claim):
         change = _change_from_events(others)._replace(claims=first.claims)
         return StoreProgress(step[:3], first.load, step.step, change, first.weight, holders)

@@ -1,0 +1,35 @@
+"""Shows readers the gaps that missing files have left in a log, as records that were given up (rule 52).
+
+Nothing is stored for such a gap. In a log that is not compacted, every gap is one, so any replica can tell.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from millpond.wire.compacted import marked_as_lost
+from millpond.wire.ranges import Range
+from millpond_broker.core.storage.compaction import SPAN_MAX, batch_without_records
+from millpond_broker.replication.partition import Partition
+from millpond_broker.storage.scan import StoredBatch
+
+
+def with_gaps_marked(partition: Partition, offset: int, stored: list[StoredBatch]) -> list[StoredBatch]:
+    """Add marks for lost records to the batches that were read from `offset`. The marks have no frames."""
+    marked: list[StoredBatch] = []
+    for each in stored:
+        header = each.batch.header
+        if header.base_offset > offset and partition.log is not None:
+            is_compacted = partition.log.options.compaction is not None
+            for first, end in partition.lost_records if is_compacted else [(offset, header.base_offset)]:
+                marked += _marks(Range(max(first, offset), min(end, header.base_offset)), each)
+        marked.append(each)
+        offset = header.next_offset
+    return marked
+
+
+def _marks(gap: Range, following: StoredBatch) -> Iterator[StoredBatch]:
+    epoch = following.batch.header.leader_epoch
+    for first in range(gap.start, gap.end, SPAN_MAX):
+        empty = batch_without_records(first, min(first + SPAN_MAX, gap.end), epoch)
+        yield StoredBatch(following.position, marked_as_lost(empty), memoryview(b""))
