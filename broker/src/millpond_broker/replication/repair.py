@@ -65,14 +65,12 @@ class ReplicaRepair:
         """Request the leadership of a partition that went offline with this replica, if its log has been
         mended.
         """
-        is_whole = log.corruption is None and log.failure is None and partition.missing is None
-        if (
-            state.is_offline
-            and state.elr == (self._broker_id,)
-            and is_whole
-            and partition.mended_at is not None
-        ):
+        if log.corruption is None and log.failure is None and self._is_last_and_mended(partition, state):
             self._requests.lead_again(partition, state.partition_epoch)
+
+    def _is_last_and_mended(self, partition: Partition, state: PartitionImage) -> bool:
+        is_mended = partition.mended_at is not None and partition.missing is None
+        return is_mended and state.is_offline and state.elr == (self._broker_id,)
 
     def skip_missing_records(self, partition: Partition, log: Log, state: PartitionImage) -> bool:
         """Skip the missing records if the leader's log lacks some that no replica can provide. Return whether
@@ -110,10 +108,12 @@ class ReplicaRepair:
     def handle_unreported_loss(self, partition: Partition, state: PartitionImage) -> bool:
         """Whether the log lost records after this broker had registered, while the ISR or the ELR relies on
         them (rule 15). The replica then takes no part until it has left both. The last member waits for a
-        restart, which reports the loss. If there are no other replicas, it continues.
+        restart, which reports the loss. If there are no other replicas, it continues. So does a last member
+        that was mended: it is elected as recovering, just as it would be after that report.
         """
         me = self._broker_id
         partition.has_lost &= (me in state.isr or me in state.elr) and set(state.replicas) != {me}
+        partition.has_lost &= not self._is_last_and_mended(partition, state)
         if not partition.has_lost:
             return False
         if not self.gives_up(partition, state):
