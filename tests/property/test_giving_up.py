@@ -2,6 +2,8 @@
 
 import asyncio
 import errno
+from contextlib import closing
+from random import Random
 
 import pytest
 
@@ -21,12 +23,16 @@ async def fill(client, **settings):
             await producer.send("orders", value, key=value)
 
 
-async def damage(world, offsets_by_broker, topic="orders", number=0):
+async def damage(world, offsets_by_broker, topic="orders", number=0, *, is_torn=False):
     """Turn a bit in these batches, and restart the brokers, so that nothing is served from memory."""
     await asyncio.sleep(2)
     for broker, offsets in offsets_by_broker.items():
         log = replica(world, broker, topic, number).log
         found = {at: next(log._segments.batches_from(at)) for at in offsets}
+        if is_torn:  # a further write has only begun
+            last = next(log._segments.batches_from(log.log_end - 1))
+            with closing(world.hosts[broker].disk.open(segment_path(log.directory, 0))) as file:
+                file.write_at(last.end_position, [bytes(last.framed[:30])])
         for at, stored in found.items():
             base = max(info.base_offset for info in log.segments() if info.base_offset <= at)
             world.hosts[broker].disk.flip_bit(segment_path(log.directory, base), 8 * stored.end_position - 1)
@@ -154,19 +160,34 @@ def test_a_coordinator_with_a_gap_waits_until_its_state_is_given_up_too():
 
 
 @pytest.mark.parametrize("lost", [0, 2, 4, 5, 7])
-def test_the_other_scheduled_messages_are_posted_whichever_batch_is_given_up(lost):
+def test_the_other_scheduled_messages_are_posted_once_the_loss_is_accepted(lost):
     async def story(world, client):
         await client.admin.create_topic("orders", partitions=1)
         async with client.producer() as producer:
-            for value, delay in (b"0", 1), (b"1", 3), (b"2", 60), (b"3", 60):
+            for value, delay in (b"0", 1), (b"1", 3), (b"2", 60), (b"3", 180):
                 await producer.schedule("orders", value, delay=delay)
         await asyncio.sleep(5)
         number = busy_partition(world, "__scheduled")
         await damage(world, dict.fromkeys(world.hosts, (lost,)), "__scheduled", number)
         assert await client.admin.give_up_damaged("__scheduled", partition=number)
         await asyncio.sleep(70)
+        assert await values_of(client, "orders") == VALUES[:2], "nothing is posted yet (rule H6)"
+        await client.admin.trim_topic("__scheduled", partition=number, before=0)
+        await asyncio.sleep(5)
+        await restart(world)  # the next leader does not wait again
+        await asyncio.sleep(120)
         posted = await values_of(client, "orders")
         assert set(posted) == set(VALUES[:4]) - {VALUES[lost] if lost > 1 else None}
+
+    play(story)
+
+
+def test_a_last_replica_that_finds_a_torn_write_behind_mended_damage_leads_without_a_restart():
+    async def story(world, client):
+        await fill(client)
+        await damage(world, {1: (1,), 2: (3,), 3: (5,)}, is_torn=True)
+        await within(60, world.is_whole)
+        assert await values_of(client, "orders") == VALUES
 
     play(story)
 
@@ -202,8 +223,83 @@ def test_workers_pass_a_gap(lost):
                     seen.add(message.offset)
                     message.reject("to the dead letters")
         assert seen == set(range(8)) - {lost}
+        assert sum("messages_lost" in line for line in world.told()) == 1
+        assert lost_in_queues(world) == 1
 
     play(story)
+
+
+async def lose_file(world, client, lost, policy="delete"):
+    """Write four segments of one record to an only replica, remove one, and return the offsets of the others
+    and of a new record.
+    """
+    config = {"segment_bytes": 1 << 20, "cleanup_policy": policy, "compaction_lag_ms_min": 3_600_000}
+    await client.admin.create_topic("orders", partitions=1, replicas=1, config=config)
+    async with client.producer() as producer:
+        for key in VALUES[:4]:
+            await producer.send("orders", Random(key).randbytes(600_000), key=key)
+    await asyncio.sleep(60)
+    only = state_of(world, "orders").leader
+    world.hosts[only].disk.unlink(segment_path(replica(world, only, "orders").log.directory, lost))
+    await restart(world)
+    async with client.producer() as producer:
+        new = await producer.send("orders", b"new", key=b"new")
+    return [at for at in range(4) if at != lost] + [new.offset]
+
+
+@pytest.mark.parametrize(("lost", "policy"), [(1, "delete"), (3, "delete"), (1, "compact")])
+def test_consumers_hear_of_a_missing_file_and_go_on(lost, policy):
+    async def story(world, client):
+        left = await lose_file(world, client, lost, policy)
+        async with client.consumer("orders", stop="end") as consumer:
+            assert [each.offset async for each in consumer] == left
+            assert consumer.records_skipped == left[-1] - 3
+        async with client.consumer("orders", stop="end", on_gap="raise") as consumer:
+            with pytest.raises(OffsetOutOfRange) as gap:
+                _ = [each async for each in consumer]
+        assert (gap.value.offset, gap.value.log_start) == (lost, left[lost])
+
+    play(story)
+
+
+@pytest.mark.parametrize("lost", [1, 3])
+def test_workers_pass_a_missing_file_however_many_offsets_it_took(lost):
+    async def story(world, client):
+        left, seen = await lose_file(world, client, lost), []
+        assert lost == 1 or left[-1] > 1_000_000
+        async with asyncio.timeout(15), client.worker("orders", group="hands") as worker:
+            while len(seen) < len(left):
+                for message in await worker.poll():
+                    seen.append(message.offset)
+                    message.ack()
+        assert seen == left
+        assert lost_in_queues(world) == left[-1] - 3
+
+    play(story)
+
+
+def test_scheduled_messages_behind_a_missing_file_are_posted_once_the_loss_is_accepted():
+    async def story(world, client):
+        await client.admin.create_topic("orders", partitions=1)
+        values = [Random(seed).randbytes(600_000) for seed in range(4)]
+        async with client.producer() as producer:
+            for value in values:
+                await producer.schedule("orders", value, delay=30)
+        number = busy_partition(world, "__scheduled")
+        world.hosts[1].disk.unlink(segment_path(replica(world, 1, "__scheduled", number).log.directory, 1))
+        await restart(world)
+        await asyncio.sleep(40)
+        assert not len(await values_of(client, "orders"))
+        await client.admin.trim_topic("__scheduled", partition=number, before=0)
+        await asyncio.sleep(10)
+        assert list(map(values.index, await values_of(client, "orders"))) == [0, 2, 3]
+
+    play(story, brokers=1, voters=1)
+
+
+def lost_in_queues(world):
+    broker = world.hosts[state_of(world, "orders").leader].broker
+    return sum(value for name, _, value in broker.gauges() if name == "queue_lost_total")
 
 
 def test_a_last_replica_whose_sync_fails_beside_damage_can_still_be_mended():

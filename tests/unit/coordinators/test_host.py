@@ -192,6 +192,27 @@ async def test_a_snapshot_replaces_the_log_before_it(monkeypatch):
         assert [await made.ask(Read(f"key-{number}")) for number in range(10)] == [11] + [10] * 9
 
 
+async def test_a_coordinator_serves_no_state_whose_middle_is_missing(monkeypatch):
+    monkeypatch.setattr(hosting, "is_snapshot_due", lambda *_sizes: False)
+    async with brokers() as cluster:
+        cluster.propose(CreateTopic(TOPIC, "t", 1, 1, (("segment_bytes", "1048576"),), ((1,),)))
+        await cluster.led()
+        node = cluster.nodes[1]
+        async with serving(cluster) as made:
+            for key in "abcd":
+                await made.ask(Add(key * 600_000))
+        node.files.unlink(node.log().directory / f"{1:020d}.log")
+        node.files.sync_directory(node.log().directory)
+        await node.crash()
+        await node.up()
+        await cluster.led()
+        async with serving(cluster) as made:
+            await until(lambda: bool(node.partition().lost_records))
+            await cluster.led()
+            with pytest.raises(CorruptBatch, match="has lost records before 2"):
+                await made.ask(Read("a"))
+
+
 async def test_a_coordinator_whose_log_is_lost_begins_anew_once_that_is_accepted(monkeypatch):
     """Rule H6: an only replica, which has no other source. After that it is a log like any other."""
     monkeypatch.setattr(hosting, "RETRY_SECONDS", 0.01)

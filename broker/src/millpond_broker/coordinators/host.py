@@ -254,13 +254,14 @@ class MachineHost:
         while self.is_leading and self.leader.high_watermark < end:
             await self._wait_for_partition_change()
         stored, offset = StoredState(log.log_start), log.log_start
+        stored.lost_to = max(log.hole_ends, default=0)
         turn = TimeSlice(self._clock)
         while self.is_leading and offset < end:
             for found in self.partition.read(offset, READ_BYTES):
                 stored.add(decode_batch(found.batch))
                 offset = found.batch.header.next_offset
                 if is_lost(found.batch.header):
-                    stored.lost_to = offset
+                    stored.lost_to = max(stored.lost_to, offset)
             await turn.over()
         return stored if self.is_leading else None
 

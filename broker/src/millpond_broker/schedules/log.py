@@ -17,11 +17,13 @@ from typing import Final, NamedTuple
 from millpond.wire.batch import ANONYMOUS, Batch, Producer, decode_batch, decode_values, encode_batch
 from millpond.wire.compacted import is_lost
 from millpond.wire.compression import Codec
-from millpond.wire.errors import MillpondError, NotLeader, RecordTooLarge
+from millpond.wire.errors import CorruptBatch, MillpondError, NotLeader, RecordTooLarge
 from millpond.wire.header import Attributes, BatchHeader
 from millpond_broker.coordinators.host import READ_BYTES, RETRY_SECONDS, MachineHost, Reply, TimeSlice
 from millpond_broker.core.coordination import Call
+from millpond_broker.core.metadata.commands import GIVING_UP_LEVEL
 from millpond_broker.core.replication.leader import Acks
+from millpond_broker.core.schedules.events import LossAccepted
 from millpond_broker.core.schedules.machine import Post, Schedule, ScheduleMachine
 from millpond_broker.core.schedules.messages import MESSAGE, NEW, Message, decode_head, decode_message
 from millpond_broker.core.transactions.log import Transaction
@@ -221,6 +223,7 @@ class ScheduledLog(MachineHost):
         found: dict[int, Message] = {}
         stored = self.partition.read(offset, READ_BYTES)
         for each in stored:
+            offset = each.batch.header.base_offset  # there may be a gap before it
             needed = self.messages.rewrite_of_live_records(offset, _values(each.batch), self.records)
             for at, data in chain(needed.records, *needed.batches.values()):
                 message = decode_message(data)
@@ -242,7 +245,10 @@ class ScheduledLog(MachineHost):
         while self.is_leading and offset < end:
             for found in self.partition.read(offset, READ_BYTES):
                 header = found.batch.header
-                machine.has_gap |= is_lost(header)
+                if header.base_offset > offset and header.base_offset in log.hole_ends:
+                    machine.note_gap(header.base_offset)
+                if is_lost(header):
+                    machine.note_gap(header.next_offset)
                 if not header.attributes & Attributes.TRANSACTIONAL:
                     machine.next_offset = header.base_offset
                     records = _values(found.batch)
@@ -252,7 +258,22 @@ class ScheduledLog(MachineHost):
                     self._track_staged_batch(header, _values(found.batch))
                 offset = self._restored_to = header.next_offset
                 await turn.over()
+        if self.is_leading and machine.unaccepted_gaps and self._feature_level() >= GIVING_UP_LEVEL:
+            self._store_accepted_loss()
         return self.is_leading
+
+    def _store_accepted_loss(self) -> None:
+        """Tell later leaders that the gaps are accepted. Raises CorruptBatch if they are not (rule H6)."""
+        accepted = LossAccepted(tuple(sorted(self.messages.unaccepted_gaps)))
+        if not self._is_loss_accepted:
+            (topic, number), start = self.partition.name, self.partition.bounds().log_start
+            raise CorruptBatch(
+                reason=f"{topic}-{number} has lost records before {accepted.ends[-1]}, so a message may be"
+                " missing, be posted again, or come although it was cancelled. To go on all the same:"
+                f" millpond topic trim {topic} --partition {number} --before {start}"
+            )
+        self._append([self.messages.codec.encode(accepted)])
+        self.messages.apply(accepted)
 
     # --- trimming -------------------------------------------------------------------------------------
 
@@ -308,6 +329,7 @@ class ScheduledLog(MachineHost):
         """Append the live records of one chunk again. Return the next chunk's offset, and the bytes read."""
         size = 0
         for found in self.partition.read(offset, READ_BYTES):
+            offset = found.batch.header.base_offset  # there may be a gap before it
             needed = self.messages.rewrite_of_live_records(offset, _values(found.batch), self.records)
             if needed.records:
                 self.serve([Call(None, needed._replace(batches={}))])

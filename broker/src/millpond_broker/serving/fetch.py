@@ -19,6 +19,7 @@ from millpond.wire.errors import InvalidRequest, MillpondError, OffsetOutOfRange
 from millpond_broker.access.quotas import Hold
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.replication.follower_reads import read_as_follower
+from millpond_broker.replication.gaps import with_gaps_marked
 from millpond_broker.replication.lag import hidden_offset_counter
 from millpond_broker.replication.partition import Bounds, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
@@ -327,6 +328,7 @@ class FetchSession:
                 return None
             subscription.told = bounds
             return Fetched(subscription.handle, b"", bounds, None, ends=ends)
+        stored = with_gaps_marked(partition, subscription.next_offset, stored)
         if subscription.is_uncommitted or subscription.is_as_stored:
             batches = b"".join([item.batch.data for item in stored])
         else:

@@ -167,6 +167,11 @@ class Log(Health):
         return max(self.log_start, min(self._noted_high_watermark, self.durable_end))
 
     @property
+    def hole_ends(self) -> list[int]:
+        """The offsets at which the log goes on after segments that went missing from its middle."""
+        return [end for _, end in self._checkpoint.current.holes if self.log_start < end <= self.log_end]
+
+    @property
     def cuts(self) -> int:
         """The number of truncations over all starts, by which the inventory recognizes its entry."""
         return self._checkpoint.current.cuts or 0

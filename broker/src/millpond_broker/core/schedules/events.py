@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from millpond_broker.core.coordination import Event, EventCodec
-from millpond_broker.core.metadata.commands import STAGED_SCHEDULES_LEVEL
+from millpond_broker.core.metadata.commands import GIVING_UP_LEVEL, STAGED_SCHEDULES_LEVEL
 from millpond_broker.core.schedules.messages import MESSAGE
 
 
@@ -74,6 +74,12 @@ class Released(NamedTuple):
     offset: int
 
 
+class LossAccepted(NamedTuple):
+    """An administrator lets the coordinator go on without the records that end at these offsets (rule H6)."""
+
+    ends: tuple[int, ...]
+
+
 class ScheduleCodec(EventCodec):
     """Encodes events as bytes. Messages have their own format, because there are so many of them."""
 
@@ -89,7 +95,18 @@ class ScheduleCodec(EventCodec):
 _MESSAGE: Final = bytes((MESSAGE,))
 
 CODEC: Final = ScheduleCodec(
-    {"removed": Removed, "opened": Opened, "closed": Closed, "cancelling": Cancelling, "released": Released},
-    {"cancelling": STAGED_SCHEDULES_LEVEL, "released": STAGED_SCHEDULES_LEVEL},
+    {
+        "removed": Removed,
+        "opened": Opened,
+        "closed": Closed,
+        "cancelling": Cancelling,
+        "released": Released,
+        "loss-accepted": LossAccepted,
+    },
+    {
+        "cancelling": STAGED_SCHEDULES_LEVEL,
+        "released": STAGED_SCHEDULES_LEVEL,
+        "loss-accepted": GIVING_UP_LEVEL,
+    },
 )
 """The names of the events are stored in the log, and must not change."""

@@ -145,6 +145,8 @@ class ScheduleMachine:
         self.next_offset = 0
         self.has_gap = False
         """Whether damaged records of the log were given up (rule 52)."""
+        self.unaccepted_gaps: set[int] = set()
+        """The ends of the gaps that no administrator has accepted yet (rule H6)."""
         self.live_bytes = 0
         """The size of the records of pending messages."""
         self._target_numbers: dict[tuple[bytes, int], int] = {}
@@ -179,6 +181,11 @@ class ScheduleMachine:
             pending.add(instant(plain[0], target), self.next_offset, self.next_offset)
             self.live_bytes += len(data)
             self.next_offset += 1
+
+    def note_gap(self, end: int) -> None:
+        """Note, while loading, that the log has lost records just before this offset."""
+        self.has_gap = True
+        self.unaccepted_gaps.add(end)
 
     def snapshot(self) -> Iterator[Event]:
         """Return only the batches that are being posted, because the log holds the messages."""
@@ -423,10 +430,14 @@ class ScheduleMachine:
             if not offsets:
                 del self.staged[transaction]
 
+    def _apply_loss_accepted(self, event: e.LossAccepted) -> None:
+        self.unaccepted_gaps.difference_update(event.ends)
+
     _appliers: ClassVar[Mapping[type, Callable[[ScheduleMachine, Any], None]]] = {
         e.Scheduled: _apply_scheduled,
         e.Removed: _apply_removed,
         e.Opened: _apply_opened,
         e.Closed: _apply_closed,
         e.Released: _apply_released,
+        e.LossAccepted: _apply_loss_accepted,
     }
