@@ -12,6 +12,7 @@ from millpond.wire.batch import encode_batch
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.storage import compaction
 from millpond_broker.storage import log
+from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.cleaning import CleanedSegment, CleaningJob, CleaningReport, clean
 from millpond_broker.storage.log import Log, LogOptions
 from millpond_broker.storage.options import CompactionOptions
@@ -66,6 +67,34 @@ class Cleaned:
 def _small(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (compaction, log):
         monkeypatch.setattr(module, "DIRTY_BYTES_MIN", 2000)
+
+
+@pytest.mark.parametrize("is_stored", [True, False])
+def test_a_start_keeps_the_bound_of_compaction_or_assumes_the_whole_log(is_stored: bool) -> None:
+    cleaned = Cleaned()
+    cleaned.write(100)
+    job = cleaned.plan(is_forced=True)
+    assert job is not None
+    cleaned.do(job)
+    cleaned.write(50)
+    cleaned.log.note_high_watermark(150)
+    cleaned.write(100)  # new segments store the high watermark
+    where = cleaned.files, Path("/log")
+    if not is_stored:
+        stored = Checkpoint.read(*where)
+        assert stored is not None
+        replace(stored, compacted_to=None).write(*where)
+    opened = Log.open(*where, TopicPartition("t", 0), cleaned.log.options)
+    assert opened.compacted_to == (100 if is_stored else 250)
+
+
+def test_what_an_unfinished_copy_writes_as_leader_is_not_compacted() -> None:
+    cleaned = Cleaned()
+    cleaned.write(10)
+    cleaned.log.adopt_compacted(100)
+    assert cleaned.log.compacted_to == 10
+    cleaned.write(5, epoch=2)
+    assert cleaned.log.compacted_to == 10
 
 
 def test_after_a_pass_nothing_is_due() -> None:

@@ -172,6 +172,10 @@ class Following:
             log.copied_cleaned_to = push.cleaned_to
         try:
             log.adopt_settled(push.settled_below)
+            if push.compacted_to:
+                log.adopt_compacted(push.compacted_to)
+            elif push.compacted_to is None and log.options.compaction is not None:
+                log.adopt_compacted(push.high_watermark)  # no leader compacts beyond it
             log.append_replica(parsed)
         except (StorageFull, StorageFailed, CorruptBatch, UnsupportedFormat) as error:
             if push.roll_call and log.failure is None:  # it still follows, although it has no room (rule 49)

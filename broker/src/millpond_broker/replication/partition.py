@@ -601,6 +601,8 @@ class Partition:
             if data and push.from_offset < push.settled_below:  # a copy, which may have begun elsewhere
                 data = beginning_at(data, push.from_offset)
                 push = replace(push, cleaned_to=self.log.compacted.cleaned_to)
+            if push.from_offset < (compacted_to := self.log.compacted_to):
+                push = replace(push, compacted_to=compacted_to)
         self.leader.pushed(follower, push, next_offset)
         return push, data, self.leader.due(follower) is not None
 

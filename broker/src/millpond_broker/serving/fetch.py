@@ -361,10 +361,5 @@ class FetchSession:
 
 
 def _compacted_to(partition: Partition) -> int:
-    """Return the offset below which the log may be compacted. That includes all that a leader copied as a
-    follower, which may have been compacted elsewhere.
-    """
-    log, leader = partition.log, partition.leader
-    if log is None or log.options.compaction is None:
-        return 0
-    return log.compacted_to if leader is None else max(log.compacted_to, leader.epoch_start)
+    log = partition.log
+    return 0 if log is None or log.options.compaction is None else log.compacted_to

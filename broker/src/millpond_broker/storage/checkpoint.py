@@ -79,6 +79,8 @@ class Checkpoint:
     """The base offset of the latest segment that was about to be created, except for the first one and any
     after a truncation. If the segment does not exist, it was removed, or a crash prevented its creation."""
     compacted: Compacted = NEVER_COMPACTED
+    compacted_to: int | None = None
+    """See `Log.compacted_to`. It may lie past the end of an unfinished copy. None if it is unknown."""
 
     def write(self, files: Files, directory: Path) -> None:
         """Write the checkpoint file durably."""
@@ -94,6 +96,7 @@ class Checkpoint:
             "next_offset_min": self.next_offset_min,
             "holes": self.holes,
             "last_base": self.last_base,
+            "compacted_to": self.compacted_to,
         }
         if self.compacted != NEVER_COMPACTED:
             content["compacted"] = self.compacted
@@ -126,6 +129,7 @@ class Checkpoint:
             holes=tuple((first, end) for first, end in content.get("holes", ())),
             last_base=content.get("last_base", 0),
             compacted=Compacted(*content.get("compacted", ())),
+            compacted_to=content.get("compacted_to"),
         )
 
 
@@ -150,6 +154,7 @@ class CheckpointFile:
         next_offset_min: int | None = None,
         last_base: int | None = None,
         compacted: Compacted | None = None,
+        compacted_to: int | None = None,
         is_cut: bool = False,
     ) -> None:
         """Change the given fields durably. The other fields stay the same, except that any change removes the
@@ -170,13 +175,20 @@ class CheckpointFile:
             last_base=0 if is_cut else old.last_base if last_base is None else last_base,
             cuts=(old.cuts or 0) + is_cut,
             compacted=old.compacted if compacted is None else compacted,
+            compacted_to=old.compacted_to if compacted_to is None else compacted_to,
         )
         self._replace(new)
+
+    def assume_compacted_to(self, offset: int) -> None:
+        """Narrow a bound of compaction that is unknown or too high. The next change stores it."""
+        self.current = replace(self.current, compacted_to=offset)
 
     def begin_anew(self, offset: int) -> None:
         """Replace the checkpoint durably by that of an empty log which starts at `offset`. Raises OSError."""
         cuts = (self.current.cuts or 0) + 1
-        self._replace(Checkpoint(log_start=offset, durable_end=offset, high_watermark=offset, cuts=cuts))
+        self._replace(
+            Checkpoint(log_start=offset, durable_end=offset, high_watermark=offset, cuts=cuts, compacted_to=0)
+        )
 
     def _replace(self, new: Checkpoint) -> None:
         new.write(self._files, self._directory)

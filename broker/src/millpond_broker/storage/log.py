@@ -100,9 +100,8 @@ class Log(Health):
         # The log end after the latest truncation: of the batches appended before, only those below it were
         # kept.
         self.generation_start = 0
-        # Compaction may have removed records in favour of later ones below this offset (rule 24). A pass
-        # stores a high watermark that covers it before it replaces anything.
-        self.compacted_to = found.checkpoint.high_watermark if found.checkpoint.may_have_gaps else 0
+        if found.checkpoint.compacted_to is None:
+            checkpoint.assume_compacted_to(max(self.log_end, found.checkpoint.durable_end))
         self.epochs = found.epochs
         self.producers = found.producers
         self._files = files
@@ -298,6 +297,8 @@ class Log(Health):
             buffers = [framed]
         self._write_batches(headers, buffers, added_bytes)
         self.last_append = last
+        if (self._checkpoint.current.compacted_to or 0) > base_offset:  # it leads, although it lacks records
+            self._checkpoint.assume_compacted_to(base_offset)
         return Appended(base_offset, offset)
 
     def append_replica(self, pushed: PushedBatches) -> Appended:
@@ -723,6 +724,13 @@ class Log(Health):
         """The compaction progress of this log, from its checkpoint."""
         return self._checkpoint.current.compacted
 
+    @property
+    def compacted_to(self) -> int:
+        """Records may have been removed in favour of later ones below this offset, here or in a log that
+        this one has copied (rule 24).
+        """
+        return min(self._checkpoint.current.compacted_to or 0, self.log_end)
+
     def plan_cleaning(
         self,
         *,
@@ -841,12 +849,13 @@ class Log(Health):
         compacted, clean_end = self.compacted, job.rules.clean_end
         settled_below = max(compacted.settled_below, job.rules.settled_below)
         self._noted_high_watermark = max(self._noted_high_watermark, clean_end)
-        self.compacted_to = max(self.compacted_to, clean_end)
+        compacted_to = self._checkpoint.current.compacted_to or 0
         with self.safely():
             if (
                 settled_below != compacted.settled_below
                 or not self._segments.may_have_gaps
                 or self._checkpoint.current.high_watermark < clean_end
+                or compacted_to < clean_end
             ):
                 # On record first: rule 43 goes by it, recovery would take gaps for damage, and a truncation
                 # below the high watermark must be recognized.
@@ -856,6 +865,7 @@ class Log(Health):
                     high_watermark=self.high_watermark,
                     may_have_gaps=True,
                     compacted=compacted,
+                    compacted_to=max(compacted_to, clean_end),
                 )
                 self._segments.may_have_gaps = True
         try:
@@ -877,6 +887,14 @@ class Log(Health):
         with self.safely():
             self._checkpoint.save(compacted=compacted)
         self.producers.transactions.forget_before(report.cleaned_to)
+
+    def adopt_compacted(self, compacted_to: int) -> None:
+        """Take over the leader's `compacted_to` before copying batches from below it. Durable when it
+        returns. Raises StorageFailed, StorageFull.
+        """
+        if self.log_end < compacted_to > (self._checkpoint.current.compacted_to or 0):
+            with self.safely():
+                self._checkpoint.save(compacted_to=compacted_to)
 
     def adopt_settled(self, settled_below: int) -> None:
         """Record that tombstones may be missing below this offset, if this log ends before it and so copies

@@ -161,6 +161,11 @@ class Mending:
         self._has_borrowed_transactions |= any(
             batch.header.attributes & Attributes.TRANSACTIONAL for batch in filling.batches
         )
+        # A lender's marks omit a pass that is under way, so all of this log counts as compacted (rule 24).
+        bound = max(
+            self._checkpoint.compacted_to or 0, self._checkpoint.durable_end, filling.next_offset, *loan.marks
+        )
+        self._checkpoint = replace(self._checkpoint, compacted_to=bound)
         if any(loan.marks):  # this log is now compacted as far as these batches are (rule 43)
             compacted = self._checkpoint.compacted
             settled_below = max(compacted.settled_below, min(loan.marks.settled_below, filling.next_offset))

@@ -152,7 +152,7 @@ class ReplicaUnknownEpoch(_message.Message):
     def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., current_epoch: _Optional[int] = ...) -> None: ...
 
 class ReplicaPush(_message.Message):
-    __slots__ = ("session", "from_offset", "high_watermark", "log_start", "settled_below", "roll_call", "cleaned_to")
+    __slots__ = ("session", "from_offset", "high_watermark", "log_start", "settled_below", "roll_call", "cleaned_to", "compacted_to")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     FROM_OFFSET_FIELD_NUMBER: _ClassVar[int]
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
@@ -160,6 +160,7 @@ class ReplicaPush(_message.Message):
     SETTLED_BELOW_FIELD_NUMBER: _ClassVar[int]
     ROLL_CALL_FIELD_NUMBER: _ClassVar[int]
     CLEANED_TO_FIELD_NUMBER: _ClassVar[int]
+    COMPACTED_TO_FIELD_NUMBER: _ClassVar[int]
     session: ReplicaSession
     from_offset: int
     high_watermark: int
@@ -167,4 +168,5 @@ class ReplicaPush(_message.Message):
     settled_below: int
     roll_call: int
     cleaned_to: int
-    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., from_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_start: _Optional[int] = ..., settled_below: _Optional[int] = ..., roll_call: _Optional[int] = ..., cleaned_to: _Optional[int] = ...) -> None: ...
+    compacted_to: int
+    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., from_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_start: _Optional[int] = ..., settled_below: _Optional[int] = ..., roll_call: _Optional[int] = ..., cleaned_to: _Optional[int] = ..., compacted_to: _Optional[int] = ...) -> None: ...

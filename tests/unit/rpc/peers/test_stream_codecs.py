@@ -46,7 +46,11 @@ replications = st.one_of(
     st.builds(replication.CreditReturned, ids, u32, u64),
     st.builds(replication.Answered, ids, u32, answers),
     st.builds(
-        replication.Pushed, ids, u32, st.builds(core.Push, u32, u64, u64, u64, u64), st.binary(max_size=200)
+        replication.Pushed,
+        ids,
+        u32,
+        st.builds(core.Push, u32, u64, u64, u64, u64, compacted_to=st.none() | u64),
+        st.binary(max_size=200),
     ),
 )
 

@@ -136,6 +136,8 @@ class Push:
     """Unless 0, the follower acknowledges with this number at once (rule 49)."""
     cleaned_to: int = 0
     """How far the leader has compacted, if the batches begin before `settled_below` (rule 43)."""
+    compacted_to: int | None = 0
+    """The leader's `Log.compacted_to`, if the batches begin before it. None from an earlier version."""
 
 
 class Batches(NamedTuple):

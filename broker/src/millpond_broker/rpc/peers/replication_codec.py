@@ -123,6 +123,7 @@ def _encode_pushed(m: Pushed) -> pb.ReplicaPush:
         settled_below=p.settled_below,
         roll_call=p.roll_call,
         cleaned_to=p.cleaned_to,
+        compacted_to=p.compacted_to,
     )
 
 
@@ -137,6 +138,7 @@ def _decode_pushed(m: pb.ReplicaPush, data: bytes = b"") -> Pushed:
         m.settled_below,
         m.roll_call,
         m.cleaned_to,
+        m.compacted_to if m.HasField("compacted_to") else None,
     )
     return Pushed(_checked_topic_id(s.topic_id), s.partition, push, data)
 
