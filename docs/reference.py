@@ -232,7 +232,7 @@ PAGES: Final = (
             Part("backup.restoring.restore_rights", "millpond.backup"),
             Part("backup.writing.list_snapshots", "millpond.backup"),
         ),
-        ("backup.writing", "backup.restoring"),
+        ("backup.writing", "backup.scope", "backup.restoring"),
     ),
     Page(
         "embedded",

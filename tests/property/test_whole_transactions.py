@@ -10,7 +10,7 @@ from millpond import _table_reader
 from millpond._core.consumer import fetcher
 from millpond._transport.backup import calls
 from millpond._transport.consumer import whole_ends
-from millpond.backup import back_up, restore, writing
+from millpond.backup import back_up, restore, scope
 from millpond.errors import BrokerNotReady
 from millpond.wire.record import TopicPartition
 from tests.sim.cluster.script import play, state_of
@@ -250,7 +250,7 @@ def test_a_backup_brings_back_no_key_whose_tombstone_expired_between_its_rounds(
                     await client.admin.compact_topic("prices")
                 return True  # asks for another round
 
-            monkeypatch.setattr(writing._BackupRun, "_adopt_changed_policies", delete_and_compact)
+            monkeypatch.setattr(scope.Scope, "adopt_changed_policies", delete_and_compact)
             await back_up(client, shelf := Shelf())
         await client.admin.delete_topic("prices")
         await restore(client, shelf)

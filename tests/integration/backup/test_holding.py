@@ -8,7 +8,7 @@ import pytest
 
 import millpond
 from millpond._transport.backup import holding
-from millpond.backup import back_up, opened, restore, writing
+from millpond.backup import back_up, moment, opened, restore, writing
 from millpond.errors import BrokerNotReady, InvalidRequest
 from millpond_broker.transactions import commit_gate, coordinator
 from millpond_broker.transactions.commit_gate import CommitGate
@@ -47,14 +47,14 @@ async def bill(client, kind="consumer"):
 
 def after_positions(monkeypatch, step):
     """Have a backup await `step` once, between reading positions and ends."""
-    look = writing.written_ends
+    look = moment.written_ends
 
     async def late(*arguments):
-        monkeypatch.setattr(writing, "written_ends", look)
+        monkeypatch.setattr(moment, "written_ends", look)
         await step()
         return await look(*arguments)
 
-    monkeypatch.setattr(writing, "written_ends", late)
+    monkeypatch.setattr(moment, "written_ends", late)
 
 
 async def restore_all(client, store):

@@ -12,39 +12,33 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
-
-from crc32c import crc32c
+from typing import Any, Final, NamedTuple, Protocol
 
 from millpond._core.as_dict import AsDict
 from millpond._core.backup.planning import durable, lacking, merged, stand_in, usable, within
 from millpond._core.backup.snapshot import (
     NO_TERM,
     Gap,
-    GroupPosition,
     PartitionCopy,
-    Piece,
-    QueueProgress,
     Snapshot,
     TopicCopy,
     decode,
     encode,
 )
-from millpond._core.queue_lanes import dead_letters, lanes
-from millpond._transport.admin.ends import Logs, written_ends
-from millpond._transport.admin.offsets import OffsetQuestion
 from millpond._transport.backup import calls
 from millpond._transport.backup.cut import Cut, find_cut
-from millpond._transport.backup.holding import Hold, between_commits
-from millpond._transport.backup.outage import Outage
+from millpond._transport.backup.holding import Hold
 from millpond._transport.backup.records import Diverged, RecordReader
-from millpond._transport.consumer.membership import GROUPS_TOPIC
+from millpond.backup.moment import MomentFinder
+from millpond.backup.pieces import PieceWriter
 from millpond.backup.schemas import read_schemas
+from millpond.backup.scope import Scope, Stopped
+from millpond.backup.side_by_side import side_by_side
 from millpond.backup.store import (
     FILE_NAME,
     FILES,
@@ -60,29 +54,18 @@ from millpond.wire.errors import (
     BrokerNotReady,
     CorruptBatch,
     DirectoryInUse,
-    MillpondError,
     OffsetOutOfRange,
-    UnknownTopic,
 )
 from millpond.wire.record import TopicPartition
-from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC
 from millpond.wire.schemas import SCHEMAS_TOPIC
 
-T = TypeVar("T")
-
-AT_ONCE: Final = 8
-"""Partitions that are read at the same time."""
 PIECE_BYTES: Final = 4 << 20
-FILE_BYTES: Final = 64 << 20
-"""A file holds pieces of many partitions, because each file costs an object store the same."""
 SAVE_SECONDS: Final = 30.0
 """The interval at which a run saves its progress."""
 LAST_NOTE_SECONDS: Final = 10.0
 """How long a failed run may take to save its progress."""
 ROUNDS_MAX: Final = 20
 """The most rounds of a run whose cut compaction keeps passing. Each round has less to copy."""
-QUEUES_TOPIC: Final = "__queues"
-"""The internal topic in which brokers store the progress of work queues."""
 
 
 class Progress(Protocol):
@@ -123,18 +106,6 @@ class Saved(AsDict):
     """Unexpected things that the operator should know."""
     missing: tuple[str, ...] = ()
     """Data that could not be read. If not empty, the snapshot is incomplete."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Stopped:
-    """The data missing from a stopped broker's data directory. The temporary broker that serves a copy of the
-    directory does not report it.
-    """
-
-    absent: Sequence[TopicPartition] = ()
-    """Partitions that the directory does not have."""
-    doubts: Sequence[tuple[str, str]] = ()
-    """Other things that may be missing, as (topic, description). An empty topic means all."""
 
 
 async def snapshots(store: Store) -> list[str]:
@@ -200,14 +171,11 @@ async def back_up(
     """
     if keep is not None and not dry_run:
         await prune(store, keep, _sorted_topic_names(topics))
-    saved = await _BackupRun(client, store, progress or Silent(), stopped).run(topics, is_dry=dry_run)
+    scope = Scope(client.connection, _sorted_topic_names(topics), stopped)
+    saved = await _BackupRun(client, store, progress or Silent(), scope).run(is_dry=dry_run)
     if keep is not None and not dry_run:
         await prune(store, keep, _sorted_topic_names(topics))
     return saved
-
-
-def _cleanup_policy(topic: calls.StoredTopic) -> str:
-    return str(topic.request.get("config", {}).get("cleanup_policy", "delete"))
 
 
 def _sorted_topic_names(topics: Iterable[str]) -> tuple[str, ...]:
@@ -251,59 +219,40 @@ class _CopyPlan(NamedTuple):
     end: int
 
 
-class _Moment(NamedTuple):
-    """All that transactions change, as it was between two commits."""
-
-    stored: calls.Stored
-    positions: Mapping[str, Sequence[GroupPosition]]
-    queues: tuple[QueueProgress, ...]
-    scheduled: tuple[Piece, ...]
-    waiting: int
-    """The number of scheduled messages."""
-    logs: Logs
-
-
 class _BackupRun:
     """One run of `back_up`: copies the records that earlier snapshots lack, and writes a new snapshot."""
 
-    def __init__(self, client: Client, store: Store, progress: Progress, stopped: Stopped | None) -> None:
+    def __init__(self, client: Client, store: Store, progress: Progress, scope: Scope) -> None:
         self._client = client
-        self._stopped = stopped
+        self._scope = scope
         self._connection = client.connection
         self._store = store
         self._progress = progress
         self._id = datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
         """The snapshot's id. Its number is prepended once that is known."""
-        self._writer = _PieceWriter(store, new_name(self._id), self._save_progress_if_due)
+        self._writer = PieceWriter(store, new_name(self._id), self._save_progress_if_due)
         self._copies: dict[TopicPartition, PartitionCopy] = {}
         self._begun: dict[TopicPartition, tuple[float, int]] = {}
         """When each copy began, and how far its log was compacted then."""
-        self._topics: Mapping[str, calls.StoredTopic] = {}
-        self._topic_names: tuple[str, ...] = ()
-        self._notes: list[str] = []
         self._noted_at = time.monotonic()
         self._earlier: list[Snapshot] = []
         self._before: Mapping[str, TopicCopy] = {}
         """The copies to continue from, by topic id."""
         self._files: set[str] = set()
         """The intact files of earlier runs."""
-        self._outage = Outage(client.connection)
-        self._damaged = dict.fromkeys(stopped.absent if stopped else (), "is not in the directory")
-        self._missing_texts: set[str] = set()
-        """Descriptions of missing things other than records."""
 
-    async def run(self, topics: Sequence[str], *, is_dry: bool) -> Saved:
-        self._topic_names = _sorted_topic_names(topics)
+    async def run(self, *, is_dry: bool) -> Saved:
         await self._read_earlier_snapshots()
         connection = self._connection
         stored = await calls.read_metadata(connection, connection.deadline(None))
-        self._topics = self._select_topics(stored.topics, topics)
+        self._scope.begin(stored)
+        moments = MomentFinder(connection, self._scope, self._writer, self._earlier)
         new_records, rounds, has_begun = 0, 0, False
         while True:
             rounds += 1
-            moment, hold = await self._find_moment(is_dry=is_dry)
-            cut = await self._ask_readable(partial(find_cut, connection, moment.logs))
-            if await self._add_new_partitions() or (not is_dry and await self._add_new_topics()):
+            moment, hold = await moments.find(is_dry=is_dry)
+            cut = await self._scope.ask_readable(partial(find_cut, connection, moment.logs))
+            if await self._scope.add_new_partitions() or (not is_dry and await self._add_new_topics()):
                 if rounds >= ROUNDS_MAX:
                     raise BrokerNotReady(reason="topics are created faster than the backup finds their ends")
                 continue
@@ -317,31 +266,31 @@ class _BackupRun:
                 has_begun = True
                 self._progress.begin(new_records)
             new_records -= await self._copy_all(wanted, cut)
-            if not await self._adopt_changed_policies() and not cut.is_spoilt:
+            if not await self._scope.adopt_changed_policies() and not cut.is_spoilt:
                 break
             if rounds >= ROUNDS_MAX:
                 await self._save_progress()
                 raise BrokerNotReady(
                     reason="topics are compacted or trimmed faster than the backup reads them"
                 )
-        self._report(hold)
+        moments.report(hold)
         requests, queues = {**moment.stored.requests}, moment.queues
         if not is_dry:
-            self._leave_out_deleted()
-            wanted = {key: each for key, each in wanted.items() if key.topic in self._topics}
+            self._scope.leave_out_deleted()
+            wanted = {key: each for key, each in wanted.items() if key.topic in self._scope.topics}
             requests |= await self._read_schemas()  # last, because records name them
         ends = {key: each.end for key, each in wanted.items()}
-        cut_short = {key: end for key, end in sorted(ends.items()) if not self._is_readable(key)}
+        cut_short = {key: end for key, end in sorted(ends.items()) if not self._scope.is_readable(key)}
         snapshot = replace(
             self._snapshot(stored.cluster, self._copies),
-            groups=dict(within(moment.positions, ends, self._notes.append, cut_short)),
-            queues=tuple(each for each in queues if each.topic in self._topics),
+            groups=dict(within(moment.positions, ends, self._scope.notes.append, cut_short)),
+            queues=tuple(each for each in queues if each.topic in self._scope.topics),
             scheduled=moment.scheduled,
             requests=requests,
             left_out=cut.left_out(),
             missing=(
-                *self._describe_gaps(cut_short),
-                *(Gap("", text) for text in sorted(self._missing_texts)),
+                *self._scope.describe_gaps(cut_short),
+                *(Gap("", text) for text in sorted(self._scope.missing_texts)),
             ),
         )
         if not is_dry:
@@ -349,74 +298,27 @@ class _BackupRun:
             await self._store.remove(UNFINISHED)
         return Saved(
             id=self._id,
-            topics=len(self._topics),
+            topics=len(self._scope.topics),
             records=sum(each.end - each.copy.log_start for each in wanted.values()),
             new_records=new_records,
             new_bytes=self._writer.written_bytes,
             groups=len(snapshot.groups),
             queues=len({(each.topic, each.group) for each in queues}),
             scheduled=moment.waiting,
-            notes=tuple(self._notes),
+            notes=tuple(self._scope.notes),
             missing=tuple(gap.text for gap in snapshot.missing),
         )
 
-    async def _find_moment(self, *, is_dry: bool) -> tuple[_Moment, Hold | None]:
-        """Read the moment, and say whether commits stood still; None if there was no need."""
-        connection = self._connection
-
-        async def read() -> _Moment:
-            stored = await calls.read_metadata(connection, connection.deadline(None))
-            positions = await self._read_positions()
-            queues = await self._read_queues(stored.requests.get("queues", ()))
-            scheduled, waiting = ((), 0) if is_dry else await self._read_scheduled()
-            # Ends come last, so that no position lies past the records.
-            logs = await self._ask_readable(
-                lambda asked: written_ends(connection, asked, connection.deadline(None))
-            )
-            return _Moment(stored, positions, queues, scheduled, waiting, logs)
-
-        if is_dry or self._stopped:
-            return await read(), None
-        chosen = [topic.id for topic in self._topics.values()] if self._topic_names else []
-        return await between_commits(connection, self._outage, chosen, read)
-
-    def _report(self, hold: Hold | None) -> None:
-        risk = "transactions that committed during the backup may lack their offsets and acknowledgements"
-        if hold is Hold.BROKEN:
-            self._missing_texts.add(f"commits could not be held: {risk}")
-        elif hold is Hold.UNSUPPORTED:
-            self._notes.append(f"until all brokers are upgraded, {risk}")
-
-    # --- what is down ---------------------------------------------------------------------------------
-
-    def _is_readable(self, key: TopicPartition) -> bool:
-        return key not in self._outage.down and key not in self._damaged
+    async def _add_new_topics(self) -> bool:
+        """Return whether there are new topics. Copies of deleted ones with their names are dropped."""
+        new = await self._scope.add_new_topics()
+        self._copies = {key: copy for key, copy in self._copies.items() if key.topic not in new}
+        return bool(new)
 
     def _plan_for_unreadable(self, key: TopicPartition) -> _CopyPlan:
-        before = self._before.get(self._topics[key.topic].id.hex())
+        before = self._before.get(self._scope.topics[key.topic].id.hex())
         copy = stand_in(self._copies.get(key), before, key.partition, self._files)
         return _CopyPlan(copy, copy.end)
-
-    def _describe_gaps(self, ends: Mapping[TopicPartition, int]) -> Iterator[Gap]:
-        for key, end in ends.items():
-            has = f"its records from offset {end} on are missing" if end else "all its records are missing"
-            why = self._damaged.get(key, "has no leader")
-            yield Gap(key.topic, f"{key.topic}-{key.partition} {why}: {has}, also those of transactions")
-        for topic, text in self._stopped.doubts if self._stopped else ():
-            if not topic or topic in self._topics:
-                yield Gap(topic, text)
-
-    def _earlier_progress(self, key: TopicPartition, group: str) -> QueueProgress | None:
-        """The progress of a queue in the last snapshot that has it."""
-        for snapshot in self._earlier:
-            topic = snapshot.topics.get(key.topic)
-            if topic is not None and topic.id == self._topics[key.topic].id.hex():
-                for each in snapshot.queues:
-                    if (each.topic, each.partition, each.group) == (*key, group):
-                        return each
-        return None
-
-    # --- what there is --------------------------------------------------------------------------------
 
     async def _read_earlier_snapshots(self) -> None:
         """Read earlier snapshots and any unfinished run, to find which records are already copied."""
@@ -428,197 +330,41 @@ class _BackupRun:
             try:
                 found.append(await read_snapshot(self._store, name))
             except CorruptBatch as error:
-                self._notes.append(f"{error.reason}; this one does not rely on it")
+                self._scope.notes.append(f"{error.reason}; this one does not rely on it")
                 continue
-            if found[-1].choice in ((), self._topic_names):
+            if found[-1].choice in ((), self._scope.topic_names):
                 break  # the newer snapshots covered only some of the topics
         with suppress(FileNotFoundError, CorruptBatch):
             found.append(decode(await self._store.read(UNFINISHED)))
         copies, sizes = merged(found), await sizes_in(self._store, FILES)
         if lost := lacking(copies.values(), sizes):
             which = min(lost) + (" and others" if len(lost) > 1 else "")
-            self._notes.append(f"earlier snapshots have lost data ({which}); this one does not rely on them")
-        self._before, self._files = copies, sizes.keys() - lost
-
-    def _select_topics(
-        self, found: Mapping[str, calls.StoredTopic], names: Sequence[str]
-    ) -> Mapping[str, calls.StoredTopic]:
-        """The topics of these names and their companions, or all. Those that are being restored are left
-        out.
-        """
-        known, chosen = self._connection.view.topics, found
-        if names:
-            if missing := [name for name in names if name not in found or name not in known]:
-                raise UnknownTopic(topic=missing[0])
-            together = {one for name in names for one in (*lanes(name, known), *dead_letters(name, known))}
-            chosen = {name: topic for name, topic in found.items() if name in together}
-        restoring = [name for name, topic in chosen.items() if "restoring" in topic.request.get("config", {})]
-        note = f"left out, because they are being restored: {', '.join(restoring)}"
-        if restoring and note not in self._notes:
-            self._notes.append(note)
-        return {name: topic for name, topic in chosen.items() if name in known and name not in restoring}
-
-    async def _add_new_topics(self) -> bool:
-        """Add the topics that were created meanwhile, since a transaction before the cut may have written to
-        them. Return whether there are any.
-        """
-        now = await calls.read_metadata(self._connection, self._connection.deadline(None))
-        self._leave_out_deleted()
-        names = [name for name in self._topic_names if name in self._topics and name in now.topics]
-        chosen = self._select_topics(now.topics, names) if names or not self._topic_names else {}
-        if not (new := {name: topic for name, topic in chosen.items() if name not in self._topics}):
-            return False
-        self._copies = {key: copy for key, copy in self._copies.items() if key.topic not in new}
-        self._topics = {**self._topics, **new}
-        return True
-
-    async def _add_new_partitions(self) -> bool:
-        """As `_add_new_topics`, for topics that have grown."""
-        grown = await calls.read_grown(self._connection, self._topics)
-        self._topics = {**self._topics, **grown}
-        self._leave_out_deleted()
-        return bool(grown)
-
-    async def _adopt_changed_policies(self) -> bool:
-        """Adopt the settings of topics that have become compacted meanwhile, because their copies may have
-        gaps. Return whether there are any.
-        """
-        now = await calls.read_metadata(self._connection, self._connection.deadline(None))
-        changed = {
-            name: topic._replace(request={**topic.request, "config": later.request["config"]})
-            for name, topic in self._topics.items()
-            if (later := now.topics.get(name))
-            and later.id == topic.id
-            and _cleanup_policy(later) != _cleanup_policy(topic)
-        }
-        self._topics = {**self._topics, **changed}
-        return bool(changed)
-
-    def _leave_out_deleted(self) -> bool:
-        """Leave out the topics that were deleted since this run began. Return whether there are any."""
-        gone = sorted(filter(self._is_deleted, self._topics))
-        if gone:
-            self._notes.append(f"left out, because they were deleted meanwhile: {', '.join(gone)}")
-            self._topics = {name: topic for name, topic in self._topics.items() if name not in gone}
-        return bool(gone)
-
-    def _is_deleted(self, name: str) -> bool:
-        """Whether a topic was deleted, even if another topic has its name now."""
-        topic = self._connection.view.topics.get(name)
-        return topic is None or name not in self._topics or topic.topic_id != self._topics[name].id
-
-    @contextmanager
-    def _unless_deleted(self, name: str) -> Iterator[None]:
-        """Leave the block without an error if it fails because the topic was deleted."""
-        try:
-            yield
-        except UnknownTopic:
-            if not self._is_deleted(name):
-                raise
-
-    async def _read_positions(self) -> Mapping[str, Sequence[GroupPosition]]:
-        found = await calls.read_positions(self._connection, self._outage)
-        if self._outage.affects(GROUPS_TOPIC):
-            self._missing_texts.add(
-                f"a partition of {GROUPS_TOPIC} has no leader: the offsets of its groups are missing"
+            self._scope.notes.append(
+                f"earlier snapshots have lost data ({which}); this one does not rely on them"
             )
-        return found
+        self._before, self._files = copies, sizes.keys() - lost
 
     async def _read_schemas(self) -> Mapping[str, Any]:
         if SCHEMAS_TOPIC not in self._connection.view.topics:
             return {}
-        if not self._outage.affects(SCHEMAS_TOPIC):
-            with self._outage.tolerated(SCHEMAS_TOPIC):
+        if not self._scope.outage.affects(SCHEMAS_TOPIC):
+            with self._scope.outage.tolerated(SCHEMAS_TOPIC):
                 return await read_schemas(self._client)
-        self._missing_texts.add(f"{SCHEMAS_TOPIC} has no leader: schemas and their settings are missing")
+        self._scope.missing_texts.add(
+            f"{SCHEMAS_TOPIC} has no leader: schemas and their settings are missing"
+        )
         return {}
 
-    async def _read_queues(self, requests: Iterable[Mapping[str, Any]]) -> tuple[QueueProgress, ...]:
-        self._leave_out_deleted()
-        known = self._connection.view.topics
-        keys = {
-            (TopicPartition(name, number), request["group"]): None
-            for request in requests
-            if request["topic"] in self._topics
-            for name in (*lanes(request["topic"], known), *dead_letters(request["topic"], known))
-            if name in self._topics
-            for number in range(len(known[name].partitions))
-        }
-        found: dict[tuple[TopicPartition, str], QueueProgress] = {}
-
-        async def read(key: tuple[TopicPartition, str]) -> None:
-            outage, (partition, group) = self._outage, key
-            if partition not in outage.down:
-                with outage.tolerated(partition, QUEUES_TOPIC), self._unless_deleted(partition.topic):
-                    deadline = outage.deadline(QUEUES_TOPIC)
-                    progress, end = await calls.read_progress(self._connection, *key, deadline)
-                    if end:
-                        found[key] = progress
-                    return
-            if self._is_deleted(partition.topic):
-                return
-            self._missing_texts.add(
-                f"workers of {group} may get messages of {partition.topic} again that were settled"
-            )
-            if (earlier := self._earlier_progress(*key)) is not None:
-                found[key] = earlier
-
-        await side_by_side(read, keys)
-        return tuple(found[key] for key in sorted(found))
-
-    async def _read_scheduled(self) -> tuple[tuple[Piece, ...], int]:
-        """Write the scheduled messages to files. Return their pieces, and how many there are."""
-        pieces, waiting = [], 0
-        there = SCHEDULED_TOPIC in self._connection.view.topics
-        ids = {topic.id for topic in self._topics.values()}
-        for number in range(PARTITIONS if there else 0):
-            key, offset = TopicPartition(SCHEDULED_TOPIC, number), None
-            with self._outage.tolerated(key):
-                while key not in self._outage.down:
-                    data, messages, offset = await calls.read_scheduled(self._connection, number, offset, ids)
-                    if messages:
-                        pieces.append(await self._writer.add([data], number, number + 1))
-                        waiting += messages
-                    if offset is None:
-                        break
-            if key in self._outage.down:
-                self._missing_texts.add(
-                    f"{SCHEDULED_TOPIC}-{number} has no leader: its scheduled messages are missing"
-                )
-        return tuple(pieces), waiting
-
-    async def _ask_readable(self, ask: Callable[[Sequence[OffsetQuestion]], Awaitable[T]]) -> T:
-        """Ask about all partitions, and again without those that turn out to be deleted or down."""
-        self._leave_out_deleted()
-        while True:
-            questions = [
-                OffsetQuestion(self._connection.view.topics[name], partition)
-                for name, topic in self._topics.items()
-                for partition in range(topic.request["partitions"])
-                if self._is_readable(TopicPartition(name, partition))
-            ]
-            try:
-                return await ask(questions)
-            except UnknownTopic:
-                if not self._leave_out_deleted():
-                    raise
-            except MillpondError as error:
-                self._outage.look(error)
-                if all(
-                    self._is_readable(TopicPartition(each.topic.name, each.partition)) for each in questions
-                ):
-                    raise
-
     def _plan_copies(self, cut: Cut) -> dict[TopicPartition, _CopyPlan]:
-        self._leave_out_deleted()
+        self._scope.leave_out_deleted()
         known = self._connection.view.topics
         wanted = {
             key: self._plan_for_unreadable(key)
-            for name, topic in self._topics.items()
+            for name, topic in self._scope.topics.items()
             for number in range(topic.request["partitions"])
             if (key := TopicPartition(name, number)) not in cut.ends
         }
-        for key, answer in sorted(item for item in cut.ends.items() if item[0].topic in self._topics):
+        for key, answer in sorted(item for item in cut.ends.items() if item[0].topic in self._scope.topics):
             if (own := self._copies.get(key)) is not None and answer.log_start <= own.end:
                 wanted[key] = _CopyPlan(own.from_here_on(answer.log_start), answer.high_watermark)
                 continue
@@ -642,13 +388,13 @@ class _BackupRun:
         self._copies = {key: each.copy for key, each in wanted.items()}
 
         async def if_there(work: Callable[[TopicPartition], Any], key: TopicPartition) -> None:
-            if self._is_deleted(key.topic) or not self._is_readable(key):
+            if self._scope.is_deleted(key.topic) or not self._scope.is_readable(key):
                 return  # another topic may have its name, and fewer partitions
             try:
-                with self._outage.tolerated(key), self._unless_deleted(key.topic):
+                with self._scope.outage.tolerated(key), self._scope.unless_deleted(key.topic):
                     await work(key)
             except CorruptBatch as error:
-                self._damaged[key] = f"is damaged ({error})"
+                self._scope.damaged[key] = f"is damaged ({error})"
 
         try:
             for work in (cut.scan, lambda key: self._copy(key, wanted[key].end, cut)):
@@ -660,7 +406,9 @@ class _BackupRun:
                     await self._save_progress()
             raise
         fewer = 0
-        for key in [key for key in wanted if key.topic in self._topics and not self._is_readable(key)]:
+        for key in [
+            key for key in wanted if key.topic in self._scope.topics and not self._scope.is_readable(key)
+        ]:
             fewer += max(0, wanted[key].end - self._copies[key].end)
             wanted[key] = self._plan_for_unreadable(key)
             self._copies[key] = wanted[key].copy
@@ -743,77 +491,21 @@ class _BackupRun:
         await self._store.write(UNFINISHED, encode(snapshot))
 
     def _snapshot(self, cluster: bytes, copies: Mapping[TopicPartition, PartitionCopy]) -> Snapshot:
-        by_topic: dict[str, list[PartitionCopy]] = {name: [] for name in self._topics}
+        by_topic: dict[str, list[PartitionCopy]] = {name: [] for name in self._scope.topics}
         for key, copy in sorted(copies.items()):
             if key.topic in by_topic:
-                by_topic[key.topic].append(replace(copy, term=NO_TERM) if self._stopped else copy)
+                by_topic[key.topic].append(replace(copy, term=NO_TERM) if self._scope.stopped else copy)
         return Snapshot(
             id=self._id,
             created_ms=time.time_ns() // 1_000_000,
-            choice=self._topic_names,
+            choice=self._scope.topic_names,
             cluster=cluster.hex(),
             topics={
                 name: TopicCopy(id=topic.id.hex(), request=topic.request, partitions=tuple(by_topic[name]))
-                for name, topic in self._topics.items()
+                for name, topic in self._scope.topics.items()
             },
         )
 
 
 def _files_of_copy(copy: PartitionCopy) -> set[str]:
     return {piece.file for piece in copy.pieces}
-
-
-class _PieceWriter:
-    """Packs pieces of partitions into backup files of about FILE_BYTES."""
-
-    def __init__(self, store: Store, run: str, on_written: Callable[[], Any]) -> None:
-        self.written_bytes = 0
-        self._store = store
-        self._run = run
-        self._on_written = on_written
-        self._number = 0
-        self._parts: list[bytes] = []
-        self._size = 0
-        self._lock = asyncio.Lock()
-
-    @property
-    def name(self) -> str:
-        """The name of the file being filled."""
-        return f"{FILES}/{self._run}-{self._number:05}"
-
-    async def add(self, parts: Sequence[bytes], start: int, end: int) -> Piece:
-        """Add a piece. It is durable after the next `flush`."""
-        data = b"".join(parts)
-        async with self._lock:
-            if self._size and self._size + len(data) > FILE_BYTES:
-                await self._flush()
-            piece = Piece(self.name, self._size, len(data), crc32c(data), start, end)
-            self._parts.append(data)
-            self._size += len(data)
-            return piece
-
-    async def flush(self) -> None:
-        """Write the buffered pieces to the current file, if there are any."""
-        async with self._lock:
-            if self._size:
-                await self._flush()
-
-    async def _flush(self) -> None:
-        await self._store.write(self.name, b"".join(self._parts))
-        self.written_bytes += self._size
-        self._number += 1
-        self._parts, self._size = [], 0
-        await self._on_written()
-
-
-async def side_by_side(work: Callable[[Any], Any], items: Iterable[Any]) -> None:
-    """Await `work(item)` for every item, with at most AT_ONCE running concurrently."""
-    left = iter([*items])
-
-    async def some() -> None:
-        for item in left:
-            await work(item)
-
-    async with asyncio.TaskGroup() as tasks:
-        for _ in range(AT_ONCE):
-            tasks.create_task(some())

@@ -1,0 +1,153 @@
+"""Finds a snapshot's moment: the state of groups, queues and logs between two commits (rule 60)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from millpond._core.backup.snapshot import (
+    GroupPosition,
+    Piece,
+    QueueProgress,
+    Snapshot,
+)
+from millpond._core.queue_lanes import dead_letters, lanes
+from millpond._transport.admin.ends import Logs, written_ends
+from millpond._transport.backup import calls
+from millpond._transport.backup.holding import Hold, between_commits
+from millpond._transport.connection import Connection
+from millpond._transport.consumer.membership import GROUPS_TOPIC
+from millpond.backup.pieces import PieceWriter
+from millpond.backup.scope import Scope
+from millpond.backup.side_by_side import side_by_side
+from millpond.wire.record import TopicPartition
+from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC
+
+QUEUES_TOPIC: Final = "__queues"
+"""The internal topic in which brokers store the progress of work queues."""
+
+
+class Moment(NamedTuple):
+    """All that transactions change, as it was between two commits."""
+
+    stored: calls.Stored
+    positions: Mapping[str, Sequence[GroupPosition]]
+    queues: tuple[QueueProgress, ...]
+    scheduled: tuple[Piece, ...]
+    waiting: int
+    """The number of scheduled messages."""
+    logs: Logs
+
+
+class MomentFinder:
+    """Reads moments. `writer` takes the scheduled messages; the `earlier` snapshots, newest first, stand in
+    for queues that are down.
+    """
+
+    def __init__(
+        self, connection: Connection, scope: Scope, writer: PieceWriter, earlier: Sequence[Snapshot]
+    ) -> None:
+        self._connection = connection
+        self._scope = scope
+        self._writer = writer
+        self._earlier = earlier
+
+    async def find(self, *, is_dry: bool) -> tuple[Moment, Hold | None]:
+        """Read the moment, and say whether commits stood still; None if there was no need."""
+        connection = self._connection
+
+        async def read() -> Moment:
+            stored = await calls.read_metadata(connection, connection.deadline(None))
+            positions = await self._read_positions()
+            queues = await self._read_queues(stored.requests.get("queues", ()))
+            scheduled, waiting = ((), 0) if is_dry else await self._read_scheduled()
+            # Ends come last, so that no position lies past the records.
+            logs = await self._scope.ask_readable(
+                lambda asked: written_ends(connection, asked, connection.deadline(None))
+            )
+            return Moment(stored, positions, queues, scheduled, waiting, logs)
+
+        if is_dry or self._scope.stopped:
+            return await read(), None
+        chosen = [topic.id for topic in self._scope.topics.values()] if self._scope.topic_names else []
+        return await between_commits(connection, self._scope.outage, chosen, read)
+
+    def report(self, hold: Hold | None) -> None:
+        """Tell the operator if commits went on during the moment that the snapshot has."""
+        risk = "transactions that committed during the backup may lack their offsets and acknowledgements"
+        if hold is Hold.BROKEN:
+            self._scope.missing_texts.add(f"commits could not be held: {risk}")
+        elif hold is Hold.UNSUPPORTED:
+            self._scope.notes.append(f"until all brokers are upgraded, {risk}")
+
+    async def _read_positions(self) -> Mapping[str, Sequence[GroupPosition]]:
+        found = await calls.read_positions(self._connection, self._scope.outage)
+        if self._scope.outage.affects(GROUPS_TOPIC):
+            self._scope.missing_texts.add(
+                f"a partition of {GROUPS_TOPIC} has no leader: the offsets of its groups are missing"
+            )
+        return found
+
+    async def _read_queues(self, requests: Iterable[Mapping[str, Any]]) -> tuple[QueueProgress, ...]:
+        self._scope.leave_out_deleted()
+        known = self._connection.view.topics
+        keys = {
+            (TopicPartition(name, number), request["group"]): None
+            for request in requests
+            if request["topic"] in self._scope.topics
+            for name in (*lanes(request["topic"], known), *dead_letters(request["topic"], known))
+            if name in self._scope.topics
+            for number in range(len(known[name].partitions))
+        }
+        found: dict[tuple[TopicPartition, str], QueueProgress] = {}
+
+        async def read(key: tuple[TopicPartition, str]) -> None:
+            outage, (partition, group) = self._scope.outage, key
+            if partition not in outage.down:
+                with outage.tolerated(partition, QUEUES_TOPIC), self._scope.unless_deleted(partition.topic):
+                    deadline = outage.deadline(QUEUES_TOPIC)
+                    progress, end = await calls.read_progress(self._connection, *key, deadline)
+                    if end:
+                        found[key] = progress
+                    return
+            if self._scope.is_deleted(partition.topic):
+                return
+            self._scope.missing_texts.add(
+                f"workers of {group} may get messages of {partition.topic} again that were settled"
+            )
+            if (earlier := self._earlier_progress(*key)) is not None:
+                found[key] = earlier
+
+        await side_by_side(read, keys)
+        return tuple(found[key] for key in sorted(found))
+
+    def _earlier_progress(self, key: TopicPartition, group: str) -> QueueProgress | None:
+        """The progress of a queue in the last snapshot that has it."""
+        for snapshot in self._earlier:
+            topic = snapshot.topics.get(key.topic)
+            if topic is not None and topic.id == self._scope.topics[key.topic].id.hex():
+                for each in snapshot.queues:
+                    if (each.topic, each.partition, each.group) == (*key, group):
+                        return each
+        return None
+
+    async def _read_scheduled(self) -> tuple[tuple[Piece, ...], int]:
+        """Write the scheduled messages to files. Return their pieces, and how many there are."""
+        pieces, waiting = [], 0
+        there = SCHEDULED_TOPIC in self._connection.view.topics
+        ids = {topic.id for topic in self._scope.topics.values()}
+        for number in range(PARTITIONS if there else 0):
+            key, offset = TopicPartition(SCHEDULED_TOPIC, number), None
+            with self._scope.outage.tolerated(key):
+                while key not in self._scope.outage.down:
+                    data, messages, offset = await calls.read_scheduled(self._connection, number, offset, ids)
+                    if messages:
+                        pieces.append(await self._writer.add([data], number, number + 1))
+                        waiting += messages
+                    if offset is None:
+                        break
+            if key in self._scope.outage.down:
+                self._scope.missing_texts.add(
+                    f"{SCHEDULED_TOPIC}-{number} has no leader: its scheduled messages are missing"
+                )
+        return tuple(pieces), waiting
