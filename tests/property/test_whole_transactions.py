@@ -7,13 +7,12 @@ from contextlib import suppress
 import pytest
 
 from millpond import _table_reader
-from millpond._core.consumer import fetcher
 from millpond._transport.backup import calls
 from millpond._transport.consumer import whole_ends
 from millpond.backup import back_up, restore, scope
 from millpond.errors import BrokerNotReady
 from millpond.wire.record import TopicPartition
-from tests.sim.cluster.script import play, state_of
+from tests.sim.cluster.script import play, state_of, within
 from tests.sim.mixed.keepers import Shelf
 
 COMPACT = {"cleanup_policy": "compact"}
@@ -113,23 +112,95 @@ def test_a_short_job_with_an_idle_transactional_producer_gets_on():
     play(story)
 
 
-@pytest.mark.parametrize("has_gaps", [False, True])
-def test_a_new_leader_moves_a_groups_end_only_after_gaps_and_with_a_warning(has_gaps, monkeypatch, warned):
-    if has_gaps:
-        monkeypatch.setattr(fetcher, "lacks_records", lambda *_: True)
+async def compact(client, topic="t"):
+    await asyncio.sleep(2)  # for the markers, in simulated time
+    await client.admin.compact_topic(topic)
 
+
+async def values_of(consumer):
+    async with consumer:
+        consumer.resume()
+        return [each.value async for each in consumer]
+
+
+@pytest.mark.parametrize("group", [None, "g"])
+def test_a_new_leader_of_a_log_with_gaps_moves_no_end(group):
     async def story(world, client):
         producer = await accounts(client)
-        assert state_of(world, "t", 0).leader != state_of(world, "t", 1).leader, "set-up"
-        await transfer(producer, b"old")
-        async with client.consumer("t", group="g", stop="end") as consumer:
-            (first,) = await consumer.poll(max_records=1, timeout=20)
+        for value in (b"replaced", b"old"):
+            await transfer(producer, value)
+        await compact(client)
+        consumer = await client.consumer("t", group=group, stop="end")
+        consumer.pause()
+        await transfer(producer, b"new")
+        await move_leader(world, client, 0)
+        assert await values_of(consumer) == [b"old"] * 2
+
+    play(story)
+
+
+def test_a_leader_that_only_copied_a_compacted_log_moves_the_end():
+    async def story(world, client):
+        await client.admin.create_topic("t", partitions=1, replicas=1, config=COMPACT)
+        first = state_of(world, "t").leader
+        async with client.producer() as producer:
+            await producer.send("t", b"old", key=b"k")
+            consumer = await client.consumer("t", stop="end")
             consumer.pause()
-            await transfer(producer, b"new")
-            await move_leader(world, client, 1 - first.partition)
-            consumer.resume()
-            values = [each.value async for each in consumer]
-        assert (b"new" in values) == ("has moved the end" in str(warned)) == has_gaps
+            await producer.send("t", b"new", key=b"k")
+        await compact(client)
+        await client.admin.reassign("t", {0: [first % 3 + 1]})
+        await within(60, lambda: state_of(world, "t").leader == first % 3 + 1)
+        assert await values_of(consumer) == [b"new"]
+
+    play(story)
+
+
+@pytest.mark.parametrize(("group", "members"), [(None, 1), ("g", 1), ("g", 2)])
+def test_an_end_that_compaction_moves_takes_all_partitions_along_even_new_ones(group, members):
+    async def story(world, client):
+        producer = await accounts(client)
+        await client.admin.create_topic("audit", partitions=1)
+        await transfer(producer, b"old", [0])
+        consumers = [await client.consumer("t", "audit", group=group, stop="end") for _ in range(members)]
+        for consumer in consumers:
+            consumer.pause()
+        await client.admin.alter_topic("audit", partitions=2)
+        async with producer.transaction():
+            for topic in ("t", "audit"):
+                for number in (0, 1):
+                    await producer.send(topic, b"new", key=b"0", partition=number)
+        await compact(client)
+        read = await asyncio.gather(*map(values_of, consumers))
+        assert [value for values in read for value in values] == [b"new"] * 4
+
+    play(story)
+
+
+@pytest.mark.parametrize("reader", ["consumer", "group", "worker"])
+def test_an_end_includes_partitions_that_are_added_during_its_search(reader, monkeypatch):
+    async def story(world, client):
+        await client.admin.create_topic("t", partitions=1)
+        producer = await client.producer(transactional_id="bank")
+
+        async def after_growth(*arguments):
+            monkeypatch.undo()
+            await client.admin.alter_topic("t", partitions=2)
+            await transfer(producer, b"v", [0] + [1] * 20)
+            return await whole_ends.find_ends(*arguments)
+
+        monkeypatch.setattr(whole_ends, "find_ends", after_growth)
+        values = []
+        if reader == "worker":
+            async with client.worker("t", group="g", stop="end") as worker:
+                async for message in worker:
+                    await asyncio.sleep(1)
+                    values.append(message.value)
+                    await message.ack()
+        else:
+            consumer = await client.consumer("t", group="g" if reader == "group" else None, stop="end")
+            values = await values_of(consumer)
+        assert values == [b"v"] * 21
 
     play(story)
 
@@ -212,9 +283,7 @@ def test_a_seek_elsewhere_keeps_the_position_before_what_was_left_out(monkeypatc
     play(story)
 
 
-def test_poll_keeps_its_timeout_when_the_end_moves(monkeypatch):
-    monkeypatch.setattr(fetcher, "lacks_records", lambda *_: True)
-
+def test_poll_keeps_its_timeout_when_the_end_moves():
     async def story(world, client):
         producer = await accounts(client)
         await transfer(producer, b"old")
@@ -222,7 +291,7 @@ def test_poll_keeps_its_timeout_when_the_end_moves(monkeypatch):
         async with client.consumer("t", stop="end") as consumer, client.producer() as plain:
             consumer.pause()
             await transfer(producer, b"new")
-            await move_leader(world, client, 0)
+            await compact(client)
             async with producer.transaction():
                 await producer.send("t", b"open", key=b"a", partition=1)
                 await plain.send("t", b"behind", key=b"b", partition=1)

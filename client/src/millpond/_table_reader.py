@@ -67,8 +67,9 @@ class TableReader(Consumer[Any, Any]):
         self._load_deadline: Deadline | None = None
         self._first_compacted_to: dict[TopicPartition, int] = {}
 
-    async def _begin(self, view: ClusterView, wanted: Sequence[TopicPartition], deadline: Deadline) -> None:
-        if view.topics[self._topic.name].topic_id != self.topic_id:
+    async def _begin(self, deadline: Deadline) -> None:
+        wanted = self._offset_questions()
+        if self._connection.view.topics[self._topic.name].topic_id != self.topic_id:
             raise ReadAgain
         before = await written_ends(self._connection, self._questions, deadline)
         ends = await find_ends(self._connection, self._questions, deadline)

@@ -207,17 +207,7 @@ class Consumer(Openable, Generic[K, V]):
             await catch_up(self._connection, deadline)
         for topic in self._subscription.topics:
             await self._connection.topic(topic, deadline)
-        view = self._connection.view
-        wanted = assign(view, self._subscription).wanted
-        await self._begin(view, list(wanted), deadline)
-        while self._own_end is not None and not deadline.expired(self._connection.loop.time()):
-            await catch_up(self._connection, deadline)
-            view = self._connection.view
-            wanted = assign(view, self._subscription).wanted
-            if wanted.keys() <= self._fetcher.cursors.keys():
-                break
-            self._fetcher.cursors.clear()  # a transaction before the end may have written to a new partition
-            await self._begin(view, list(wanted), deadline)
+        await self._begin(deadline)
         if self._closed:  # another task closed the consumer meanwhile
             raise ClientClosed(what="consumer")
         self._fetching = self._new_fetching()
@@ -232,31 +222,35 @@ class Consumer(Openable, Generic[K, V]):
             is_uncommitted=self._is_uncommitted,
         )
 
-    async def _begin(self, view: ClusterView, wanted: Sequence[TopicPartition], deadline: Deadline) -> None:
+    def _offset_questions(self) -> dict[TopicPartition, OffsetQuestion]:
+        """Return a question about each partition that the subscription has now."""
+        view = self._connection.view
+        timestamp = milliseconds(self._start) if isinstance(self._start, datetime) else None
+        return {
+            key: OffsetQuestion(
+                view.topics[key.topic], key.partition, timestamp, uncommitted=self._is_uncommitted
+            )
+            for key in assign(view, self._subscription).wanted
+        }
+
+    async def _begin(self, deadline: Deadline) -> None:
         """Add a cursor for each partition, as `start` and `stop` require."""
         start = self._start
+        questions: Mapping[TopicPartition, OffsetQuestion] = self._offset_questions()
         answers: dict[TopicPartition, OffsetAnswer] = {}
         stops: dict[TopicPartition, int] = {}
-        if self._stop is not None or start == "end" or isinstance(start, datetime):
-            timestamp = milliseconds(start) if isinstance(start, datetime) else None
-            questions = [
-                OffsetQuestion(
-                    view.topics[key.topic], key.partition, timestamp, uncommitted=self._is_uncommitted
-                )
-                for key in wanted
-            ]
-            if self._stop == "end":
-                self._own_end = OwnEnd(self._connection, self._fetcher, questions)
-                self._hand.passes_over = self._own_end.passes_over
-                if isinstance(start, int):
-                    self._own_end.resumes()
-                answers = await self._own_end.find(deadline)
-            else:
-                ask = list_offsets if self._stop is None else find_ends
-                answers = await ask(self._connection, questions, deadline)
-            if self._stop is not None:
-                stops = await stop_offsets(self._connection, questions, answers, self._stop, deadline)
-        for key in wanted:
+        if self._stop == "end":
+            self._own_end = OwnEnd(self._connection, self._fetcher, self._offset_questions)
+            self._hand.passes_over = self._own_end.passes_over
+            if isinstance(start, int):
+                self._own_end.resumes()
+            questions, answers = await self._own_end.find(deadline)
+        elif self._stop is not None or start == "end" or isinstance(start, datetime):
+            ask = list_offsets if self._stop is None else find_ends
+            answers = await ask(self._connection, questions.values(), deadline)
+        if self._stop is not None:
+            stops = await stop_offsets(self._connection, questions.values(), answers, self._stop, deadline)
+        for key, question in questions.items():
             answer = answers.get(key)
             offset = start_offset(start, answer)
             if answer is not None and offset > answer.log_end:
@@ -270,10 +264,10 @@ class Consumer(Openable, Generic[K, V]):
                 )
             self._fetcher.add(
                 key,
-                view.topics[key.topic].topic_id,
+                question.topic.topic_id,
                 offset,
                 floating=start == "beginning",
-                holes=view.topics[key.topic].compacted,
+                holes=question.topic.compacted,
                 stop_at=stops.get(key),
             )
 

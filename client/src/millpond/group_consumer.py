@@ -190,7 +190,15 @@ class GroupConsumer(Consumer[K, V]):
             holds=self._member.holds,
             fail=self._fail,
         )
-        self._group_end = GroupEnd(self._connection, self._member, self._share, self._hand, self._wake_all)
+        self._group_end = GroupEnd(
+            self._connection,
+            self._member,
+            self._share,
+            self._hand,
+            self._fetcher,
+            ask=self._offset_questions,
+            changed=self._wake_all,
+        )
         self._is_asked = False
         """Whether the program is waiting for records."""
         self._postponed: list[StartReading] = []
@@ -214,7 +222,8 @@ class GroupConsumer(Consumer[K, V]):
             topic_id: len(view.topics[key.topic].partitions) for key, topic_id in wanted.items()
         }
         if self._stop is not None:
-            await self._group_end.find(wanted, self._stop, deadline, is_uncommitted=self._is_uncommitted)
+            await self._group_end.find(self._stop, deadline)
+            view = self._connection.view
         if self._closed:  # another task closed the consumer meanwhile
             raise ClientClosed(what="consumer")
         if self._transactional is not None:
@@ -274,12 +283,6 @@ class GroupConsumer(Consumer[K, V]):
 
     async def _end(self, timeout: float | None) -> None:
         began = self._now()
-        if self._fetcher.ends_moved:
-            _log.warning(
-                "compaction has moved the end of group %r; if that divided a transaction, a later read gets "
-                "its rest",
-                self._group,
-            )
         try:
             await self._leave(COMMIT_SECONDS if timeout is None else min(timeout, COMMIT_SECONDS))
         finally:

@@ -158,7 +158,7 @@ class Fetcher:
     def stop_later(self, ends: Mapping[TopicPartition, int]) -> None:
         """Raise the `stop_at` limits to these offsets, after all records before them were handed out."""
         for key, cursor in self.cursors.items():
-            if cursor.stop_at is not None and ends[key] > cursor.stop_at:
+            if cursor.stop_at is not None and ends.get(key, 0) > cursor.stop_at:
                 # A batch may reach past the limit. Its records after the limit were not handed out.
                 cursor.fetch_offset = min(cursor.fetch_offset, max(cursor.stop_at, cursor.next_offset))
                 cursor.stop_at = ends[key]
@@ -454,7 +454,7 @@ class Fetcher:
 
     def _look_for_compaction(self, cursor: Cursor, header: BatchHeader, part: FetchedPart) -> None:
         """Move the end if a record before it may have been replaced by one behind it (rule 24). The broker's
-        bound alone does not say so: a new leader names all that it has.
+        bound alone does not say so: a pass may have removed nothing here.
         """
         if cursor.stop_at is None or self._is_stop_exact:
             return

@@ -1,12 +1,13 @@
-"""Detects when a group has read up to the end offsets of a member with `stop` (rule 24)."""
+"""Detects when a group has read up to the end offsets of a member with `stop` (rules 24 and 61)."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
+from millpond._core.consumer.fetcher import Fetcher
 from millpond._core.consumer.member import Member, Partition, Position
 from millpond._core.consumer.reader import RecordReader
 from millpond._core.consumer.share import Share
@@ -15,8 +16,9 @@ from millpond._core.retry import Deadline
 from millpond._transport.admin.ends import stop_offsets
 from millpond._transport.admin.offsets import OffsetQuestion, ask_leaders
 from millpond._transport.connection import Connection
-from millpond._transport.consumer.whole_ends import find_whole_ends
+from millpond._transport.consumer.whole_ends import Ask, find_whole_ends
 from millpond._transport.retry import ATTEMPT_SECONDS
+from millpond.wire.errors import MillpondError
 from millpond.wire.record import TopicPartition
 
 POLL_SECONDS: Final = 0.1
@@ -34,12 +36,18 @@ class GroupEnd:
         member: Member,
         share: Share,
         hand: RecordReader[Any, Any],
+        fetcher: Fetcher,
+        *,
+        ask: Ask,
         changed: Callable[[], None],
     ) -> None:
-        self.is_reached = False
+        self._is_reached = False
         self.stops: dict[Partition, int] = {}
         """Where each partition ends that has something to read."""
-        self._is_void = asyncio.Event()
+        self._moves = 0
+        """How often compaction had moved an end when the search for `stops` began."""
+        self._fetcher = fetcher
+        self._ask = ask
         self._connection = connection
         self._member = member
         self._share = share
@@ -50,45 +58,55 @@ class GroupEnd:
         self._empty: dict[Partition, tuple[int, int]] = {}
         """A committed offset, and up to where no record follows it."""
 
-    async def find(
-        self, keys: Iterable[TopicPartition], stop: Stop, deadline: Deadline, *, is_uncommitted: bool
-    ) -> None:
-        """Find where each partition stops. Raises as `find_ends`."""
-        topics = self._connection.view.topics
-        questions = {
-            key: OffsetQuestion(topics[key.topic], key.partition, uncommitted=is_uncommitted) for key in keys
-        }
-        ends = (await find_whole_ends(self._connection, questions.values(), deadline)).to_resume_from()
+    @property
+    def is_reached(self) -> bool:
+        """Whether this member has read its partitions to the end, and others have committed the rest."""
+        return self._is_reached and self._moves == self._fetcher.ends_moved
+
+    async def find(self, stop: Stop, deadline: Deadline) -> None:
+        """Find where each partition stops, and let those that are being read go on to there. Raises as
+        `find_ends`.
+        """
+        moves = self._fetcher.ends_moved
+        questions, found = await find_whole_ends(self._connection, self._ask, deadline)
+        ends = found.to_resume_from()
         stops = await stop_offsets(self._connection, questions.values(), ends, stop, deadline)
+        if self._fetcher.cursors and not self._hand.finished:
+            return  # batches fetched meanwhile are cut at the earlier end; `look` comes back after them
         for key, offset in stops.items():
             if offset > ends[key].log_start:
                 partition = questions[key].topic.topic_id, key.partition
-                self.stops[partition], self._questions[partition] = offset, questions[key]
+                self.stops[partition] = offset
+                self._questions[partition] = questions[key]._replace(timestamp=None)
+        self._fetcher.stop_later({key: at for key, at in stops.items() if at > ends[key].log_start})
+        self._moves, self._is_reached = moves, False
 
     async def look(self) -> None:
         """Keep `is_reached` up to date."""
         while True:
-            await self._wait_until_reached()
-            self._is_void.clear()
-            await self._is_void.wait()
+            if not self.is_reached and self._hand.finished and self._member.is_joined:
+                await (self._look_at_others() if self._moves == self._fetcher.ends_moved else self._move_on())
+            await asyncio.sleep(POLL_SECONDS)
 
     def void(self) -> None:
         """Reset `is_reached`, because delivered records will not be committed and have to be read again."""
-        self.is_reached = False
-        self._is_void.set()
+        self._is_reached = False
 
-    async def _wait_until_reached(self) -> None:
-        """Wait until this member has read its partitions to the end, and others have committed the rest."""
+    async def _move_on(self) -> None:
+        """Find later ends for all partitions: the one that compaction has moved may divide a transaction."""
+        try:
+            await self.find("end", self._connection.deadline(None))
+        except MillpondError as error:
+            self._fetcher.fail(error)
+        self._changed()
+
+    async def _look_at_others(self) -> None:
         reading = self._share.reading
-        while True:
-            if self._hand.finished and self._member.is_joined:
-                others = [partition for partition in self.stops if partition not in reading]
-                done = await self._fully_read_partitions(others) if others else set()
-                if self._hand.finished and all(each in reading or each in done for each in self.stops):
-                    self.is_reached = True
-                    self._changed()
-                    return
-            await asyncio.sleep(POLL_SECONDS)
+        others = [partition for partition in self.stops if partition not in reading]
+        done = await self._fully_read_partitions(others) if others else set()
+        if self._hand.finished and all(each in reading or each in done for each in self.stops):
+            self._is_reached = True
+            self._changed()
 
     async def _fully_read_partitions(self, partitions: list[Partition]) -> set[Partition]:
         """Return the partitions in which the group has no record left. Its offset may lie before markers."""

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Final
 
 from millpond._core.consumer.fetch_buffer import FetchedBatch
 from millpond._core.consumer.fetcher import Fetcher
 from millpond._core.retry import Deadline
 from millpond._transport.admin.ends import Logs
-from millpond._transport.admin.offsets import OffsetQuestion
 from millpond._transport.connection import Connection
-from millpond._transport.consumer.whole_ends import WholeEnds, find_whole_ends
+from millpond._transport.consumer.whole_ends import Ask, Questions, WholeEnds, find_whole_ends
 from millpond._transport.tasks import Tasks
 from millpond.wire.errors import BrokerNotReady, MillpondError
 from millpond.wire.record import TopicPartition
@@ -24,20 +23,20 @@ _log: Final = logging.getLogger("millpond")
 class OwnEnd:
     """Finds the end, leaves out transactions that it divides, and finds another if compaction passes it."""
 
-    def __init__(self, connection: Connection, fetcher: Fetcher, questions: Sequence[OffsetQuestion]) -> None:
+    def __init__(self, connection: Connection, fetcher: Fetcher, ask: Ask) -> None:
         self._connection = connection
         self._fetcher = fetcher
-        self._questions = questions
+        self._ask = ask
         self._found = WholeEnds({})
         self._moves = 0
         self._is_resumed = False
         self.tasks: Final = Tasks("consumer")
-        self._search: asyncio.Task[tuple[WholeEnds, int] | MillpondError] | None = None
+        self._search: asyncio.Task[tuple[Questions, WholeEnds, int] | MillpondError] | None = None
 
-    async def find(self, deadline: Deadline) -> Logs:
-        """Find the ends. Raises as `find_ends`."""
-        found = await find_whole_ends(self._connection, self._questions, deadline)
-        return self._adopt(found, self._fetcher.ends_moved)
+    async def find(self, deadline: Deadline) -> tuple[Questions, Logs]:
+        """Find the partitions and their ends. Raises as `find_ends`."""
+        questions, found = await find_whole_ends(self._connection, self._ask, deadline)
+        return questions, self._adopt(found, self._fetcher.ends_moved)
 
     def _adopt(self, found: WholeEnds, moves: int) -> Logs:
         self._found, self._moves = found, moves
@@ -106,12 +105,17 @@ class OwnEnd:
         found, self._search = self._search.result(), None
         if isinstance(found, MillpondError):
             raise found
-        self._fetcher.stop_later({key: log.high_watermark for key, log in self._adopt(*found).items()})
+        questions, ends, moves = found
+        for key, question in questions.items():
+            if key not in self._fetcher.cursors:
+                topic = question.topic
+                self._fetcher.add(key, topic.topic_id, 0, floating=True, holes=topic.compacted, stop_at=0)
+        self._fetcher.stop_later({key: log.high_watermark for key, log in self._adopt(ends, moves).items()})
         return True
 
-    async def _find_later(self) -> tuple[WholeEnds, int] | MillpondError:
+    async def _find_later(self) -> tuple[Questions, WholeEnds, int] | MillpondError:
         moves, deadline = self._fetcher.ends_moved, self._connection.deadline(None)
         try:
-            return await find_whole_ends(self._connection, self._questions, deadline), moves
+            return *await find_whole_ends(self._connection, self._ask, deadline), moves
         except MillpondError as error:
             return error

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from millpond._core.consumer.whole import EndSearch, LeftOut
@@ -17,6 +17,7 @@ from millpond._transport.admin.ends import (
     with_time_for_one_attempt,
     written_ends,
 )
+from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.look_ahead import LookAhead
@@ -27,6 +28,10 @@ SEARCH_SECONDS: Final = 5.0
 """How long to look for offsets between transactions. Where those always overlap, there are none."""
 
 _log: Final = logging.getLogger("millpond")
+
+Questions = Mapping[TopicPartition, OffsetQuestion]
+Ask = Callable[[], Questions]
+"""Names the partitions of a reader, as the client knows them at the time of the call."""
 
 
 class WholeEnds(NamedTuple):
@@ -47,19 +52,26 @@ class WholeEnds(NamedTuple):
 
 
 async def find_whole_ends(
-    connection: Connection, questions: Iterable[OffsetQuestion], deadline: Deadline
-) -> WholeEnds:
-    """Like `find_ends`, but move the ends past the transactions that they would divide."""
-    asked = list(questions)
-    if all(question.uncommitted for question in asked):
-        return WholeEnds(await find_ends(connection, asked, deadline))
-    while (found := await _search(connection, asked, deadline)) is None:
+    connection: Connection, ask: Ask, deadline: Deadline
+) -> tuple[Questions, WholeEnds]:
+    """Like `find_ends`, but move the ends past the transactions that they would divide. Also return the
+    partitions, with those that were added meanwhile: a transaction before the ends may have written to them.
+    """
+    while True:
+        questions = ask()
+        asked = list(questions.values())
+        if all(question.uncommitted for question in asked):
+            return questions, WholeEnds(await find_ends(connection, asked, deadline))
+        if (found := await _search(connection, asked, deadline)) is not None:
+            await catch_up(connection, with_time_for_one_attempt(connection, deadline))
+            if ask().keys() <= questions.keys():
+                return questions, found
         if deadline.expired(connection.loop.time()):
             raise OperationTimeout(
-                what="finding an end that compaction has not passed", timeout=deadline.timeout
+                what="finding an end that neither compaction nor new partitions have passed",
+                timeout=deadline.timeout,
             )
         await asyncio.sleep(POLL_SECONDS)
-    return found
 
 
 async def _search(

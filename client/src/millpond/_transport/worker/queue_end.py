@@ -14,10 +14,11 @@ from millpond._transport.admin import work
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.connection import Connection
-from millpond._transport.consumer.whole_ends import find_whole_ends
+from millpond._transport.consumer.whole_ends import Questions, find_whole_ends
 from millpond._transport.worker.streams import QUEUES
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import Forbidden, MillpondError
+from millpond.wire.record import TopicPartition
 
 POLL_SECONDS: Final = 0.05
 """Between two questions to a leader, at first."""
@@ -110,18 +111,24 @@ async def queue_end(
     """Ask the leaders where the topics and their companions end now. A worker that `stops` there waits for
     open transactions.
     """
-    known = connection.view.topics
-    found = [known[name] for lane in prefetcher.lanes for name in topics_of(topics, lane.priority, known)]
-    questions, deadline = _offset_questions(found), connection.deadline(None)
+
+    def ask() -> Questions:
+        known = connection.view.topics
+        found = [known[name] for lane in prefetcher.lanes for name in topics_of(topics, lane.priority, known)]
+        return {TopicPartition(each.topic.name, each.partition): each for each in _offset_questions(found)}
+
+    deadline = connection.deadline(None)
     if stops:
-        answers = (await find_whole_ends(connection, questions, deadline)).to_resume_from()
+        questions, ends = await find_whole_ends(connection, ask, deadline)
+        answers = ends.to_resume_from()
     else:
-        answers = await list_offsets(connection, questions, deadline)
+        questions = ask()
+        answers = await list_offsets(connection, questions.values(), deadline)
     offsets = {
-        (known[key.topic].topic_id, key.partition): each.high_watermark for key, each in answers.items()
+        (questions[key].topic.topic_id, key.partition): each.high_watermark for key, each in answers.items()
     }
-    known = connection.view.topics
-    of_letters = [known[name] for name in dead_letters_of((topic.name for topic in found), known)]
+    known, names = connection.view.topics, dict.fromkeys(key.topic for key in questions)
+    of_letters = [known[name] for name in dead_letters_of(names, known)]
     letters = [(topic.topic_id, number) for topic in of_letters for number in range(len(topic.partitions))]
     return QueueEnd(connection, group, offsets, letters)
 
