@@ -16,6 +16,8 @@ from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.cleaning import CleanedSegment, CleaningJob, CleaningReport, clean
 from millpond_broker.storage.log import Log, LogOptions
 from millpond_broker.storage.options import CompactionOptions
+from millpond_broker.storage.scan import LogDamaged
+from millpond_broker.storage.segment import segment_path
 from tests.sim.disk import SimFiles
 
 HOUR_MS = 3_600_000
@@ -176,3 +178,15 @@ def test_with_a_time_to_erase_every_record_is_cleaned_within_it(lag_ms_min: int)
         assert minute < 50 or cleaned.log.compacted.cleaned_to >= ends[minute - 50]
         cleaned.now_ms += 60_000
     assert passes <= 15
+
+
+def test_a_pass_does_not_hide_a_segment_that_was_removed_while_the_log_was_closed():
+    cleaned = Cleaned()
+    cleaned.write(300, keys=300)
+    old, gone = cleaned.log, cleaned.log.segments()[1]
+    old.close(1)
+    cleaned.files.unlink(segment_path(old.directory, gone.base_offset))
+    cleaned.log = Log.open(cleaned.files, old.directory, old.partition, old.options)
+    with pytest.raises(LogDamaged) as found:
+        cleaned.do(cleaned.plan(is_forced=True))
+    assert (found.value.offset, found.value.resumes_at) == gone[:2]

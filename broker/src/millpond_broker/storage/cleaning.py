@@ -221,6 +221,10 @@ def _read_batches(
             raise LogDamaged(sound_end, str(bad)) from None
         finally:
             file.close()
+        if sound_end != info.next_offset:  # the new segment would hide that a file is missing
+            raise LogDamaged(
+                sound_end, f"no segment holds {sound_end} to {info.next_offset}", info.next_offset
+            )
 
 
 def _surviving_batches(batches: Iterator[Batch], compaction: Compaction, next_offset: int) -> Iterator[Batch]:
