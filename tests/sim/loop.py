@@ -56,7 +56,7 @@ class Owner:
         self.context: Context = contextvars.copy_context()
         """What its callbacks run in."""
         self.context.run(OWNER.set, self)
-        self.held: deque[asyncio.Handle] = deque()
+        self.held: deque[_Handle] = deque()
         """Callbacks that came due while it was paused."""
         self._tasks: dict[SimTask, None] = {}
         self._prune_at = TASKS_PRUNED_FROM
@@ -98,23 +98,38 @@ class SimTask(asyncio.Task[Any]):
     def __hash__(self) -> int:
         return self.number
 
-    def __eq__(self, other: object) -> bool:
-        return self is other
-
 
 class SimFuture(asyncio.Future[Any]):
     """Likewise a future."""
 
-    def __init__(self, *, loop: SimLoop) -> None:
-        self.number = loop.next_number()
-        self.owner: Owner | None = OWNER.get()
-        super().__init__(loop=loop)
+    __slots__ = ("number", "owner")
 
     def __hash__(self) -> int:
         return self.number
 
-    def __eq__(self, other: object) -> bool:
-        return self is other
+
+class _Handle:
+    """A callback that is ready or has a time. asyncio's handles cost a tenth of a run."""
+
+    __slots__ = ("args", "at", "callback", "context")
+
+    def __init__(
+        self, callback: Any, args: tuple[Any, ...], context: Context | None, at: float = 0.0
+    ) -> None:
+        self.callback, self.args, self.at = callback, args, at
+        self.context = contextvars.copy_context() if context is None else context
+
+    def __repr__(self) -> str:
+        return f"<call of {self.callback!r}>"
+
+    def cancel(self) -> None:
+        self.callback, self.args = None, ()
+
+    def cancelled(self) -> bool:
+        return self.callback is None
+
+    def when(self) -> float:
+        return self.at
 
 
 class SimLoop(asyncio.BaseEventLoop):
@@ -135,8 +150,8 @@ class SimLoop(asyncio.BaseEventLoop):
         self.on_failure: Callable[[Owner | None, str], None] | None = None
         """Told of what went wrong in an owner's callback or task; None: `run` raises it."""
         self._now = now
-        self._soon: deque[asyncio.Handle] = deque()
-        self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
+        self._soon: deque[_Handle] = deque()
+        self._timers: list[tuple[float, int, _Handle]] = []
         self._numbers = itertools.count(1)
         self._failures: list[str] = []
         self._first_error: BaseException | None = None
@@ -154,33 +169,32 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def call_soon(
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
-    ) -> asyncio.Handle:
-        handle = asyncio.Handle(callback, args, self, context)
+    ) -> _Handle:
+        handle = _Handle(callback, args, context)
         self._soon.append(handle)
         return handle
 
     def call_soon_threadsafe(
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
-    ) -> asyncio.Handle:
+    ) -> _Handle:
         return self.call_soon(callback, *args, context=context)
 
     def call_later(
         self, delay: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
-    ) -> asyncio.TimerHandle:
+    ) -> _Handle:
         return self.call_at(self._now + delay, callback, *args, context=context)
 
     def call_at(
         self, when: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
-    ) -> asyncio.TimerHandle:
-        timer = asyncio.TimerHandle(when, callback, args, self, context)
-        heapq.heappush(self._timers, (when, self.next_number(), timer))
+    ) -> _Handle:
+        timer = _Handle(callback, args, context, when)
+        heapq.heappush(self._timers, (when, next(self._numbers), timer))
         return timer
 
-    def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """It is passed over when its time comes."""
-
     def create_future(self) -> asyncio.Future[Any]:
-        return SimFuture(loop=self)
+        future = SimFuture(loop=self)
+        future.number, future.owner = next(self._numbers), OWNER.get()
+        return future
 
     def create_task(
         self,
@@ -257,7 +271,7 @@ class SimLoop(asyncio.BaseEventLoop):
     def _advance(self, until: float) -> bool:
         """Jump to the next timer; whether there is one by then."""
         timers = self._timers
-        while timers and timers[0][2].cancelled():
+        while timers and timers[0][2].callback is None:
             heapq.heappop(timers)
         if not timers:
             waiting = self.waiting()
@@ -274,7 +288,7 @@ class SimLoop(asyncio.BaseEventLoop):
             self._steps_at_once = 0
         while timers and timers[0][0] <= self._now:
             handle = heapq.heappop(timers)[2]
-            if not handle.cancelled():
+            if handle.callback is not None:
                 self._soon.append(handle)
         return True
 
@@ -287,16 +301,22 @@ class SimLoop(asyncio.BaseEventLoop):
         ran.clear()
         for _ in range(len(soon)):
             handle = soon.popleft()
-            if handle._cancelled:
+            if handle.callback is None:
                 continue
-            owner: Owner | None = handle._context.get(OWNER)  # type: ignore[attr-defined]  # not in its stub
+            owner: Owner | None = handle.context.get(OWNER)
             if owner is not None and owner.is_paused:
                 owner.held.append(handle)
                 continue
             self._running_owner = owner
             ran[owner] = None
             self.steps += 1
-            handle._run()
+            try:
+                handle.context.run(handle.callback, *handle.args)
+            except (SystemExit, KeyboardInterrupt):
+                raise
+            except BaseException as error:  # as asyncio does
+                told = {"message": "Exception in callback", "exception": error, "handle": handle}
+                self.call_exception_handler(told)
         self._running_owner = None
 
     def end(self, rounds_max: int = 200) -> list[str]:

@@ -19,7 +19,7 @@ high watermark are compared once on each replica, and again, all of them, on eac
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -63,38 +63,42 @@ class _Truth:
     """The high watermark of each leader epoch."""
 
 
-@dataclass
+@dataclass(slots=True)
 class _Seen:
     """What a replica was last seen with."""
 
+    partition: Partition
     leader: Leader[Any] | None = None
+    following: Any = None
     log: Log | None = None
+    knows: Any = None
+    """Who has the high watermark in this role, past the properties that would be most of the work."""
     high_watermark: int = -1
     log_end: int = -1
     durable_end: int = -1
     compared_to: int = 0
     """The end of what was compared."""
 
-    def is_same(self, partition: Partition) -> bool:
-        """Whether nothing moved since. Asked of every replica after each round: by far the most frequent
-        lines of a run.
-        """
-        log, leader = partition.log, partition.leader
-        if leader is not self.leader or log is not self.log:
-            return False
-        # Past the properties of the log and the leader, which would be most of the work.
-        known = partition.high_watermark if leader is None else leader._ends.high_watermark
-        if known != self.high_watermark:
-            return False
-        return log is None or (
-            log._segments._list[-1].next_offset == self.log_end and log.durable_end == self.durable_end
-        )
-
     def note(self, partition: Partition) -> None:
         """That is how it is now."""
         self.leader, self.log, self.high_watermark = partition.leader, partition.log, partition.high_watermark
+        self.following = following = partition.following
+        self.knows = self.leader._ends if self.leader else following._machine if following else partition
         if partition.log is not None:
             self.log_end, self.durable_end = partition.log.log_end, partition.log.durable_end
+
+
+def _moved(replicas: Iterable[_Seen]) -> list[_Seen]:
+    """Those of which anything has moved. Asked after each round: by far the most frequent lines of a run."""
+    return [
+        seen
+        for seen in replicas
+        if seen.knows.high_watermark != seen.high_watermark
+        or (now := seen.partition).leader is not seen.leader
+        or now.following is not seen.following
+        or (log := now.log) is not seen.log
+        or (log is not None and (log.log_end != seen.log_end or log.durable_end != seen.durable_end))
+    ]
 
 
 class Invariants:
@@ -103,7 +107,7 @@ class Invariants:
     def __init__(self, world: World) -> None:
         self._world = world
         self._truths: dict[Key, _Truth] = {}
-        self._seen: dict[int, dict[Key, _Seen]] = {broker_id: {} for broker_id in world.hosts}
+        self._seen: dict[int, dict[Partition, _Seen]] = {broker_id: {} for broker_id in world.hosts}
         self._machines = [(host, self._seen[host.broker_id]) for host in world.hosts.values()]
         self._version = 0
         self.trimmed: dict[Key, int] = {}
@@ -126,13 +130,14 @@ class Invariants:
         for host, seen in self._machines:
             if host.owner not in ran or host.broker is None or host.broker._partitions is None:
                 continue
-            for key, partition in host.broker._partitions._held.items():
-                known = seen.get(key)
-                if known is None:
-                    known = seen[key] = _Seen()
-                if not known.is_same(partition):
-                    self._look_at(host, partition, known)
-                    moved[key] = None
+            held = [*host.broker._partitions._held.values()]
+            if held != [*seen]:
+                current = {each: seen.get(each) or _Seen(each, knows=each) for each in held}
+                seen.clear()
+                seen.update(current)
+            for known in _moved(seen.values()):
+                self._look_at(host, known.partition, known)
+                moved[known.partition.key] = None
         image = self._world.voters.snapshots[self._world.voters.last_index]
         if image.version != self._version:
             self._version = image.version

@@ -7,6 +7,7 @@ The same seed at the same commit is the same run: `--replay SEED` shows its last
 from __future__ import annotations
 
 import argparse
+import gc
 import multiprocessing
 import os
 import sys
@@ -40,7 +41,7 @@ def main() -> int:
         coverage = Path(directory) if options.coverage else None
         plans = [Plan(seed, options.seconds) for seed in seeds]
         work = run if coverage is None else partial(covering_plan, coverage)
-        with multiprocessing.get_context("spawn").Pool(options.processes) as pool:
+        with multiprocessing.get_context("spawn").Pool(options.processes, gc.freeze) as pool:
             reports = collect(pool.imap_unordered(work, plans), options.seeds)
         if coverage is not None:
             print("\n".join(lines_told(coverage)))
