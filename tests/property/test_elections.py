@@ -361,3 +361,21 @@ def test_after_the_last_eligible_log_is_gone_the_longest_other_one_leads():
         await nothing_is_lost(world, client)
 
     play(story, brokers=6)
+
+
+@pytest.mark.parametrize("hindrance", ["slow copy", "full disk"])
+def test_a_follower_that_cannot_get_in_sync_does_not_keep_an_unreached_leader(hindrance):
+    async def story(world, client):
+        await placed(world, client, [4, 5, 6], config={"catch_up_rate": 65536})
+        if hindrance == "full disk":
+            disk = world.hosts[6].disk
+            disk.capacity_bytes = 1 << 40
+            disk.capacity_bytes -= disk._room()
+        await send(client, *[Random(number).randbytes(500_000) for number in range(20)])
+        if hindrance == "slow copy":
+            await client.admin.reassign("orders", {0: [4, 5, 1]})
+        await asyncio.sleep(1)
+        world.network.block(4, [5, 6] if hindrance == "slow copy" else [5])
+        await send(client, b"next")
+
+    play(story, brokers=6)

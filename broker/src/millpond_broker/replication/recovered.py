@@ -28,7 +28,9 @@ def log_report(partition: Partition, partition_epoch: int) -> LogReport | None:
         return None
     if (leader := partition.leader) is not None:
         end = max(leader.high_watermark, leader.epoch_start)
-        return LogReport(*partition.key, partition_epoch, log.log_start, end, (), leader.high_watermark)
+        epoch = log.epochs.at(end - 1) if end > log.log_start else None
+        last = () if epoch is None else ((epoch, end),)
+        return LogReport(*partition.key, partition_epoch, log.log_start, end, last, leader.high_watermark)
     begun = [] if log.last_epoch is None else [at for at in log.epochs.entries() if at[0] <= log.last_epoch]
     ends = {before[0]: after[1] for before, after in pairwise(begun[-EPOCHS_MAX:])}
     if log.last_epoch is not None:

@@ -63,13 +63,14 @@ class ReplicaRepair:
 
     def lead_again_if_mended(self, partition: Partition, log: Log, state: PartitionImage) -> None:
         """Request the leadership of a partition that went offline with this replica, if its log has been
-        mended.
+        mended. After an unclean stop, the controller compares the logs instead (rule 50).
         """
-        if log.corruption is None and log.failure is None and self._is_last_and_mended(partition, state):
+        is_trusted = log.corruption is None and log.failure is None and not state.unverified
+        if is_trusted and self._is_last_and_mended(partition, state):
             self._requests.lead_again(partition, state.partition_epoch)
 
     def _is_last_and_mended(self, partition: Partition, state: PartitionImage) -> bool:
-        is_mended = partition.mended_at is not None and partition.missing is None
+        is_mended = partition.mended_at is not None and (partition.missing is None or bool(state.unverified))
         return is_mended and state.is_offline and state.elr == (self._broker_id,)
 
     def skip_missing_records(self, partition: Partition, log: Log, state: PartitionImage) -> bool:

@@ -32,11 +32,13 @@ from millpond_broker.core.cluster.internal_topics import shown_name
 from millpond_broker.core.keys.admission import KeyRules
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage, PartitionImage, TopicImage
 from millpond_broker.core.metadata.commands import (
+    COMPARISON_LEVEL,
     ID_BYTES,
     LENDING_LEVEL,
     TRANSACTIONS_LEVEL,
     TruncationReport,
 )
+from millpond_broker.core.metadata.partition_transitions import are_logs_wanted
 from millpond_broker.core.metadata.replicas import running
 from millpond_broker.core.metadata.topic_changes import changed_topics
 from millpond_broker.core.metadata.topic_config import TopicConfig
@@ -154,7 +156,7 @@ class ReplicaManager:
             state_of=self._state_of,
         )
         self._held: dict[Key, Partition] = {}
-        # The partitions that have unverified members, with their partition epochs.
+        # The partitions whose logs the controller wants to know, with their partition epochs.
         self._compared: dict[Partition, int] = {}
         self._upkeep = self._make_upkeep()
         self.mender, self.scrubber = self._make_mender(), self._make_scrubber()
@@ -333,6 +335,11 @@ class ReplicaManager:
         while self._image.version < version or not self._work.is_idle:
             await self._progress.wait()
 
+    async def wait_for_leader(self, key: Key) -> None:
+        """Wait until a partition has a leader, or is gone. The caller sets the time-out."""
+        while (found := self._state_of(key)) is not None and found[1].leader is None:
+            await self._progress.wait()
+
     def _signal_progress(self) -> None:
         self._progress.set()
         self._progress = asyncio.Event()
@@ -427,7 +434,8 @@ class ReplicaManager:
         options = self._options_for(topic.config, KeyRules.of(topic.config, len(topic.partitions)))
         partition.configure(shown_name(topic), options, log_options_of(topic.config))
         partition.floor = max(partition.floor, dict(state.floors).get(me, 0))
-        if state.unverified:
+        is_wanted = are_logs_wanted(state, topic.min_insync_of(len(state.replicas)))
+        if is_wanted and self._image.feature_level >= COMPARISON_LEVEL:
             self._compared[partition] = state.partition_epoch
         else:
             self._compared.pop(partition, None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, OperationTimeout, UnsupportedFormat
@@ -13,6 +14,8 @@ from millpond_broker.replication.replica_manager import ReplicaManager
 
 GIVE_UP_SECONDS_MAX: Final = 600.0
 """Enough to rewrite many segments on a slow disk."""
+ELECTION_SECONDS_MAX: Final = 5.0
+"""How long the answer waits for the comparison of logs, after which the partition serves again."""
 
 
 async def give_up_damaged(
@@ -50,4 +53,7 @@ async def give_up_damaged(
                 await local.reached(image.version)
     except TimeoutError:
         raise OperationTimeout(what="giving up damaged records", timeout=GIVE_UP_SECONDS_MAX) from None
+    with suppress(TimeoutError):  # the records are given up in any case
+        async with asyncio.timeout(ELECTION_SECONDS_MAX):
+            await local.wait_for_leader(partition.key)
     return lost

@@ -27,7 +27,13 @@ from millpond_broker.storage.log import Log
 from millpond_broker.storage.replica import parse_push
 from millpond_broker.storage.salvage import marks_of, walk
 from millpond_broker.storage.scan import StoredBatch
-from millpond_broker.storage.segment import RELATIVE_OFFSET_MAX, Segment, segment_bases, segment_path
+from millpond_broker.storage.segment import (
+    APPEND_BYTES_MAX,
+    RELATIVE_OFFSET_MAX,
+    Segment,
+    segment_bases,
+    segment_path,
+)
 from millpond_broker.storage.sidecars import forget_producers_from, stored_epochs
 
 
@@ -112,6 +118,8 @@ class Mending:
         """
         while self._hole is None or self._offset >= self._hole.next_offset:
             found = next(self._found, None)
+            if found is None and self._next_offset is None and self._offset < self._checkpoint.durable_end:
+                found = Hole(self._offset, self._offset, 0)  # the disk has forgotten the end of the log
             if found is None:
                 self._finish()
                 return None
@@ -197,15 +205,16 @@ class Mending:
         self._offset = filling.next_offset
 
     def _add(self, batch: Batch) -> None:
-        if batch.header.base_offset - self._base_offset > RELATIVE_OFFSET_MAX:
+        if (
+            batch.header.base_offset - self._base_offset > RELATIVE_OFFSET_MAX
+            or self._size_bytes > 2 * APPEND_BYTES_MAX
+        ):
             raise Unmendable("too many offsets are missing for one segment")
         self._writer.add(batch)
         self._written_to = batch.header.next_offset
         self._size_bytes += FRAME_BYTES + batch.header.size_bytes
 
     def _finish(self) -> None:
-        if self._next_offset is None and self._offset < self._checkpoint.durable_end:
-            raise Unmendable("the end of the log is missing")
         if self._written_to < self._offset:  # a segment must end with a batch, where the next one begins
             epoch = self._borrower.epochs.at(self._offset - 1)
             self._add(batch_without_records(self._offset - 1, self._offset, epoch or 0))

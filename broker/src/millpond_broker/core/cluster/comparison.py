@@ -16,7 +16,7 @@ EPOCHS_MAX: Final = 8
 
 
 class LogReport(NamedTuple):
-    """What a replica has, while its partition has unverified members."""
+    """What a replica has, while `are_logs_wanted`."""
 
     topic_id: bytes
     partition: int
@@ -35,11 +35,14 @@ class LogReport(NamedTuple):
         """The epoch of the last batch, and the log end."""
         return self.epoch_ends[-1][0] if self.epoch_ends else -1, self.log_end
 
+    def has_all_of(self, other: LogReport) -> bool:
+        """Whether this log has the last batch of the other, and so all before it."""
+        epoch, end = other.rank
+        return (dict(self.epoch_ends).get(epoch, -1) if other.epoch_ends else self.log_end) >= end
+
     def continues(self, other: LogReport) -> bool:
         """Whether this log has all of the other and more, and no record that the other has deleted."""
-        epoch, end = other.rank
-        has_all = not other.epoch_ends or dict(self.epoch_ends).get(epoch, -1) >= end
-        return has_all and self.log_end > end and self.log_start >= other.log_start
+        return self.has_all_of(other) and self.log_end > other.log_end and self.log_start >= other.log_start
 
 
 def is_complete(partition: PartitionImage, reports: Mapping[int, LogReport]) -> bool:
@@ -64,7 +67,11 @@ def longest_log(partition: PartitionImage, reports: Mapping[int, LogReport]) -> 
     return max(longer, key=lambda member: reports[member].rank, default=best)
 
 
-def has_witness(partition: PartitionImage, reports: Mapping[int, LogReport], winner: int) -> bool:
-    """Whether a second log shows that the winner's disk has forgotten nothing that was committed."""
-    equal = [report for report in reports.values() if report.rank == reports[winner].rank]
-    return len(equal) > 1 or len(reports.keys() & partition.elr) > 1
+def can_relieve(partition: PartitionImage, leaders: LogReport, member: int, report: LogReport) -> bool:
+    """Whether a replica has all that its leader may have committed (rule 51). One outside the ELR must have
+    nothing else, since it could be cutting its log right now, and nothing that was trimmed.
+    """
+    if member in partition.elr:
+        return report.has_all_of(leaders) or report.log_start == report.log_end == leaders.log_end
+    is_prefix = report.log_end == leaders.log_end or report.rank[0] == partition.leader_epoch
+    return is_prefix and report.has_all_of(leaders) and report.log_start >= leaders.log_start

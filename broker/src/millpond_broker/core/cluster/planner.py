@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from millpond_broker.core.cluster.clocks import agree
-from millpond_broker.core.cluster.comparison import has_witness, is_complete, longest_log
+from millpond_broker.core.cluster.comparison import LogReport, can_relieve, is_complete, longest_log
 from millpond_broker.core.cluster.sessions import Session, time_of, time_to_store
 from millpond_broker.core.metadata.apply import (
     BrokerImage,
@@ -254,56 +254,65 @@ def _choose_relief(inputs: _PlanInput, topic: TopicImage, number: int) -> tuple[
     partition = topic.partitions[number]
     present = [member for member in partition.replicas if member in inputs.alive]
 
-    def copies_under(leader: int | None) -> int:
-        return sum(leader not in inputs.live[member].unreached for member in present)
+    def copies_under(leader: int | None) -> tuple[int, int]:
+        """Count those that reach it: first without the ones that may never get in sync, then all."""
+        reaching = {member for member in present if leader not in inputs.live[member].unreached}
+        return len(reaching & {leader, *partition.isr, *partition.elr}), len(reaching)
 
     copies = copies_under(partition.leader)
     needed = max(2, topic.min_insync_of(len(partition.replicas)))
-    if copies >= needed or inputs.image.feature_level < COMPARISON_LEVEL:
+    if copies[0] >= needed or inputs.image.feature_level < COMPARISON_LEVEL:
         return None
     better = [member for member in present if copies_under(member) > copies]
     whole = (*partition.isr, *trusted_members(partition, partition.elr))
     if able := [member for member in better if member in whole]:
         return max(able, key=copies_under), ElectionKind.RELIEVING
-    choice = _choose_by_comparison(inputs, topic, number)
-    return choice if choice is not None and choice[0] in better else None
+    reports = _log_reports(inputs, topic, number)
+    if partition.leader is None or (leaders := reports.pop(partition.leader, None)) is None:
+        return None
+    if able := [at for at in better if at in reports and can_relieve(partition, leaders, at, reports[at])]:
+        return max(able, key=copies_under), ElectionKind.COMPARED
+    if topic.config.flush != "commit" or len(reports.keys() & partition.elr) <= 1:
+        return None  # nothing shows whether the leader's last records were committed
+    winner = longest_log(partition, reports)
+    is_able = winner in better and reports[winner].log_end >= leaders.high_watermark
+    return (winner, ElectionKind.COMPARED_IN_DOUBT) if is_able else None
+
+
+def _log_reports(inputs: _PlanInput, topic: TopicImage, number: int) -> dict[int, LogReport]:
+    """Return what the running replicas have reported in the current partition epoch."""
+    partition = topic.partitions[number]
+    return {
+        member: report
+        for member in partition.replicas
+        if member in inputs.alive
+        and (report := inputs.live[member].logs.get((topic.topic_id, number))) is not None
+        and report.partition_epoch == partition.partition_epoch
+    }
 
 
 def _choose_by_comparison(
     inputs: _PlanInput, topic: TopicImage, number: int
 ) -> tuple[int, ElectionKind] | None:
     """Return the replica with the longest log, or None while reports are awaited (rule 50)."""
-    partition = topic.partitions[number]
-    present = [member for member in partition.replicas if member in inputs.alive]
-    reports = {
-        member: report
-        for member in present
-        if (report := inputs.live[member].logs.get((topic.topic_id, number))) is not None
-        and report.partition_epoch == partition.partition_epoch
-    }
-    leaders = None if partition.leader is None else reports.pop(partition.leader, None)
+    partition, reports = topic.partitions[number], _log_reports(inputs, topic, number)
     eligible = reports.keys() & partition.elr
     has_uncut = bool(eligible - {cut.broker_id for cut in partition.cuts})
-    if not has_uncut and eligible.isdisjoint(recovery_candidates(topic, partition)):
+    is_mended = partition.is_offline and bool(eligible)  # a damaged log is not reported
+    if not (has_uncut or is_mended) and eligible.isdisjoint(recovery_candidates(topic, partition)):
         return None
     is_synced, winner = topic.config.flush == "commit", longest_log(partition, reports)
-    if partition.leader is not None:  # it is whole, so no wait makes a shorter log good enough
-        if leaders is None or reports[winner].log_end < leaders.high_watermark:
-            return None
-        if reports[winner].log_end >= leaders.log_end:
-            return winner, ElectionKind.COMPARED
-        is_safe = is_synced and has_witness(partition, reports, winner)
-        return (winner, ElectionKind.COMPARED_IN_DOUBT) if is_safe else None
     if not is_synced and trusted_members(partition, partition.elr) and not allows_unclean_election(topic):
         return None  # even a sound disk may have lost records, and an absent member has them
     has_all = is_complete(partition, reports)
     waited_ms = inputs.now_ms - min(inputs.live[at].reported_at_ms[reports[at]] for at in eligible)
-    is_brief = has_all or allows_unclean_election(topic)
+    are_others_damaged = is_mended and inputs.alive.issuperset(partition.replicas)
+    is_brief = has_all or are_others_damaged or allows_unclean_election(topic)
     wait_ms = inputs.options.compare_after_ms if is_brief else inputs.options.cut_grace_ms
     if len(reports) < len(partition.replicas) and waited_ms < wait_ms:
         return None
-    kind = ElectionKind.COMPARED if has_all and has_uncut and is_synced else ElectionKind.COMPARED_IN_DOUBT
-    return winner, kind
+    is_certain = has_all and has_uncut and is_synced and not is_mended
+    return winner, ElectionKind.COMPARED if is_certain else ElectionKind.COMPARED_IN_DOUBT
 
 
 def _choose_leader(inputs: _PlanInput, topic: TopicImage, number: int) -> tuple[int, ElectionKind] | None:
@@ -315,7 +324,9 @@ def _choose_leader(inputs: _PlanInput, topic: TopicImage, number: int) -> tuple[
         return leader, ElectionKind.CLEAN
     unverified = set() if partition.is_offline else inputs.live.keys() & partition.unverified
     cut, emptied = [each.broker_id for each in partition.cuts], _members_that_lost_everything(partition)
-    choice = _choose_by_comparison(inputs, topic, number) if unverified else None
+    choice = (
+        _choose_by_comparison(inputs, topic, number) if inputs.live.keys() & partition.unverified else None
+    )
     if choice is not None and not (choice[0] in emptied and emptied.issuperset(partition.elr)):
         return choice
     may_win = unverified.difference(cut) or unverified.intersection(recovery_candidates(topic, partition))

@@ -35,6 +35,11 @@ def trusted_members(old: PartitionImage, members: Members) -> Members:
     return tuple([member for member in _untruncated_members(old, members) if member not in old.unverified])
 
 
+def are_logs_wanted(partition: PartitionImage, min_insync: int) -> bool:
+    """Whether replicas report their logs. Nothing is committed while they do (rule 6)."""
+    return bool(partition.unverified) or 0 < len(partition.isr) < min_insync
+
+
 def _unverified_of(old: PartitionImage, elr: Members) -> Members:
     return old.unverified and tuple(member for member in old.unverified if member in elr)
 

@@ -48,6 +48,7 @@ from millpond_broker.core.metadata.image import (
 )
 from millpond_broker.core.metadata.partition_transitions import (
     after_resignation,
+    are_logs_wanted,
     next_leader,
     trusted_members,
     why_not_finish_reassignment,
@@ -160,7 +161,7 @@ def elect_leaders(image: MetadataImage, _index: int, command: ElectLeaders) -> t
                 raise InvalidRequest(reason=f"broker {leader} cannot relieve {old.leader}")
             return with_clean_leader(old, leader, min_insync)
         if item.kind in (ElectionKind.COMPARED, ElectionKind.COMPARED_IN_DOUBT) and can_compare:
-            if not old.unverified or old.is_offline or leader == old.leader:
+            if not are_logs_wanted(old, min_insync) or leader == old.leader:
                 raise InvalidRequest(reason="there are no logs to compare")
             if item.kind == ElectionKind.COMPARED_IN_DOUBT:
                 return with_recovering_leader(old, leader)
