@@ -362,4 +362,8 @@ class FetchSession:
 
 def _compacted_to(partition: Partition) -> int:
     log = partition.log
-    return 0 if log is None or log.options.compaction is None else log.compacted_to
+    if log is None or log.options.compaction is None:
+        return 0
+    if partition.mended_at is not None and partition.leader is not None:
+        return max(log.compacted_to, partition.leader.epoch_start)  # a lender may have been ahead of this log
+    return log.compacted_to
