@@ -86,3 +86,14 @@ def test_a_new_leader_leases_nothing_of_a_transaction_that_is_still_open():
     assert not queue.table.available(queue.now)
     queue.table.advance(0, 3)
     assert [lease.records for lease in queue.take("w", 9)] == [(1, 2), (2, 3)]
+
+
+def test_a_message_that_retention_took_from_under_its_worker_leaves_no_receipt():
+    queue = Queue(messages=10)
+    queue.connect("w")
+    (lease,) = queue.take("w", 3)
+    queue.table.advance(1, 10)
+    assert joined(queue, lease.ticket, 0, 2) == ()
+    assert joined(queue, lease.ticket, 0, 2) == (Range(0, 1),), "asked again"
+    assert ended(queue, is_committed=True) == 1
+    assert not len(queue.table.receipts)

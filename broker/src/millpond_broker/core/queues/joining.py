@@ -29,7 +29,9 @@ def join(
             lost.discard(*part)
             entry = Redelivery(ticket, 0, tried.failures, tried.deaths, is_out=True, transaction=transaction)
             changes.set_redelivery(part, entry)
-            table.receipts.add(part, ticket, math.inf)
+            for offset in range(*part):
+                if changes.progress.is_open(offset):  # retention may have removed it from under its worker
+                    table.receipts.add(Range(offset, offset + 1), ticket, math.inf)
     changes.pending.answers.append(Settled(caller, tuple(lost)))
 
 
