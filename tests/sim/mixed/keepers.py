@@ -4,7 +4,7 @@ they do not die: what they have deleted, they bring back.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextvars import Context
 from typing import Final
 
@@ -171,22 +171,41 @@ class Archivist(Keeper):
     async def _back_up(self, client: Client, topic: Topic) -> None:
         began_at = self.model.now()
         promised = {each: acknowledged(each, began_at) for each in self.model.living()}
+        first_version = self.world.image.version
         saved = await back_up(
             client, self._shelf, progress=_Busy(self, self.habit("backup stands still", 0.0, 0.5))
         )
         snapshot = await read_snapshot(self._shelf, saved.id)
         backups = {each.topic: each for each in self._read(snapshot, began_at)}
+        is_partial = False
         for each, backup in backups.items():
             each.features.add("backup")
             if not each.is_deleted:
-                wanted = promised.get(each, ())
+                down = self._down_and_reported(each, first_version, saved.missing)
+                is_partial |= bool(down)
+                wanted = [entry for entry in promised.get(each, ()) if entry.log.number not in down]
                 judge_read("backup-lacks", saved.id, wanted, set(backup.entries.values()))
+        if is_partial:
+            self.world.count("incomplete backups")
+            return
         judge_whole(saved.id, backups)
         self.world.count("backups")
         is_free = topic.name not in self.stage.away and not topic.is_deleted
         wants = "restore" in self.stage.features and self.goes_on and self.chance("restores", 0.6)
         if wants and is_free and topic in backups:
             await self._restore(client, backups[topic])
+
+    def _down_and_reported(self, topic: Topic, first_version: int, missing: Sequence[str]) -> set[int]:
+        """The partitions that really had no leader, and that the backup says it lacks (rule 25)."""
+        images = [image for image in self.world.voters.snapshots.values() if image.version >= first_version]
+        return {
+            number
+            for image in (images if missing else ())
+            if topic.id in image.topics
+            for number, state in enumerate(image.topics[topic.id].partitions)
+            if state.leader is None
+            and any(text.startswith(f"{topic.name}-{number} has no leader") for text in missing)
+        }
 
     def _read(self, snapshot: Snapshot, began_at: float) -> Iterator[Backup]:
         for copy in snapshot.topics.values():
