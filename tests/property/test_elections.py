@@ -379,3 +379,20 @@ def test_a_follower_that_cannot_get_in_sync_does_not_keep_an_unreached_leader(hi
         await send(client, b"next")
 
     play(story, brokers=6)
+
+
+def test_a_blocked_broker_whose_streams_break_only_after_it_was_fenced_is_not_preferred():
+    async def story(world, client):
+        await placed(world, client, [4, 5, 6])
+        await send(client, *VALUES)
+        world.network.block(4, [1, 2, 3, 5, 6])
+        world.network.break_between(4, world.voters.leader)
+        await within(2, lambda: state_of(world, "orders").leader == 5)
+        await asyncio.sleep(1)
+        epoch = state_of(world, "orders").leader_epoch
+        for follower in 5, 6:
+            world.network.break_between(4, follower)
+        await asyncio.sleep(30)
+        assert state_of(world, "orders").leader_epoch == epoch
+
+    play(story, brokers=6)

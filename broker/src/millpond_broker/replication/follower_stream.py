@@ -169,6 +169,7 @@ class StreamToLeader:
             await deliver(stream, self._dispatch_messages)
         except StreamClosed as closed:
             event(_log, logging.INFO, "leader_lost", leader=self.leader, error=str(closed))
+            self._failing_since = self._now()  # it is tried again even if it has lost its partitions by now
         finally:
             self._stream = None
             self._reset_credit()
