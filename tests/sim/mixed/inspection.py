@@ -122,6 +122,8 @@ class Inspector(Program):
         assert partition is not None, "it is in sync"
         assert partition.log is not None, "likewise"
         for stored in partition.log._segments.batches_from(partition.log.log_start):
+            if stored.batch.header.base_offset >= self.stage.invariants.committed_end(partition.key):
+                break  # a key has just expired; the model learns of its tombstone with the commit
             if not stored.batch.header.attributes & Attributes.CONTROL:
                 for record in decode_batch(stored.batch).records(log.topic.name, log.number):
                     yield self.model.find(f"broker {broker_id}", log.topic.id, record)
