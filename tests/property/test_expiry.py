@@ -4,7 +4,9 @@ import asyncio
 
 import pytest
 
+from millpond.backup import back_up, restore
 from tests.sim.cluster.script import play, state_of, within
+from tests.sim.mixed.keepers import Shelf
 
 TTL = 20
 HOUR_MS = 3_600_000
@@ -81,5 +83,23 @@ def test_leaders_that_change_all_the_time_do_not_keep_a_lock():
             await lead(world, client, state_of(world, "locks").leader % 3 + 1)
             await asyncio.sleep(4)
         assert TTL - 0.1 <= ended.result() < TTL + 4
+
+    play(story)
+
+
+def test_a_restore_on_brokers_whose_clocks_are_ahead_frees_no_lock():
+    async def story(world, client):
+        now = asyncio.get_running_loop().time
+        await lock(await open_locks(world, client, 2))
+        began = now()
+        await back_up(client, shelf := Shelf())
+        await client.admin.delete_topic("locks")
+        for host in world.hosts.values():
+            host.clock.skew_ms = 10_000
+        await restore(client, shelf)
+        locks = client.table("locks", lazy=True)
+        while await locks.get(b"door") is not None:
+            await asyncio.sleep(0.5)
+        assert TTL - 0.1 <= now() - began < TTL + 4
 
     play(story)

@@ -176,6 +176,7 @@ class PartitionKeys:
         nothing, and each request checks again.
         """
         slots, steady_ms = self.index.slots, self._clock.steady_ms()
+        self._ages.note_foreign(*self.partition.restored)
         trusted_ms = 0 if self._clock.held_ms() else now_ms
         keys = {digest_of(key): key for key in due}
         found = ((digest, slots.get(digest)) for digest in keys)

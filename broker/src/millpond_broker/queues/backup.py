@@ -65,6 +65,7 @@ class Restoring:
         except (StorageFailed, CorruptBatch) as error:
             self._handle_log_failure(partition, error)
             raise
+        partition.note_restored(log.log_end)
         self._partitions.request_sync(partition)
         partition.advance()
 

@@ -236,6 +236,8 @@ class Partition:
         # The partition epoch in which the log was found to be so damaged that it can neither be truncated nor
         # opened.
         self.spoilt_in: int | None = None
+        # Where the records end that this replica has taken from a backup, and the steady time of that.
+        self.restored = (0, 0)
         # The offset at which the log was mended last (rule 48).
         self.mended_at: int | None = None
         # The greatest floor that the metadata have had for this replica: it has given up every ISR and ELR
@@ -393,6 +395,10 @@ class Partition:
             assert self.error is not None, "a partition without leadership must have an error"
             raise copy(self.error)
         return self.log, self.leader
+
+    def note_restored(self, end: int) -> None:
+        """Note that records of a backup were appended, which other clocks have stamped (rule K5)."""
+        self.restored = end, self._clock.steady_ms()
 
     def check_restored(self) -> None:
         """Raise BrokerNotReady while the topic is being restored from a backup."""

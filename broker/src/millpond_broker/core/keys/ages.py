@@ -68,6 +68,11 @@ class Ages:
         if self._lead_ms is None or now_ms - before_ms < self._lead_ms:
             self._lead_ms = now_ms - before_ms
 
+    def note_foreign(self, end: int, steady_ms: int) -> None:
+        """Note that other clocks have stamped the records before this offset, which existed at this time."""
+        if end > self._foreign_end:
+            self._foreign_end, self._since_ms = end, steady_ms
+
     def is_in_doubt(self, version: int, expires_ms: int, now_ms: int) -> bool:
         """Whether the time of day alone does not show that this version has expired."""
         return version <= self._foreign_end and now_ms < expires_ms + DOUBT_MS
