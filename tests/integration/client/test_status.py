@@ -26,8 +26,9 @@ Pair = tuple[ScriptedBroker, ScriptedBroker]
 
 
 @pytest_asyncio.fixture
-async def pair() -> AsyncIterator[Pair]:
+async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pair]:
     """Broker 1 and broker 2 of one cluster. A client is told of broker 1."""
+    monkeypatch.setattr("millpond._transport.search.COMPARE_SECONDS", 60.0)  # the first address is watched
     one, two = ScriptedBroker(), ScriptedBroker()
     one.told_by, two.told_by = 1, 2
     # Each says to be broker 1 in its list, too, as scripted: what counts is who is asked where.

@@ -19,7 +19,8 @@ from tests.support.waiting import until
 
 
 @pytest_asyncio.fixture
-async def brokers() -> AsyncIterator[tuple[ScriptedBroker, ScriptedBroker]]:
+async def brokers(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[ScriptedBroker, ScriptedBroker]]:
+    monkeypatch.setattr("millpond._transport.search.COMPARE_SECONDS", 60.0)  # the first address is watched
     one, other = ScriptedBroker(), ScriptedBroker()
     await one.start()
     await other.start()
@@ -111,7 +112,7 @@ async def test_a_call_to_a_broker_that_gives_no_sign_of_life_is_soon_made_again_
     monkeypatch.setattr(connection_module, "SIGN_OF_LIFE_SECONDS", 0.2)
     hung, other = brokers
     async with millpond.connect(addresses(hung, other)) as client:
-        hung.stalled = True
+        hung.stalled, hung.described, other.described = True, [], []
         began, awake_at = time.monotonic(), awake()
         assert (await client.admin.describe_topic("t")).name == "t"
         assert time.monotonic() - began >= 0.3
@@ -146,6 +147,7 @@ async def test_a_slow_broker_is_waited_for_while_it_gives_signs_of_life(
     slow, other = brokers
     slow.slow_s = 0.6
     async with millpond.connect(addresses(slow, other)) as client:
+        slow.described, other.described = [], []
         assert (await client.admin.describe_topic("t")).name == "t"
     assert [name for name in slow.described if name != "."] == ["t"]
     assert "." in slow.described

@@ -10,6 +10,7 @@ from urllib.parse import unquote
 
 import grpc
 
+from millpond.wire.cluster_id import CLUSTER_ID_KEY, OTHER_CLUSTER_KEY
 from millpond.wire.credentials import without_secrets
 from millpond.wire.errors import MillpondError
 from millpond_broker.access.context import RequestContext, use_context
@@ -49,6 +50,8 @@ def require_identity(method: str, handler: Handler, broker: Broker) -> Handler:
     async def handle(request: Any, context: Context) -> Any:
         call_metadata: dict[str, str | bytes] = dict(context.invocation_metadata() or ())
         try:
+            if meant := call_metadata.get(CLUSTER_ID_KEY):
+                await _require_cluster(_text(meant), broker, context)
             caller = await broker.identity.caller(_presented_credentials(call_metadata, context))
             roles, tenant = roles_and_tenant(broker, caller.principal)
         except MillpondError as error:
@@ -72,6 +75,17 @@ def require_identity(method: str, handler: Handler, broker: Broker) -> Handler:
 
     made: Handler = getattr(grpc, f"{kind}_rpc_method_handler")(handle)
     return made
+
+
+async def _require_cluster(meant: str, broker: Broker, context: Context) -> None:
+    """Refuse a call that is meant for another cluster (rule N1). Raises BrokerNotReady.
+
+    This comes before the credentials: they are of that cluster, and a client gives up if they are refused.
+    """
+    if meant != (broker.metadata().cluster_id or b"").hex():
+        await context.abort(
+            grpc.StatusCode.UNAVAILABLE, "this broker belongs to another cluster", ((OTHER_CLUSTER_KEY, "1"),)
+        )
 
 
 async def _while_credential_is_valid(

@@ -191,13 +191,15 @@ class Unreached(enum.StrEnum):
 
     REFUSED = "connection refused"
     """Nothing listens there, so the request was not sent."""
+    OTHER_CLUSTER = "a broker of another cluster answers there"
+    """It has not served the request (rule N1)."""
     HTTP_PORT = "this port speaks HTTP and does not accept clients; it may be a broker's port for metrics"
     PEER_PORT = "this port does not accept clients; it may be a broker's port for other brokers"
 
     @property
     def is_misdirected(self) -> bool:
         """Whether something other than a broker's client port answers there. Waiting does not help then."""
-        return self is not Unreached.REFUSED
+        return self in (Unreached.HTTP_PORT, Unreached.PEER_PORT)
 
     def __repr__(self) -> str:
         return repr(self.value)

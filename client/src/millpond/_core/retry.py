@@ -30,11 +30,13 @@ class Deadline(NamedTuple):
 
     at: float
     timeout: float
+    cluster_id: bytes = b""
+    """The cluster in which the call began, if any. The call ends when its client leaves that (rule N2)."""
 
     @classmethod
-    def after(cls, now: float, timeout: float) -> Deadline:
+    def after(cls, now: float, timeout: float, cluster_id: bytes = b"") -> Deadline:
         """The deadline `timeout` seconds from now."""
-        return cls(now + timeout, timeout)
+        return cls(now + timeout, timeout, cluster_id)
 
     def left_s(self, now: float) -> float:
         """Seconds left, at least 0."""

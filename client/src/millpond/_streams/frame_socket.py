@@ -13,9 +13,10 @@ import ssl
 from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from typing import Final
+from typing import Any, Final
 
 from millpond import _system
+from millpond._streams.race import race
 from millpond.wire.frame_buffer import LENGTH_BYTES, FrameBuffer
 
 COPIED_BYTES_MAX: Final = 16 << 10
@@ -213,7 +214,7 @@ def _ignore(*_: object) -> None:
 
 
 async def connect(host: str, port: int, *, may_block: bool = False) -> socket.socket:
-    """Return a connection to the first address of the host that accepts one. Raises OSError.
+    """Return a connection to that address of the host which accepts one first. Raises OSError.
 
     While Python exits, it has no thread to resolve a name in. That raises RuntimeError, unless `may_block`.
     """
@@ -227,8 +228,10 @@ async def connect(host: str, port: int, *, may_block: bool = False) -> socket.so
             if not may_block:
                 raise
             found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    failure = OSError(f"{host} has no address")
-    for family, *_, address in found:
+    failures = [OSError(f"{host} has no address")]
+
+    async def attempt(entry: tuple[Any, ...]) -> socket.socket | None:
+        family, *_, address = entry
         try:
             with ExitStack() as opened:
                 connection = opened.enter_context(socket.socket(family))
@@ -236,10 +239,16 @@ async def connect(host: str, port: int, *, may_block: bool = False) -> socket.so
                 await loop.sock_connect(connection, address)
                 opened.pop_all()
         except OSError as error:
-            failure = error
-        else:
-            return connection
-    raise failure
+            failures.append(error)
+            return None
+        return connection
+
+    try:
+        if (made := await race(found, attempt, lambda spare: spare.close())) is None:
+            raise failures[-1]
+        return made
+    finally:
+        failures.clear()  # their tracebacks refer to this list
 
 
 async def framed(

@@ -12,7 +12,7 @@ from google.protobuf.descriptor import ServiceDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
 from millpond import _system
-from millpond._core.cluster_view import Unreached
+from millpond._core.cluster_view import NotTrusted, Unreached
 from millpond._streams.frame_socket import FrameSocket, connect, framed
 from millpond._streams.notices import TICKET_BYTES, WISH_KEY, Offer, wish
 from millpond._transport import process
@@ -20,6 +20,7 @@ from millpond._transport.authorization import Authorization, TokenFile
 from millpond._transport.convert import call_metadata, error_in
 from millpond._transport.runner import forks  # noqa: F401 - it takes the sockets of links from forked children
 from millpond._transport.tls import ClientTls, why_unreached
+from millpond.wire.cluster_id import CLUSTER_ID_KEY, OTHER_CLUSTER_KEY
 from millpond.wire.errors import (
     BrokerNotReady,
     ClusterUnavailable,
@@ -85,6 +86,10 @@ class Link:
     ) -> None:
         """`is_direct`: whether streams may move to direct connections."""
         self.address = address
+        self.cluster_id = b""
+        """The cluster that calls are meant for. Brokers of others refuse them, unless it is empty."""
+        self.may_be_untrusted = False
+        """Whether the latest failure was one to connect, for a reason that may be TLS."""
         self.direct_address = address
         """Where the latest direct connection went. Until there is one, the same as `address`."""
         self._is_direct = is_direct
@@ -164,7 +169,9 @@ class Link:
             file = self._token_file
             metadata = self._metadata if file is None else call_metadata(self._client_id, file.current())
             try:
-                return call(request, timeout=_on_grpc_clock(timeout), metadata=metadata)
+                return call(
+                    request, timeout=_on_grpc_clock(timeout), metadata=(*metadata, *self._meant_for())
+                )
             except grpc.RpcError as error:
                 failed: Any = error  # it has the methods of those of grpc.aio
                 raise self.error_of(failed, method, timeout) from None
@@ -200,9 +207,14 @@ class Link:
         return socket
 
     def watch(self, service: ServiceDescriptor, method: str, request: Any) -> Any:
-        """Open a stream of responses to one request (grpc.aio.UnaryStreamCall)."""
+        """Open a stream of responses to one request (grpc.aio.UnaryStreamCall). It names no cluster, so the
+        caller has to check which one answers.
+        """
         self._check()
-        return self._start_call(self._callable(service, method, "unary_stream"), request)
+        return self._start_call(self._callable(service, method, "unary_stream"), request, is_pinned=False)
+
+    def _meant_for(self) -> tuple[tuple[str, str], ...]:
+        return ((CLUSTER_ID_KEY, self.cluster_id.hex()),) if self.cluster_id else ()
 
     def _start_call(
         self,
@@ -210,8 +222,11 @@ class Link:
         *request: Any,
         timeout: float | None = None,
         more: tuple[tuple[str, str], ...] = (),
+        is_pinned: bool = True,
     ) -> Any:
         """Begin a call with this client's credential. A stream keeps its token for as long as it is open."""
+        if is_pinned:
+            more += self._meant_for()
         if (file := self._token_file) is None:
             return multicallable(*request, timeout=timeout, metadata=(*self._metadata, *more))
         shown = file.current()
@@ -223,6 +238,9 @@ class Link:
 
     def error_of(self, error: grpc.aio.AioRpcError, what: str, timeout: float = 0.0) -> MillpondError:
         """Convert the error of a failed call or stream to a typed one."""
+        self.may_be_untrusted = False
+        if any(key == OTHER_CLUSTER_KEY for key, _ in error.trailing_metadata() or ()):
+            return ClusterUnavailable(tried={self.address: Unreached.OTHER_CLUSTER})
         if (told := error_in(error.trailing_metadata())) is not None:
             if isinstance(told, Unauthenticated) and self._token_file and self._token_file.is_renewed():
                 return BrokerNotReady(reason="the token of this client was renewed")
@@ -234,7 +252,10 @@ class Link:
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
             return OperationTimeout(what=f"{what} at {self.address}", timeout=timeout)
         if code is grpc.StatusCode.UNAVAILABLE:
-            return ClusterUnavailable(tried={self.address: _shorten_reason(details)})
+            reason = _shorten_reason(details)
+            is_explained = isinstance(reason, Unreached) or reason == _TIMED_OUT
+            self.may_be_untrusted = _NEVER_CONNECTED in details.lower() and not is_explained
+            return ClusterUnavailable(tried={self.address: reason})
         if code is grpc.StatusCode.UNIMPLEMENTED:
             return UnsupportedFormat(
                 what=f"{self.address} does not support {what}: upgrade it, if it is a millpond broker"
@@ -247,17 +268,9 @@ class Link:
             return ClusterUnavailable(tried={self.address: "the call was cancelled"})
         return InternalError(reason=f"{what} at {self.address}: {code.name} {details}")
 
-    async def diagnose_error(self, error: grpc.aio.AioRpcError, what: str) -> MillpondError:
-        """Like `error_of`, but if no connection was made, check whether TLS is the reason."""
-        told = self.error_of(error, what)
-        if (
-            isinstance(told, ClusterUnavailable)
-            and not isinstance(told.tried.get(self.address), Unreached)
-            and _NEVER_CONNECTED in (error.details() or "").lower()
-            and (reason := await why_unreached(self.address, self._tls)) is not None
-        ):
-            return ClusterUnavailable(tried={self.address: reason})
-        return told
+    async def diagnose(self) -> NotTrusted | None:
+        """Return why TLS is the reason of the latest failure, if it is. This may take seconds."""
+        return await why_unreached(self.address, self._tls) if self.may_be_untrusted else None
 
     def _callable(self, service: ServiceDescriptor, method: str, kind: str, *, is_raw: bool = False) -> Any:
         if self._is_lost:
@@ -303,7 +316,10 @@ _system.at_fork(before=_before_fork)
 def may_have_arrived(error: MillpondError) -> bool:
     """Whether the request of an attempt that failed with this error may have taken effect."""
     if isinstance(error, ClusterUnavailable):
-        return any(reason is not Unreached.REFUSED for reason in error.tried.values())
+        return any(
+            reason is not Unreached.REFUSED and reason is not Unreached.OTHER_CLUSTER
+            for reason in error.tried.values()
+        )
     return error.outcome is Outcome.UNKNOWN
 
 
@@ -316,12 +332,13 @@ async def read_within(call: Any, seconds: float | None) -> Any:
 _WRITE_FAILED: Final = "Internal error from Core"
 """gRPC's error text for a write that failed because the stream had just ended. It hides why it ended."""
 _NEVER_CONNECTED: Final = "failed to connect"
+_TIMED_OUT: Final = "connection timed out"
 _SHORT_REASONS: Final = (
     ("http1.x server", Unreached.HTTP_PORT),
     ("failed parsing http/2", "something that does not speak gRPC answers there"),
     ("connection refused", Unreached.REFUSED),
     ("connection reset", "connection reset"),
-    ("timed out", "connection timed out"),
+    ("timed out", _TIMED_OUT),
     ("errors resolving", "its name cannot be resolved"),
 )
 

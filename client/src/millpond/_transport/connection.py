@@ -1,8 +1,8 @@
 """The state of one client: channels to brokers, an up-to-date view of the cluster, and background tasks.
 
-One watch stream keeps the view up to date. It is the view's only writer, so versions never decrease. When the
-stream breaks, the client tries all known addresses in turn, with growing pauses after each round without
-success.
+One watch stream keeps the view up to date. It is the view's only writer, so within a cluster versions never
+decrease. When the stream breaks, the client searches all known addresses, with growing pauses after each
+search without success.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from millpond._transport.authorization import Authorization, with_certificate_hi
 from millpond._transport.channel import Link, may_have_arrived, read_within
 from millpond._transport.convert import update_of
 from millpond._transport.own_loop import OwnLoop
+from millpond._transport.search import Found, Search
 from millpond._transport.tasks import Tasks
 from millpond._transport.tls import ClientTls
 from millpond.v1 import metadata_pb2
@@ -43,7 +44,6 @@ from millpond.wire.errors import (
     Outcome,
     Unauthenticated,
     UnknownTopic,
-    UnsupportedFormat,
     caused,
 )
 
@@ -60,7 +60,7 @@ SILENCES: Final = 3
 LATE_SECONDS: Final = 2.0
 """How late one of these updates may be."""
 WATCH_FIRST_SECONDS: Final = 3.0
-"""How long a broker may take for the first message of a watch before the client tries the next address."""
+"""How long a broker may take to answer a search, and for the first message of a watch."""
 WATCH_BEHIND_SECONDS: Final = 3.0
 """How long a broker's metadata may be older than the client's before the client tries the next address."""
 TOO_LATE_SECONDS: Final = 0.05
@@ -114,6 +114,10 @@ def _unknown_outcome_if_unanswered(unanswered: Sized) -> Iterator[None]:
         raise
 
 
+async def _ask_cluster_id(link: Link) -> bytes:
+    return bytes((await link.call(METADATA, "Describe", NOTHING, WATCH_FIRST_SECONDS)).cluster_id)
+
+
 class Child(Protocol):
     """A producer or consumer, which a connection closes before itself."""
 
@@ -149,8 +153,6 @@ class Connection:
         self.client_id = client_id
         self._tls = tls
         self._authorization = authorization
-        self._refusal: Unauthenticated | None = None
-        """The authentication error from the last broker that was asked for metadata, if any."""
         self.timeout = timeout
         """The default timeout of calls in seconds."""
         self.view = ClusterView()
@@ -173,8 +175,7 @@ class Connection:
         self._guard: AsyncGenerator[None, None] | None = self._close_when_loop_ends()
         self._changed: asyncio.Future[None] = self._loop.create_future()
         """Completed at the next change of the view, and on close."""
-        self._tried: dict[str, str] = {}
-        """The last error of each address since the watch last worked."""
+        self._search = Search(addresses, self._tasks, self.link, self._new_link, _ask_cluster_id)
         self._watched: str | None = None
         """The address of the current watch."""
         self._is_warned = False
@@ -198,9 +199,10 @@ class Connection:
     ) -> Connection:
         """Connect to the first address that answers.
 
-        Raises InvalidConfig for an invalid address. Raises ClusterUnavailable, with the error of each
-        address, if no broker answers within `timeout` seconds, or as soon as it is clear that none of the
-        addresses is a broker's. Raises Unauthenticated if a broker does not know this client.
+        Raises InvalidConfig for an invalid address, and for addresses of different clusters. Raises
+        ClusterUnavailable, with the error of each address, if no broker answers within `timeout` seconds, or
+        as soon as it is clear that none of the addresses is a broker's. Raises Unauthenticated if a broker
+        does not know this client.
         """
         process.check()
         connection = cls(addresses_of(bootstrap), client_id, timeout, tls, authorization, is_direct=is_direct)
@@ -217,11 +219,17 @@ class Connection:
                     "waiting for metadata",
                 )
             if connection.view.version < 0:
-                raise connection._refusal or ClusterUnavailable(tried=connection.tried())
+                raise connection._why_not_open()
         except BaseException:  # also after a cancellation, nothing may stay open
             await connection.close()
             raise
         return connection
+
+    def _why_not_open(self) -> MillpondError:
+        if isinstance(refusal := self._search.refusal, Unauthenticated):
+            has_certificate = self._tls is not None and self._tls.files.certificate is not None
+            return with_certificate_hint(refusal, self._authorization, has_certificate=has_certificate)
+        return refusal or ClusterUnavailable(tried=self.tried())
 
     # --- the process, the loop, the end --------------------------------------------------------------
 
@@ -366,7 +374,16 @@ class Connection:
         """The deadline of a call that begins now. `timeout` defaults to the client's own."""
         now = self._loop.time()
         process.check_clock(now)
-        return Deadline.after(now, self.timeout if timeout is None else in_seconds(timeout))
+        seconds = self.timeout if timeout is None else in_seconds(timeout)
+        return Deadline.after(now, seconds, self.view.cluster_id)
+
+    def _check_call(self, deadline: Deadline) -> None:
+        """Like `check`. Raises ClusterUnavailable for a call that began in another cluster (rule N2)."""
+        self.check()
+        if deadline.cluster_id not in (self.view.cluster_id, b""):
+            raise ClusterUnavailable(
+                tried={f"cluster {deadline.cluster_id.hex()}": "another has replaced it"}
+            )
 
     def left_s(self, deadline: Deadline) -> float:
         """The seconds left until a deadline."""
@@ -380,7 +397,8 @@ class Connection:
             if isinstance(error, MillpondError):
                 raise
             late = OperationTimeout(what=what, timeout=deadline.timeout)
-            raise caused(late, ClusterUnavailable(tried=self.tried()) if self._tried else None)  # noqa: B904 - it has a cause already
+            is_lost = self._watched is None and self._search.tried
+            raise caused(late, ClusterUnavailable(tried=self.tried()) if is_lost else None)  # noqa: B904 - it has a cause already
 
     async def pause(self, failures: int, deadline: Deadline, what: str) -> None:
         """Wait before the next attempt, after this many failures. Raises OperationTimeout at the deadline."""
@@ -388,18 +406,18 @@ class Connection:
         if delay >= self.left_s(deadline):
             raise OperationTimeout(what=what, timeout=deadline.timeout)
         await asyncio.sleep(delay)
-        self.check()
+        self._check_call(deadline)
 
     # --- the view --------------------------------------------------------------------------------------
 
     async def until(self, holds: Callable[[ClusterView], bool], deadline: Deadline, what: str) -> ClusterView:
         """Wait for the first view that satisfies `holds`. Raises OperationTimeout, which names `what`."""
-        self.check()
+        self._check_call(deadline)
         with self._as_operation_timeout(what, deadline):
             async with asyncio.timeout_at(deadline.at):
                 while not holds(self.view):
                     await asyncio.shield(self._changed)
-                    self.check()
+                    self._check_call(deadline)
         return self.view
 
     async def newer_than(self, version: int, deadline: Deadline) -> ClusterView:
@@ -415,7 +433,7 @@ class Connection:
 
         Raises UnknownTopic if neither the broker that answers nor the controller, if reachable, knows it.
         """
-        self.check()
+        self._check_call(deadline)
         if (known := self.view.topics.get(name)) is not None:
             return known
         request = metadata_pb2.DescribeRequest(topics=[name])
@@ -451,13 +469,13 @@ class Connection:
     @property
     def is_misdirected(self) -> bool:
         """Whether no known address can ever be used with the settings of this client."""
-        if self.view.version >= 0 or self._refusal is not None:
+        if self.view.version >= 0 or self._search.refusal is not None:
             return self.view.version < 0
-        return all(is_permanent_failure(self._tried.get(each)) for each in self._known_addresses())
+        return all(is_permanent_failure(self._search.tried.get(each)) for each in self._known_addresses())
 
     def tried(self) -> dict[str, str]:
         """The last error of each known address."""
-        return {address: self._tried.get(address, "no answer") for address in self._known_addresses()}
+        return {address: self._search.tried.get(address, "no answer") for address in self._known_addresses()}
 
     def _warn_unreachable(self, tried: dict[str, str], since: float) -> None:
         """Log once that callers wait for unreachable brokers, WARN_AFTER_SECONDS after that began."""
@@ -475,10 +493,14 @@ class Connection:
                 raise ClusterUnavailable(tried={f"broker {broker}": "not a member of the cluster"})
             broker = view.address
         if (link := self.links.get(broker)) is None:
-            link = self.links[broker] = Link(
-                broker, self.client_id, self.check, self._tls, self._authorization, is_direct=self._is_direct
-            )
+            link = self.links[broker] = self._new_link(broker)
+            link.cluster_id = self.view.cluster_id
         return link
+
+    def _new_link(self, address: str) -> Link:
+        return Link(
+            address, self.client_id, self.check, self._tls, self._authorization, is_direct=self._is_direct
+        )
 
     async def call_any(
         self,
@@ -507,6 +529,10 @@ class Connection:
         with _unknown_outcome_if_unanswered(unanswered if service is not METADATA else ()):
             while True:
                 for address in self._known_addresses():
+                    self._check_call(deadline)
+                    if self._watched is None and self._search.tried.get(address) is Unreached.OTHER_CLUSTER:
+                        tried[address] = Unreached.OTHER_CLUSTER  # an old broker would not refuse the call
+                        continue
                     link, seconds = self.link(address), min(self.left_s(deadline), attempt_s)
                     try:
                         answer = await self._attempt(link, service, method, request, seconds)
@@ -587,29 +613,36 @@ class Connection:
         """Keep a watch open to some broker until cancelled."""
         failures, began = 0, self._loop.time()
         last: str | None = None
-        while True:
-            candidates = self._known_addresses()
-            # Go round all addresses, continuing after the one that failed last.
-            at = candidates.index(last) + 1 if last in candidates else 0
-            last = candidates[at % len(candidates)]
-            if await self._watch(last):
-                failures, self._is_warned, self._refusal = 0, False, None
-                self._tried.clear()
-                candidates = self._known_addresses()
-            failures += 1
-            if self.is_misdirected:
-                self._wake_view_waiters()
-            if failures % len(candidates) == 0:
-                if self.view.version < 0 and not self.is_misdirected:
-                    # While `open` waits. Later, waiting calls log their own warning.
+        search = self._search
+        with suppress(ClientClosed):  # a closing client stops its tasks a moment later
+            while True:
+                known = self._known_addresses()
+                # The broker that failed last comes last.
+                at = known.index(last) + 1 if last in known else 0
+                known = known[at:] + known[:at]
+                if self.view.version < 0:
+                    found = await search.first(known)
+                else:
+                    found = await search.again(known, self.view.cluster_id)
+                before, last = last, last if found is None else found.address
+                if found is not None and await self._watch(found):
+                    failures, self._is_warned, search.refusal = 0, False, None
+                    search.tried.clear()
+                    if last != before and len(self._known_addresses()) > 1:
+                        continue
+                elif search.refusal is None and (found is None or len(known) == 1):
+                    await search.diagnose()
+                failures += 1
+                if self.is_misdirected:
+                    self._wake_view_waiters()
+                elif self.view.version < 0:  # while `open` waits; later, waiting calls log their own warning
                     self._warn_unreachable(self.tried(), began)
-                jitter = random.random()  # noqa: S311 - jitter needs no secure randomness
-                delay_s = RETRY.delay_s(failures // len(candidates), jitter)
-                await asyncio.sleep(delay_s if self._refusal is None else REFUSED_AGAIN_SECONDS)
+                delay_s = RETRY.delay_s(failures, random.random())  # noqa: S311 - only jitter
+                await asyncio.sleep(delay_s if search.refusal is None else REFUSED_AGAIN_SECONDS)
 
-    async def _watch(self, address: str) -> bool:
+    async def _watch(self, found: Found) -> bool:
         """Watch one broker until the stream ends. Returns whether it sent anything."""
-        heard = False
+        address, heard = found.address, False
         patience: float | None = WATCH_FIRST_SECONDS
         version, current_at = -1, self._loop.time()
         call = self.link(address).watch(METADATA, "Watch", metadata_pb2.WatchRequest(idle_ms=IDLE_MS))
@@ -618,41 +651,45 @@ class Connection:
                 if not heard:
                     patience = patience_s(update.idle_ms / 1000)
                 if update.HasField("changed"):
-                    self._apply_update(update, whole=not heard)
+                    if found.cluster_id not in (update.changed.cluster_id, b""):
+                        self._search.tried[address] = Unreached.OTHER_CLUSTER
+                        break
+                    self._apply_update(update, address, whole=not heard)
                     version = update.changed.version
                 heard, self._watched = True, address
                 if version >= self.view.version:
                     current_at = self._loop.time()
                 elif self._loop.time() - current_at >= WATCH_BEHIND_SECONDS:
-                    self._tried[address] = "its metadata is behind"
+                    self._search.tried[address] = "its metadata is behind"
                     break
             else:
-                self._tried[address] = "the broker ended the metadata watch"
+                self._search.tried[address] = "the broker ended the metadata watch"
         except TimeoutError:
-            self._tried[address] = f"connected, but no answer within {patience:g} s"
+            self._search.tried[address] = f"connected, but no answer within {patience:g} s"
         except grpc.aio.AioRpcError as error:
-            told = await self.link(address).diagnose_error(error, "Watch")
-            tried = told.tried.get(address) if isinstance(told, ClusterUnavailable) else None
-            if isinstance(told, UnsupportedFormat):
-                tried = Unreached.PEER_PORT
-            elif isinstance(told, BrokerNotReady):
-                tried = NotReady(told)
-            elif isinstance(told, Unauthenticated):
-                has_certificate = self._tls is not None and self._tls.files.certificate is not None
-                self._refusal = with_certificate_hint(
-                    told, self._authorization, has_certificate=has_certificate
-                )
-            self._tried[address] = tried or str(told)
+            link = self.link(address)
+            self._search.failed(link, link.error_of(error, "Watch"))
         except (ValueError, TypeError) as error:  # only this broker's metadata is invalid
-            self._tried[address] = f"invalid metadata: {error}"
+            self._search.tried[address] = f"invalid metadata: {error}"
             _log.warning("%s sent invalid metadata: %s", address, error)
         finally:
             self._watched = None
             call.cancel()
         return heard
 
-    def _apply_update(self, update: metadata_pb2.MetadataUpdate, *, whole: bool) -> None:
+    def _apply_update(self, update: metadata_pb2.MetadataUpdate, address: str, *, whole: bool) -> None:
+        before = self.view.cluster_id
         self.view = self.view.updated(update_of(update, whole=whole))
+        if self.view.cluster_id != before:
+            for link in self.links.values():
+                link.cluster_id = self.view.cluster_id
+            if before:
+                _log.warning(
+                    "cluster %s answers at no known address; going on with another cluster, %s, at %s",
+                    before.hex(),
+                    self.view.cluster_id.hex(),
+                    address,
+                )
         self._wake_view_waiters()
 
     def _wake_view_waiters(self) -> None:

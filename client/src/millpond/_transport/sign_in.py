@@ -11,18 +11,20 @@ async with millpond.connect("broker-1:7070", user=user) as client:
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from typing import Any, Final, Self
 
 import grpc.aio
 
 from millpond._core.addresses import addresses_of
+from millpond._streams.race import race
 from millpond._transport.authorization import UserKey
-from millpond._transport.channel import WRITE_ERRORS, Link, read_within
+from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.default_address import default_bootstrap
 from millpond._transport.tls import ClientTls
 from millpond.v1 import sign_in_pb2 as pb
-from millpond.wire.errors import ClusterUnavailable, MillpondError, OperationTimeout
+from millpond.wire.errors import BrokerNotReady, ClusterUnavailable, MillpondError, OperationTimeout
 
 SIGN_IN: Final = pb.DESCRIPTOR.services_by_name["SignInService"]
 ANSWER_SECONDS: Final = 5.0
@@ -37,8 +39,9 @@ class ScramExchange:
         self._addresses = None if bootstrap is None else addresses_of(bootstrap)
         self._client_id = client_id
         self._tls = tls
+        self._calls: dict[Link, Any] = {}
         self._link: Link | None = None
-        self._call: Any = None
+        """Leads to the broker whose challenge came first."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -48,61 +51,63 @@ class ScramExchange:
 
     async def close(self) -> None:
         """End the attempt."""
-        if self._call is not None:
-            self._call.cancel()
-        if self._link is not None:
-            await self._link.close()
+        for link, call in list(self._calls.items()):
+            call.cancel()
+            await link.close()
 
     async def challenge(self, first: str) -> str:
         """Forward the client's first message, and return the broker's challenge. Raises InvalidRequest for a
         malformed message, and ClusterUnavailable.
         """
-        tried: dict[str, str] = {}
+        failed: dict[Link, MillpondError] = {}
         if self._addresses is None:
             self._addresses = addresses_of(await default_bootstrap(self._client_id, tls=self._tls))
-        for address in self._addresses:
-            self._link = Link(address, self._client_id, _check_nothing, self._tls)
-            self._call = self._link.stream(SIGN_IN, "Scram")
+
+        async def attempt(address: str) -> tuple[Link, str] | None:
+            link = Link(address, self._client_id, _check_nothing, self._tls)
+            self._calls[link] = link.stream(SIGN_IN, "Scram")
             try:
-                return (await self._exchange_message(first)).text
-            except (ClusterUnavailable, OperationTimeout) as error:
-                tried[address] = str(error)
-                self._call.cancel()
-                await self._link.close()
-        raise ClusterUnavailable(tried=tried)
+                return link, (await self._exchange_message(link, first)).text
+            except (BrokerNotReady, ClusterUnavailable, OperationTimeout) as error:
+                failed[link] = error
+                return None
+
+        if (won := await race(self._addresses, attempt)) is None:
+            reasons = await asyncio.gather(*(link.diagnose() for link in failed))
+            pairs = zip(failed, reasons, strict=True)
+            raise ClusterUnavailable(tried={link.address: why or str(failed[link]) for link, why in pairs})
+        self._link, challenge = won
+        return challenge
 
     async def finish(self, name: str, last: str) -> tuple[str, UserKey]:
         """Forward the client's final message. Return the broker's final message, and the key with which to
         connect as that user. Raises Unauthenticated for a wrong password.
         """
-        answer = await self._exchange_message(last)
+        assert self._link is not None, "there was a challenge"
+        answer = await self._exchange_message(self._link, last)
         return answer.text, UserKey(name, answer.client_key.hex())
 
-    async def _exchange_message(self, text: str) -> pb.ScramMessage:
-        assert self._link is not None, "there was a challenge"
-        with suppress(*WRITE_ERRORS):  # reading tells why
-            await self._call.write(pb.ScramMessage(text=text))
+    async def _exchange_message(self, link: Link, text: str) -> pb.ScramMessage:
+        call = self._calls[link]
         try:
-            answer = await read_within(self._call, ANSWER_SECONDS)
+            async with asyncio.timeout(ANSWER_SECONDS):
+                with suppress(*WRITE_ERRORS):  # reading tells why
+                    await call.write(pb.ScramMessage(text=text))
+                answer = await call.read()
         except TimeoutError:
             raise OperationTimeout(what="signing in", timeout=ANSWER_SECONDS) from None
         except grpc.aio.AioRpcError as error:
-            raise await self._link.diagnose_error(error, "signing in with SCRAM") from None
-        if answer is grpc.aio.EOF:
-            raise await self._error_of_ended_call()
+            raise link.error_of(error, "signing in with SCRAM") from None
+        if answer is grpc.aio.EOF:  # the broker has ended the call instead of answering
+            ended = grpc.aio.AioRpcError(
+                await call.code(),
+                await call.initial_metadata(),
+                await call.trailing_metadata(),
+                await call.details(),
+            )
+            raise link.error_of(ended, "signing in with SCRAM")
         found: pb.ScramMessage = answer
         return found
-
-    async def _error_of_ended_call(self) -> MillpondError:
-        """Why the broker has ended the call instead of answering."""
-        assert self._link is not None, "there is a call"
-        error = grpc.aio.AioRpcError(
-            await self._call.code(),
-            await self._call.initial_metadata(),
-            await self._call.trailing_metadata(),
-            await self._call.details(),
-        )
-        return await self._link.diagnose_error(error, "signing in with SCRAM")
 
 
 def _check_nothing() -> None:

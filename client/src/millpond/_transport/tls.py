@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 import grpc
 
 from millpond._core.cluster_view import NotTrusted
+from millpond._streams.frame_socket import connect
 from millpond.wire.errors import InvalidConfig
 
 TLS_VARIABLE: Final = "MILLPOND_TLS"
@@ -210,7 +211,8 @@ async def why_unreached(address: str, tls: ClientTls | None) -> NotTrusted | Non
     context = _unverified_context() if tls is None else tls.context
     try:
         async with asyncio.timeout(EXAMINE_SECONDS_MAX):
-            reader, writer = await asyncio.open_connection(host, int(port), ssl=context, server_hostname=host)
+            made = await connect(host, int(port), may_block=True)
+            reader, writer = await asyncio.open_connection(sock=made, ssl=context, server_hostname=host)
             try:
                 if tls is None:
                     return NEEDS_TLS

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from millpond._core.cluster_view import BrokerView, TopicView
+from millpond._core.cluster_view import BrokerView, TopicView, Unreached
 from millpond._core.retry import Deadline
 from millpond._transport.admin.metadata import ReportedMetadata, is_behind, newest
 from millpond._transport.connection import DESCRIBE_SECONDS, METADATA, NOTHING, Connection
@@ -139,7 +139,7 @@ async def _ask_broker(
     except MillpondError as error:  # a refusal is an answer
         return _NoMetadata(str(error), runs=True)
     if answer.cluster_id != cluster_id:
-        return _NoMetadata("a broker of another cluster answers there", runs=False)
+        return _NoMetadata(Unreached.OTHER_CLUSTER.value, runs=False)
     if answer.told_by not in (0, broker.id):
         return _NoMetadata(f"broker {answer.told_by} answers there", runs=False)
     return answer

@@ -1,0 +1,8 @@
+"""How a call names the cluster that it is meant for, and how a broker of another refuses it (rule N1)."""
+
+from typing import Final
+
+CLUSTER_ID_KEY: Final = "millpond-cluster-id"
+"""Key in the metadata of a call. The value is the id in lower-case hexadecimal. It is optional."""
+OTHER_CLUSTER_KEY: Final = "millpond-other-cluster"
+"""Key in the trailing metadata of the refusal, whose status is UNAVAILABLE. Nothing was done."""
