@@ -17,11 +17,11 @@ import millpond
 from millpond.cli.health import problems_of
 from millpond.client import Client
 from millpond.errors import MillpondError, NotEnoughReplicas, NotLeader
-from tests.integration.cluster.network import Bytes, NetworkedCluster, Pair, between, ways
 from tests.integration.cluster.raw import RawProducer
 from tests.support.awake import Stalls, awake
 from tests.support.cluster import controller_of, healed, led_by
 from tests.support.load import Load, Reading
+from tests.support.network import Bytes, NetworkedCluster, Pair, between, ways
 
 SESSION_SECONDS = 3.0
 """Of silence, after which a broker is fenced; its lease is over by then (rule 39)."""

@@ -1,7 +1,7 @@
 """Three real brokers in three regions."""
 
-from tests.integration.cluster.network import NetworkedCluster
 from tests.support.cluster import controller_of, healed
+from tests.support.network import NetworkedCluster
 
 
 async def test_brokers_that_are_150_ms_apart_start_replicate_and_outlive_their_controller(tmp_path):
