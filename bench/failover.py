@@ -4,6 +4,9 @@ Three real brokers on loopback. Each kill is a SIGKILL of the broker that leads 
 measured is from the signal to the next acknowledged write of that partition, begun after the signal. Half of
 the kills hit a leader that is not the controller, half one that is. At the end another process reads
 everything: every acknowledged (partition, offset, value) has to be there.
+
+With `--cloud`, the brokers have the profile of `tests.support.cloud`, and the leader's machine can also
+vanish or hang.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from millpond.client import Client
 from millpond.errors import MillpondError
 from millpond.producer import Producer
 from millpond.testing import LocalCluster
+from tests.support.cloud import FAULTS, CloudCluster
 from tests.support.results import print_result
 
 PARTITIONS = 3
@@ -62,7 +66,13 @@ async def write(producer: Producer[bytes, bytes], partition: int, acknowledged: 
 
 
 async def kill_one(
-    cluster: LocalCluster, client: Client, *, of_controller: bool, acknowledged: Acknowledged, number: int
+    cluster: LocalCluster,
+    client: Client,
+    *,
+    of_controller: bool,
+    acknowledged: Acknowledged,
+    number: int,
+    fault: str = "kill",
 ) -> float | None:
     """Seconds without writes; None where no partition is led by such a broker."""
     controller = await settled(client)
@@ -78,7 +88,7 @@ async def kill_one(
     async with client.producer() as producer:
         await producer.send("written", b"warm", partition=partition)
         began = time.perf_counter()
-        cluster.kill(leader - 1)
+        FAULTS[fault](cluster, leader - 1)
         value = f"after kill {number} {of_controller}"
         ack = await producer.send("written", value.encode(), partition=partition)
         took = time.perf_counter() - began
@@ -87,11 +97,12 @@ async def kill_one(
     return took
 
 
-async def measure(kills: int) -> bool:
+async def measure(kills: int, cloud_fault: str | None = None) -> bool:
     """The table; whether nothing was lost."""
     acknowledged: Acknowledged = {}
     times: dict[bool, list[float]] = {False: [], True: []}
-    async with LocalCluster(brokers=BROKERS) as cluster, cluster.client() as client:
+    cluster = CloudCluster(BROKERS) if cloud_fault else LocalCluster(BROKERS)
+    async with cluster, cluster.client() as client:
         await client.admin.create_topic("written", partitions=PARTITIONS)
         async with client.producer() as producer, asyncio.TaskGroup() as tasks:
             writers = [
@@ -103,7 +114,12 @@ async def measure(kills: int) -> bool:
                 if not of_controller and len(times[False]) >= kills:
                     of_controller = True
                 took = await kill_one(
-                    cluster, client, of_controller=of_controller, acknowledged=acknowledged, number=number
+                    cluster,
+                    client,
+                    of_controller=of_controller,
+                    acknowledged=acknowledged,
+                    number=number,
+                    fault=cloud_fault or "kill",
                 )
                 number += 1
                 if took is None:
@@ -123,7 +139,8 @@ async def measure(kills: int) -> bool:
         p99 = found[min(len(found) - 1, int(len(found) * 0.99))]
         told.append(f"{name} median {found[len(found) // 2]:.3f} s p99 {p99:.3f} s max {found[-1]:.3f} s")
     lost = f"{missing} of {len(acknowledged)} acknowledged not read by a fresh process"
-    print_result(f"failover KILLS={kills} {'; '.join(told)}; {lost}")
+    profile = f" --cloud {cloud_fault}" if cloud_fault else ""
+    print_result(f"failover KILLS={kills}{profile} {'; '.join(told)}; {lost}")
     return not missing
 
 
@@ -163,6 +180,9 @@ def main() -> int:
     """The command."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--kills", type=int, default=100, help="of each kind")
+    parser.add_argument(
+        "--cloud", nargs="?", const="kill", choices=FAULTS, help="use the cloud profile, and lose leaders so"
+    )
     parser.add_argument("--check", type=Path, help=argparse.SUPPRESS)
     parser.add_argument("--bootstrap", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
@@ -170,7 +190,7 @@ def main() -> int:
         rows = json.loads(arguments.check.read_text())
         sys.stdout.write(f"{asyncio.run(missing_of(rows, arguments.bootstrap))}\n")
         return 0
-    return 0 if asyncio.run(measure(arguments.kills)) else 1
+    return 0 if asyncio.run(measure(arguments.kills, arguments.cloud)) else 1
 
 
 if __name__ == "__main__":

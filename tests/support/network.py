@@ -20,11 +20,14 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
-from millpond._local.process import BrokerProcess
+from millpond._local.process import COMMAND, BrokerProcess
 from millpond.testing import LocalCluster
+from tests.support.cloud_broker import drop_packets
 
 CHUNK_BYTES: Final = 1 << 16
 STOP_SECONDS_MAX: Final = 10.0
+TICK_SECONDS: Final = 1e-6
+"""Keeps two timers in order."""
 
 Pair = tuple[int, int]
 """From one broker to another, by their ids."""
@@ -69,7 +72,10 @@ class Network:
         self.kept: dict[Pair, int] = dict.fromkeys(self.carried, 0)
         """Bytes that did not arrive when they should have."""
         self.delay_seconds = 0.0
-        """Of all bytes, each way. Set before anybody connects."""
+        """Of all bytes, each way."""
+        self._listeners: dict[asyncio.Server, int] = {}
+        self._ends: dict[asyncio.StreamWriter, Pair] = {}
+        """Both sockets of each connection, with the brokers that it joins."""
         self._who = who
         self._brokers = brokers
         self._cut: dict[Pair, Bytes] = {}
@@ -114,6 +120,28 @@ class Network:
         finally:
             self.heal()
 
+    def unplug(self, broker: int) -> None:
+        """Drop the packets of a broker, until `plug_in`. Unlike in a cut, TCP gets no answer either."""
+        self._set_plug(broker, drops=True)
+
+    def plug_in(self, broker: int) -> None:
+        """The broker can be reached again."""
+        self._set_plug(broker, drops=False)
+
+    def _set_plug(self, broker: int, *, drops: bool) -> None:
+        async def change() -> None:
+            sockets = [server.sockets[0] for server, own in self._listeners.items() if own == broker]
+            sockets += [
+                end.get_extra_info("socket")
+                for end, pair in self._ends.items()
+                if broker in pair and not end.is_closing()
+            ]
+            for each in sockets:
+                drop_packets(each, drops=drops)
+
+        assert self._loop is not None
+        asyncio.run_coroutine_threadsafe(change(), self._loop).result(STOP_SECONDS_MAX)
+
     def _set(self, cut: dict[Pair, Bytes]) -> None:
         async def change() -> None:
             self._cut = cut
@@ -147,6 +175,7 @@ class Network:
                 ports = []
                 for _ in range(2):
                     servers.append(await asyncio.start_server(accept, host, 0, limit=CHUNK_BYTES))
+                    self._listeners[servers[-1]] = broker
                     ports.append(servers[-1].sockets[0].getsockname()[1])
                 self.addresses[broker], self.direct_ports[broker] = f"{host}:{ports[0]}", ports[1]
             self._is_up.set()
@@ -178,6 +207,7 @@ class Network:
                 at = port
             await asyncio.sleep(2 * self.delay_seconds)  # the handshake of TCP
             far, to_far = await asyncio.open_connection(host, int(at), limit=CHUNK_BYTES)
+            self._ends[to_near] = self._ends[to_far] = opener, broker
             there = asyncio.ensure_future(self._carry(near, to_far, (opener, broker)))
             back = asyncio.ensure_future(self._carry(far, to_near, (broker, opener)))
             try:
@@ -191,11 +221,13 @@ class Network:
         finally:
             for writer in (to_near, to_far):
                 if writer is not None:
+                    self._ends.pop(writer, None)
                     writer.transport.abort()
 
     async def _carry(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, way: Pair) -> None:
         """Until its end has arrived, or the connection is broken."""
         has_lost = False
+        loop, due_at = asyncio.get_running_loop(), 0.0
         while True:
             try:
                 data = await source.read(CHUNK_BYTES)
@@ -211,10 +243,13 @@ class Network:
                 await self._changed.wait()
             else:
                 if has_lost or not data:
+                    if due_at:  # the end does not overtake the last bytes
+                        await asyncio.sleep(max(due_at - loop.time(), 0.0) + TICK_SECONDS)
                     return
                 self.carried[way] += len(data)
-                if self.delay_seconds:
-                    asyncio.get_running_loop().call_later(self.delay_seconds, _write_if_open, sink, data)
+                if self.delay_seconds or due_at:  # in order, also if the delay has become shorter
+                    due_at = max(due_at + TICK_SECONDS, loop.time() + self.delay_seconds)
+                    loop.call_at(due_at, _write_if_open, sink, data)
                     continue
                 sink.write(data)
                 with suppress(OSError):
@@ -267,13 +302,18 @@ def _inode_of(from_port: int, to_port: int) -> str | None:
 class NetworkedCluster(LocalCluster):
     """Brokers that reach each other through a network of ours; clients reach them as they are."""
 
-    def __init__(self, brokers: int, directory: Path, **options: Any) -> None:
+    command: tuple[str, ...] = COMMAND
+
+    def __init__(self, brokers: int, directory: Path | None, **options: Any) -> None:
         super().__init__(brokers, data_dir=directory, **options)
         self._processes = _Processes()
         self.network = Network(brokers, self._processes)
 
     def _new_broker_process(self, number: int) -> BrokerProcess:
-        process = self._processes.brokers[number + 1] = super()._new_broker_process(number)
+        assert self._directory is not None
+        home = self._directory / f"broker-{number + 1}"
+        process = BrokerProcess(number, home / "broker.toml", home / "log", self.command)
+        self._processes.brokers[number + 1] = process
         return process
 
     def _configure(self, directory: Path) -> None:
