@@ -265,6 +265,7 @@ FENCES: Final = (
     Fence("h11", ("millpond_broker.observe.http",)),
     Fence("obstore", ("millpond.backup.bucket",)),
     Fence("cronsim", ("millpond_broker.core.schedules.cron",)),
+    Fence("dns", ("millpond_broker.rpc.peers.shared_names",)),
     Fence("pysyncobj", ("millpond_broker.metadata.raft.library",)),
     Fence("google.protobuf", _PROTOBUF_USERS),
     Fence("millpond.v1", _PROTOBUF_USERS),

@@ -1,4 +1,4 @@
-"""A name server on loopback with one answer, which a test changes."""
+"""A name server on loopback whose answers a test changes."""
 
 from __future__ import annotations
 
@@ -8,13 +8,17 @@ from types import TracebackType
 from typing import Final, Self
 
 _TYPE_A: Final = 1
+_TYPE_SRV: Final = 33
 
 
 class NameServer:
-    """Every name has the same IPv4 address here, and no other."""
+    """Every name has the IPv4 `address` here, if there is one, unless it is in `hosts`."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str = "") -> None:
         self.address = address
+        self.hosts: dict[str, list[str]] = {}
+        self.services: dict[str, list[tuple[str, int]]] = {}
+        """The host and port of each SRV record of a name."""
         self.questions = 0
         self.is_silent = False
         """Takes questions, and answers none; nor later ones of whoever asks meanwhile."""
@@ -51,9 +55,21 @@ class NameServer:
         self.questions += 1
         end = query.index(b"\0", 12) + 1  # of the name, which is labels and a zero
         question = query[12 : end + 4]
-        answers = b""
-        if int.from_bytes(question[-4:-2], "big") == _TYPE_A:
-            # A pointer to the name in the question, type A, class IN, for 300 s, 4 bytes.
-            answers = b"\xc0\x0c\x00\x01\x00\x01\x00\x00\x01\x2c\x00\x04" + socket.inet_aton(self.address)
-        counts = b"\x00\x01" + (b"\x00\x01" if answers else b"\x00\x00") + bytes(4)
+        records = self._records(query[12:end], int.from_bytes(question[-4:-2], "big"))
+        # A pointer to the name in the question, its type and class, for 300 s.
+        head = b"\xc0\x0c" + question[-4:] + (300).to_bytes(4, "big")
+        answers = b"".join(head + len(record).to_bytes(2, "big") + record for record in records)
+        counts = b"\x00\x01" + len(records).to_bytes(2, "big") + bytes(4)
         return query[:2] + b"\x81\x80" + counts + question + answers
+
+    def _records(self, name: bytes, kind: int) -> list[bytes]:
+        if kind == _TYPE_A:
+            hosts = {_labels(host): found for host, found in self.hosts.copy().items()}
+            return [socket.inet_aton(each) for each in hosts.get(name, [self.address]) if each]
+        services = {_labels(service): found for service, found in self.services.copy().items()}
+        targets = services.get(name, []) if kind == _TYPE_SRV else []
+        return [bytes(4) + port.to_bytes(2, "big") + _labels(host) for host, port in targets]
+
+
+def _labels(name: str) -> bytes:
+    return b"".join(bytes([len(label)]) + label.encode() for label in name.split(".")) + b"\0"

@@ -27,6 +27,7 @@ from millpond_broker.rpc.encryption import Encryption
 from millpond_broker.rpc.peers.port import PeerPort
 from millpond_broker.rpc.peers.secret import read_secret
 from millpond_broker.rpc.peers.server import PeerPortOptions
+from millpond_broker.rpc.peers.shared_names import PREFIX
 from millpond_broker.storage.cluster_record import read_cluster_record
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.files import Files, OsFiles
@@ -52,11 +53,16 @@ class ClusterSetup:
         address = cluster.peer_address(broker_id)
         # With port 0, the address is known only once the port is bound, which then advertises it.
         self._advertise = address if Address.parse(address).port else ""
+        shared = PREFIX + cluster.discovery if cluster.discovery else ""
+        if cluster.is_discovered(broker_id):
+            self._advertise = shared
         options = PeerPortOptions(
             listen=cluster.peer_listen,
             direct_port=cluster.direct_port,
             advertise=self._advertise,
             encryption=encryption or Encryption(),
+            broker_id=broker_id,
+            name_server=Address.parse(cluster.name_server) if cluster.name_server else None,
         )
         self._port = PeerPort(read_secret(secret_file), options)
         self.streams: Final[PeerStreams] = self._port.streams
@@ -64,7 +70,7 @@ class ClusterSetup:
         self._disk = disk
         self._new_id = new_id
         self._files = files or OsFiles()
-        self._configured = {voter.id: voter.address for voter in cluster.voters}
+        self._configured = {voter.id: voter.address or shared for voter in cluster.voters}
         # Without configured voters, the broker bootstraps a cluster of its own, which others can join.
         founders = self._configured or {broker_id: self._advertise}
         self._bootstrap = Bootstrap(

@@ -27,6 +27,8 @@ peer_listen = "127.0.0.1:7071"
 peer_advertise = "b7.example:7071"
 voters = ["7@b7.example:7071", "8@b8.example:7071", "9@b9.example:7071"]
 secret_file = "/etc/millpond/secret"
+discovery = "brokers.example:7071"
+name_server = "127.0.0.1:8600"
 
 [tls]
 certificate = "/etc/millpond/b7.crt"
@@ -343,3 +345,25 @@ def test_a_byte_order_mark_is_no_obstacle(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
     path.write_bytes(b"\xef\xbb\xbf" + WHOLE_FILE.encode())
     assert load(path, {}, {}).broker.id == 7
+
+
+DISCOVERING = {"cluster.voters": "1,2,3", "cluster.secret_file": "s", "cluster.discovery": "b.test:7071"}
+
+
+@pytest.mark.parametrize(
+    ("key", "text"),
+    [
+        *(("discovery", text) for text in ("", "b.test", "b.test:0", "[::1]:1", "_p._tcp.b:1", "_p._tcp.")),
+        *(("name_server", text) for text in ("dns.test:53", "127.0.0.1", "127.0.0.1:0")),
+        *(("voters", text) for text in ("", "1,1", "0", "1@")),
+    ],
+)
+def test_wrong_settings_for_discovery_are_refused(key: str, text: str) -> None:
+    assert refusal(DISCOVERING | {f"cluster.{key}": text}).key == f"cluster.{key}"
+
+
+def test_settings_for_discovery_must_fit_together() -> None:
+    assert "or set cluster.discovery" in refusal({"cluster.voters": "1,2,3"}).reason
+    assert refusal({"cluster.name_server": "127.0.0.1:53"}).key == "cluster.discovery"
+    assert refusal({"cluster.voters": "1", "cluster.discovery": "b:1"}).key == "cluster.secret_file"
+    assert refusal(DISCOVERING | {"cluster.peer_advertise": "b1:1"}).key == "cluster.voters"

@@ -20,7 +20,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from millpond.wire.errors import InvalidConfig
-from millpond_broker.config.address import Address
+from millpond_broker.config.address import Address, parse_shared_name
 from millpond_broker.config.paths import relocate_paths
 
 ENVIRONMENT_PREFIX: Final = "MILLPOND_"
@@ -49,7 +49,9 @@ LISTEN: Final = Kind("host:port; port 0 picks a free port")
 ADVERTISE: Final = Kind("host:port that other machines can reach")
 FILE_PATH: Final = Kind("a path")
 WORD: Final = Kind(f"up to {RACK_CHARACTERS_MAX} printable characters")
-VOTERS: Final = Kind('a list of "id@host:port"')
+VOTERS: Final = Kind('a list of "id@host:port", or of ids')
+SHARED_NAME: Final = Kind("`host:port`, or `_service._tcp.host`")
+NAME_SERVER: Final = Kind("ip:port")
 SWITCH: Final = Kind("true or false")
 NAMES: Final = Kind("a list of names")
 NETWORKS: Final = Kind('a list of networks, such as "10.0.0.0/8"')
@@ -107,9 +109,10 @@ class Voter:
 
     id: int
     address: str
+    """Empty if the voter is found through `cluster.discovery`."""
 
     def __str__(self) -> str:
-        return f"{self.id}@{self.address}"
+        return f"{self.id}@{self.address}" if self.address else str(self.id)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -129,7 +132,13 @@ class ClusterConfig:
     """The brokers that hold the cluster's metadata; the same list for every broker. Three voters tolerate the
     loss of one, five the loss of two. The listed brokers create the cluster at their first start. Any other
     broker uses the list to find the cluster, and can become a voter later (`millpond cluster add-voter`). An
-    empty list means a cluster that starts with this broker alone."""
+    empty list means a cluster that starts with this broker alone. With `discovery`, ids are enough."""
+    discovery: str | None = _setting(SHARED_NAME, default=None)
+    """One DNS name with the addresses of all brokers, or with SRV records for them. It stands for the address
+    of every broker that has none in `voters` or `peer_advertise`, and is looked up again whenever one is not
+    reached. It never changes who votes."""
+    name_server: str | None = _setting(NAME_SERVER, default=None)
+    """The name server to ask for `discovery`, such as Consul's. By default, those of the machine."""
     secret_file: Path | None = _setting(FILE_PATH, default=None)  # noqa: RUF009 - as above
     """A file with the secret by which brokers authenticate each other: the same 16 or more arbitrary bytes on
     every broker of the cluster. Keep it private. Required in a cluster of several brokers; a single broker
@@ -140,8 +149,15 @@ class ClusterConfig:
     CPU time. 0 picks a free port, -1 opens none. Brokers that cannot reach it use `peer_listen` alone.
     """
 
+    def is_discovered(self, broker_id: int) -> bool:
+        """Whether other brokers find this one through `discovery`."""
+        is_listed = any(voter.address for voter in self.voters if voter.id == broker_id)
+        return self.discovery is not None and self.peer_advertise is None and not is_listed
+
     def peer_address(self, broker_id: int) -> str:
-        """The host:port that other brokers are told to connect to."""
+        """The host:port that other brokers are told to connect to; port 0 if SRV records have it."""
+        if self.discovery is not None and self.is_discovered(broker_id):
+            return str(parse_shared_name(self.discovery))
         if self.peer_advertise is not None:
             return self.peer_advertise
         for voter in self.voters:
@@ -316,6 +332,7 @@ def _build_config(values: Mapping[str, Any]) -> Config:
                 raise InvalidConfig(key=key, reason="is required")
         sections[section] = cls(**given)
     config = Config(**sections)
+    _check_discovery(config.cluster)
     _check_voters(config)
     _check_tls(config.tls)
     _check_limits(config.limits)
@@ -433,10 +450,15 @@ def _parse_string(kind: Kind, value: object) -> str | Path:
             raise ValueError(f"{_quote_value(value)} is not a path")
         return Path(value)
     try:
+        if kind is SHARED_NAME:
+            parse_shared_name(value)
+            return value
         address = Address.parse(value)
     except ValueError as error:
         raise ValueError(f"{_quote_value(value)} {error}") from None
-    if kind is ADVERTISE:
+    if kind is NAME_SERVER and not address.is_numeric:
+        raise ValueError(f"{_quote_value(value)} has a name instead of an IP address")
+    if kind in (ADVERTISE, NAME_SERVER):
         _check_reachable(address)
     return str(address)
 
@@ -452,7 +474,7 @@ def _parse_voters(value: object) -> tuple[Voter, ...]:
             f'{_quote_value(value)} is not a list of up to {VOTERS_MAX} voters, each "id@host:port"'
         )
     voters = tuple(map(_parse_voter, value))
-    for what, seen in (("id", [v.id for v in voters]), ("address", [v.address for v in voters])):
+    for what, seen in (("id", [v.id for v in voters]), ("address", [v.address for v in voters if v.address])):
         if len(set(seen)) < len(seen):
             raise ValueError(f"two voters have the same {what}")
     return voters
@@ -482,14 +504,17 @@ def _parse_networks(value: object) -> tuple[IPv4Network | IPv6Network, ...]:
 
 
 def _parse_voter(value: object) -> Voter:
-    number, at, address = value.partition("@") if isinstance(value, str) else ("", "", "")
-    if not (at and number.isascii() and number.isdecimal() and 0 < len(number) <= 10):
+    text = _quote_value(value) if type(value) is int else value
+    number, at, address = text.partition("@") if isinstance(text, str) else ("", "", "")
+    if not (number.isascii() and number.isdecimal() and 0 < len(number) <= 10):
         raise ValueError(f"{_quote_value(value)} is not a voter; write it as id@host:port")
     bounds: Kind = _FIELDS["broker.id"].metadata["kind"]
     if not bounds.minimum <= int(number) <= bounds.maximum:
         raise ValueError(
             f"{_quote_value(value)} has an id outside the range {bounds.minimum} to {bounds.maximum}"
         )
+    if not at:
+        return Voter(id=int(number), address="")
     try:
         parsed = Address.parse(address)
     except ValueError as error:
@@ -515,6 +540,22 @@ def _quote_value(value: object) -> str:
 # --- constraints between settings --------------------------------------------------------------------
 
 
+def _check_discovery(cluster: ClusterConfig) -> None:
+    if cluster.discovery is not None:
+        for name in ("voters", "secret_file"):  # without voters, each broker would create its own cluster
+            if not getattr(cluster, name):
+                raise InvalidConfig(
+                    key=f"cluster.{name}", reason="is required, because cluster.discovery is set"
+                )
+        return
+    for voter in cluster.voters:
+        if not voter.address:
+            reason = f"voter {voter} has no address; write it as id@host:port, or set cluster.discovery"
+            raise InvalidConfig(key="cluster.voters", reason=reason)
+    if cluster.name_server is not None:
+        raise InvalidConfig(key="cluster.discovery", reason="is required, because cluster.name_server is set")
+
+
 def _check_voters(config: Config) -> None:
     voters = config.cluster.voters
     if not voters:
@@ -525,7 +566,7 @@ def _check_voters(config: Config) -> None:
             reason = f"is required: broker {config.broker.id} is not a voter and has to connect to the voters"
             raise InvalidConfig(key="cluster.secret_file", reason=reason)
         return
-    if own.address != config.cluster.peer_address(config.broker.id):
+    if config.cluster.peer_advertise not in (None, own.address):
         advertised = config.cluster.peer_advertise
         reason = f"{own} is this broker, but cluster.peer_advertise is {advertised}"
         raise InvalidConfig(key="cluster.voters", reason=reason)

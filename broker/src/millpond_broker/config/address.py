@@ -46,12 +46,36 @@ class Address(NamedTuple):
             return False
 
     @property
+    def is_numeric(self) -> bool:
+        """Whether the host is an IP address, and not a name."""
+        try:
+            ip_address(self.host)
+        except ValueError:
+            return False
+        return True
+
+    @property
     def is_local(self) -> bool:
         """Whether only programs on this machine can connect to it."""
         try:
             return ip_address(self.host).is_loopback
         except ValueError:
             return self.host == "localhost"
+
+
+def parse_shared_name(text: str) -> Address:
+    """Parse host:port, or _service._tcp.host, which gives port 0. Raises ValueError as `Address.parse`."""
+    service, _, host = text.partition("._tcp.")
+    if service.startswith("_") and "." not in service and host:
+        if len(text) > HOST_CHARACTERS_MAX or not _is_valid_host_name(text):
+            raise ValueError("is not a name of SRV records, which has no port")
+        return Address(host.removesuffix("."), 0)
+    if ":" not in text:
+        raise ValueError("is neither host:port nor _service._tcp.host")
+    address = Address.parse(text)
+    if address.is_numeric or not address.port:
+        raise ValueError("needs a DNS name, and a port other than 0")
+    return address._replace(host=address.host.removesuffix("."))
 
 
 def _is_ipv6(text: str) -> bool:

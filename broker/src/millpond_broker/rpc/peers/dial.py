@@ -15,7 +15,7 @@ import grpc
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.port import Peer
 from millpond_broker.peers.voter_port import PeerIdentity
-from millpond_broker.rpc.encryption import Encryption
+from millpond_broker.rpc.peers.discovery import Discovery, Route
 from millpond_broker.rpc.peers.frames import STREAM_FRAME_BYTES_MAX, parse_frame
 from millpond_broker.rpc.peers.handshake import NONCE_BYTES, AuthenticatedPeer, LinkRefused, Opener, Reason
 from millpond_broker.rpc.peers.round_trips import RoundTrips
@@ -55,11 +55,12 @@ class Dial:
     def __init__(
         self,
         wanted: int,
-        target: str,
+        address: str,
         *,
         line: StreamKind,
         secret: bytes,
-        encryption: Encryption,
+        discovery: Discovery,
+        find_seconds: float,
         me: Peer,
         wants_direct: bool,
         round_trips: RoundTrips,
@@ -71,10 +72,12 @@ class Dial:
         attempt.
         """
         self._wanted = wanted
-        self._target = target
+        self.route = Route(address)
+        """Where the peer was found, once `done` has received a stream."""
         self._kind = line
         self._secret = secret
-        self._encryption = encryption
+        self._discovery = discovery
+        self._find_seconds = find_seconds
         self._me = me
         self._wants_direct = wants_direct
         self._round_trips = round_trips
@@ -111,9 +114,11 @@ class Dial:
         self._thread.join(seconds)
 
     def _run(self) -> None:
-        channel = self._encryption.open_channel(self._target, _OPTIONS)
+        channel = None
         call: Any = None
         try:
+            self.route = self._discovery.find(self._wanted, self.route.address, self._find_seconds)
+            channel = self._discovery.open_channel(self.route, _OPTIONS)
             method: Any = channel.stream_stream(f"/{SERVICE.full_name}/{self._kind.method}", None, None)
             call = method(self._frames())
             with self._lock:
@@ -135,10 +140,13 @@ class Dial:
             event(_log, logging.ERROR, "peer_stream_failed", peer=self._wanted, trace=error)
             self._done(LinkRefused(Reason.FAILED, f"{type(error).__name__} in an attempt"))
         finally:
+            if self._stream is None:
+                self._discovery.doubt(self.route)
             self._opening.put(None)
             if call is not None:
                 call.cancel()
-            channel.close()
+            if channel is not None:
+                channel.close()
             if self._sender is not None:
                 self._sender.join(THREAD_SECONDS_MAX)
             self._ended(self)

@@ -29,6 +29,7 @@ from millpond_broker.platforms import limit_silence
 from millpond_broker.rpc.encryption import Encryption
 from millpond_broker.rpc.peers.direct_frames import FRAME_BYTES_MAX
 from millpond_broker.rpc.peers.direct_stream import DirectStream
+from millpond_broker.rpc.peers.discovery import Route
 from millpond_broker.rpc.peers.handshake import AuthenticatedPeer, LinkRefused, Reason
 from millpond_broker.rpc.peers.stream import GrpcPeerStream, Keys, StreamKind
 from millpond_broker.rpc.ticket_port import TicketPort
@@ -122,10 +123,10 @@ class DirectPort:
     # --- outgoing connections -------------------------------------------------------------------------
 
     async def connect(
-        self, address: str, peer: Peer, kind: StreamKind, proven: AuthenticatedPeer, seconds: float
+        self, route: Route, peer: Peer, kind: StreamKind, proven: AuthenticatedPeer, seconds: float
     ) -> DirectStream | None:
         """Open a direct connection that a broker has offered over gRPC. Return None if it is unreachable."""
-        loop = asyncio.get_running_loop()
+        loop, address = asyncio.get_running_loop(), route.address
         if self._paused.get(address, 0.0) > loop.time():
             return None
         host = address.rpartition(":")[0].strip("[]")
@@ -133,7 +134,9 @@ class DirectPort:
         try:
             async with asyncio.timeout(seconds):
                 tls = self._encryption.peer_context(is_server=False)
-                connection = await framed(await connect(host, proven.direct_port), FRAME_BYTES_MAX, tls, host)
+                connection = await framed(
+                    await connect(host, proven.direct_port), FRAME_BYTES_MAX, tls, route.certified_host
+                )
                 _greet(_prepare_for_greeting(connection), _opener_token(proven))
                 receipt = await connection.receive()
             if not hmac.compare_digest(receipt, _server_token(proven)):

@@ -18,6 +18,7 @@ import grpc
 from millpond_broker.core.metadata.brokers import VOTERS_MAX
 from millpond_broker.listening import bind
 from millpond_broker.rpc.encryption import Encryption
+from millpond_broker.rpc.peers.discovery import WHO, Discovery
 from millpond_broker.rpc.peers.frames import STREAM_FRAME_BYTES_MAX, parse_frame
 from millpond_broker.rpc.peers.handshake import AuthenticatedPeer, LinkRefused, Reason, Server
 from millpond_broker.rpc.peers.handshake_limit import HANDSHAKES_MAX, HandshakeLimit
@@ -96,6 +97,10 @@ class PeerPortOptions:
     direct_port: int = 0
     """The port for direct connections (`direct_port`), on the host of `listen`; 0 picks a free one, and -1
     allows none, in either direction."""
+    broker_id: int = 0
+    """What the port answers to brokers that look for one among the addresses of a name (`discovery`)."""
+    name_server: tuple[str, int] | None = None
+    """The IP address and port of the name server for such names; None for those of the machine."""
 
     @property
     def is_direct(self) -> bool:
@@ -112,6 +117,7 @@ class PeerServer:
         self.options: Final = options
         self.log: Final = PeerLog()
         self.handshakes: Final = HandshakeLimit()
+        self.discovery: Final = Discovery(options.encryption, options.resolver, options.name_server, self.log)
         self._behaviours: dict[str, Behaviour] = {}
         """By method name."""
         self._threads = ThreadPoolExecutor(STREAMS_MAX, thread_name_prefix="millpond-peer-serve")
@@ -145,12 +151,17 @@ class PeerServer:
         """Stop listening, and end all streams."""
         stopped = self._server.stop(None)
         self.handshakes.close(seconds)
+        self.discovery.close(seconds)
         stopped.wait(seconds)
         self.options.encryption.close()
         self._threads.shutdown(wait=False)
 
     def _dispatcher_for(self, method: str) -> Behaviour:
         def serve(requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
+            if any(key == WHO for key, _ in context.invocation_metadata()):
+                # A stranger could make a message wait, and with it this thread. A status never waits.
+                context.set_trailing_metadata(((WHO, str(self.options.broker_id)),))
+                context.abort(grpc.StatusCode.ABORTED, "only the id was asked for")
             behaviour = self._behaviours.get(method)
             if behaviour is None:
                 context.abort(grpc.StatusCode.UNAVAILABLE, "this service is not available now")

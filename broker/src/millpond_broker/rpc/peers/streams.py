@@ -32,6 +32,7 @@ from millpond_broker.peers.port import (
 from millpond_broker.peers.voter_port import PeerIdentity
 from millpond_broker.rpc.peers.dial import Dial, peer_of
 from millpond_broker.rpc.peers.direct_port import CONNECT_SECONDS_MAX, DirectPort, Offer
+from millpond_broker.rpc.peers.discovery import Route
 from millpond_broker.rpc.peers.handshake import NONCE_BYTES, AuthenticatedPeer, LinkRefused, Reason, Server
 from millpond_broker.rpc.peers.server import (
     SERVED_STREAMS_MAX,
@@ -50,6 +51,8 @@ OPENED_STREAMS_MAX: Final = 256
 """The number of streams that this broker opens, including attempts. Each takes three threads and a
 connection."""
 DIRECT_PURPOSES: Final = (Purpose.QUESTIONS, Purpose.REPLICATION)
+FIND_SHARE: Final = 0.75
+"""How much of an attempt's time may go to finding the peer, so that the caller learns why it failed."""
 CLOSE_SECONDS_MAX: Final = 3.0
 """The time-out for everything that `close` waits for."""
 
@@ -134,10 +137,11 @@ class GrpcPeerStreams:
 
         dial = Dial(
             broker_id,
-            self._port.options.resolver + address,
+            address,
             line=kind,
             secret=self._secret,
-            encryption=self._port.options.encryption,
+            discovery=self._port.discovery,
+            find_seconds=FIND_SHARE * seconds,
             me=me(),
             wants_direct=purpose in DIRECT_PURPOSES and self._port.options.is_direct,
             round_trips=self._port.handshakes.round_trips,
@@ -165,11 +169,9 @@ class GrpcPeerStreams:
             if result.reason is Reason.NOT_ADMITTED:
                 raise PeerRefused(result.detail)
             raise PeerUnreachable(f"{result.reason}: {result.detail}")
-        return (
-            await self._upgrade_to_direct(result, kind, address, offered[0], give_up_at)
-            if offered
-            else result
-        )
+        if not offered:
+            return result
+        return await self._upgrade_to_direct(result, kind, dial.route, offered[0], give_up_at)
 
     def allowance(self, broker_id: int) -> float:
         """Return the seconds to add to timeouts for the network latency to this broker."""
@@ -179,7 +181,7 @@ class GrpcPeerStreams:
         self,
         stream: GrpcPeerStream,
         kind: StreamKind,
-        address: str,
+        route: Route,
         proven: AuthenticatedPeer,
         give_up_at: float,
     ) -> PeerStream:
@@ -188,7 +190,7 @@ class GrpcPeerStreams:
         try:
             left = give_up_at - asyncio.get_running_loop().time()
             seconds = min(left, CONNECT_SECONDS_MAX + self.allowance(stream.peer.broker_id))
-            moved = await self._direct.connect(address, stream.peer, kind, proven, seconds) or stream
+            moved = await self._direct.connect(route, stream.peer, kind, proven, seconds) or stream
         finally:
             if moved is not stream:
                 stream.close()

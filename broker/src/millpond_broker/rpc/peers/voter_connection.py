@@ -19,7 +19,7 @@ import grpc
 
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.voter_port import PeerEvents
-from millpond_broker.rpc.encryption import Encryption
+from millpond_broker.rpc.peers.discovery import Discovery
 from millpond_broker.rpc.peers.frames import (
     FRAME_BYTES_MAX,
     FRAME_PAYLOAD_BYTES_MAX,
@@ -77,13 +77,13 @@ class Connection:
     """One attempt to connect to another voter, and the link that results. It cannot be reused."""
 
     def __init__(
-        self, peer: int, target: str, events: PeerEvents, secret: bytes, encryption: Encryption
+        self, peer: int, address: str, events: PeerEvents, secret: bytes, discovery: Discovery
     ) -> None:
         self._peer = peer
-        self._target = target
+        self._address = address
         self._events = events
         self._secret = secret
-        self._encryption = encryption
+        self._discovery = discovery
         lock = threading.Lock()
         self._changed = threading.Condition(lock)
         """Guards the following fields, and wakes the thread of the link. It is never held while other code is
@@ -113,7 +113,11 @@ class Connection:
         """Connect. Call `connected` once the peer is authenticated, and `disconnected` when the link has
         ended. Return the reason. All resources are released then.
         """
-        channel = self._encryption.open_channel(self._target, _OPTIONS)
+        try:
+            route = self._discovery.find(self._peer, self._address, 0.0)  # the link tries again soon
+        except LinkRefused as unknown:
+            return unknown
+        channel = self._discovery.open_channel(route, _OPTIONS)
         try:
             stream: Any = channel.stream_stream(METHOD, None, None)
             call = stream(self._frames())
@@ -131,6 +135,8 @@ class Connection:
                     disconnected()
         finally:
             self.end(LinkRefused(Reason.CLOSED, "the link was closed"))
+            if not self._proven:
+                self._discovery.doubt(route)
             if self._call is not None:
                 self._call.cancel()
                 self._done.wait(THREAD_SECONDS_MAX)

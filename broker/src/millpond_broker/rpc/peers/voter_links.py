@@ -36,7 +36,7 @@ class GrpcPeerLinks:
         assert len(secret) >= SECRET_BYTES_MIN, "read_secret refuses shorter ones"
         self._is_alone = port is None
         self._port = port or PeerServer(options)
-        self._shared = Shared(events, secret, self._port.log, options.resolver, options.encryption)
+        self._shared = Shared(events, secret, self._port.log, self._port.discovery)
         self._lock = threading.Lock()
         """Guards the following fields. It is never held while the voter is called."""
         self._links: dict[int, OutgoingLink] = {}

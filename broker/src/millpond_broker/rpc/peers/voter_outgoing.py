@@ -14,7 +14,7 @@ from typing import Final
 
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.voter_port import PeerEvents
-from millpond_broker.rpc.encryption import Encryption
+from millpond_broker.rpc.peers.discovery import Discovery
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
 from millpond_broker.rpc.peers.log import PeerLog
 from millpond_broker.rpc.peers.voter_connection import Connection
@@ -41,9 +41,7 @@ class Shared:
     events: PeerEvents
     secret: bytes
     log: PeerLog
-    resolver: str
-    """The prefix that makes host:port a gRPC target."""
-    encryption: Encryption
+    discovery: Discovery
 
 
 class OutgoingLink:
@@ -138,10 +136,9 @@ class OutgoingLink:
         with self._changed:
             while not self._given_up:
                 if (wait := self._not_before - time.monotonic()) <= 0:
-                    target = self._shared.resolver + self._address
                     shared = self._shared
                     self._connection = Connection(
-                        self._peer, target, shared.events, shared.secret, shared.encryption
+                        self._peer, self._address, shared.events, shared.secret, shared.discovery
                     )
                     return self._connection
                 self._changed.wait(wait)
