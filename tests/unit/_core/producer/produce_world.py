@@ -146,6 +146,8 @@ class World:
         """What the supervisor does."""
         self.sender.repair(self.wires, self.now)
         self.sender.tick(self.now)
+        self.sender.avoid_stuck_brokers(self.view, self.now)
+        self.sender.place_new(self.view)
         for session in self.sender.plan(self.view, self.now):
             self.wires[session.number] = Wire(session)
         for number, wire in list(self.wires.items()):

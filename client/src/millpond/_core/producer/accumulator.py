@@ -10,8 +10,9 @@ tick is all sends between two iterations of the event loop; its records share on
 
 from __future__ import annotations
 
+import math
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 from weakref import WeakSet
@@ -47,9 +48,33 @@ STICKY_SECONDS: Final = 0.1
 meanwhile share a batch. In other partitions each would cost a message and a replicated write. This must span
 many round trips, since each change of partition begins with a message of one record.
 """
+ORDER_SECONDS: Final = 10.0
+"""The `patience_s` of records without a key. A fail-over takes less, and so changes no order."""
 
 Partitioner = Callable[[bytes | None, bytes | None, int], int]
 """Maps (key, value, number of partitions) to a partition. Key and value are the serialized bytes."""
+
+
+class Preferred:
+    """A partitioner for records that may go to any partition, in any order, although they have keys."""
+
+    def __init__(self, partitioner: Partitioner) -> None:
+        self._partitioner = partitioner
+
+    def __call__(self, key: bytes | None, value: bytes | None, partitions: int) -> int:
+        """The partition of a record, unless its leader is avoided."""
+        return self._partitioner(key, value, partitions)
+
+
+def patience_of(asked: int | Partitioner | None, number: int | None) -> float:
+    """The `patience_s` of a record that was sent with `partition=asked`, and got this partition or any."""
+    return ORDER_SECONDS if number is None else 0.0 if type(asked) is Preferred else math.inf
+
+
+def led_partitions(topic: TopicView, avoided: Container[int] = ()) -> list[int]:
+    """The partitions that have a leader, other than these brokers."""
+    leaders = enumerate(part.leader for part in topic.partitions)
+    return [number for number, leader in leaders if leader is not None and leader not in avoided]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -98,6 +123,10 @@ class Accumulator:
         """Queues with unsettled batches."""
         self.queues: dict[tuple[bytes, int, int], PartitionQueue] = {}
         """By topic id, partition, and 0 or the number of a queue with an idempotency key."""
+        self.has_choice = False
+        """Whether a record was ever free to go to any partition. Until then no broker is avoided."""
+        self.avoided: Mapping[int, float] = {}
+        """The brokers that take no records, and since when. The sender replaces it at each change."""
         self.tally = UnawaitedFailures()
         self.on_settled: Callable[[PendingBatch], None] = _ignore_batch
         """Called after a batch is settled and its bytes are free."""
@@ -158,6 +187,7 @@ class Accumulator:
         topic.hot = batch
 
     def _return_lease(self, batch: PendingBatch) -> None:
+        batch.filled_at = batch.queue.filled_at = self._number
         left, batch.left = batch.left, 0
         if not batch.settled:
             batch.leased -= left
@@ -293,10 +323,13 @@ class Accumulator:
         queue.check_waiter = self.check_waiter
         return queue
 
-    def new_batch(self, queue: PartitionQueue) -> PendingBatch:
+    def new_batch(self, queue: PartitionQueue, patience_s: float = math.inf) -> PendingBatch:
         """Create an empty batch. Its delivery timeout begins now."""
         self._number += 1
         batch = PendingBatch(queue, self._number, self.now, self.now + self.options.delivery_timeout)
+        batch.patience_s, queue.filled_at = patience_s, batch.number
+        if patience_s < math.inf:
+            self.has_choice = True
         self.unsettled[batch.number] = batch
         self.active[queue] = None
         return batch
@@ -370,6 +403,8 @@ class TopicIntake:
         self._turn: int | None = None
         self._hot_allowed = False
         self._leaders: Sequence[int] = ()
+        """The partitions for records that may go anywhere, while the brokers `_avoided` are avoided."""
+        self._avoided = accumulator.avoided
 
     def follow(self, topic: TopicView, view: ClusterView) -> None:
         """Apply new metadata of this topic, or of a new topic with the same name."""
@@ -379,14 +414,22 @@ class TopicIntake:
         self._batch_bytes = min(self.accumulator.options.batch_bytes, batch_bytes_max)
         self.record_bytes_max = min(topic.record_bytes_max, batch_bytes_max - ROW_OVERHEAD_BYTES)
         self.keyed_bytes_max = min(batch_bytes_max, self.accumulator.options.buffer_bytes)
-        led = [number for number, part in enumerate(topic.partitions) if part.leader is not None]
-        self._leaders = led or range(len(topic.partitions))
+        self._find_leaders()
         # Records in a hot batch are not measured one by one, so any record that fits the batch must be valid.
         self._hot_allowed = (
             self.accumulator.options.partitioner is None and self.record_bytes_max >= self._batch_bytes
         )
         self._sticky = None
         self.accumulator.cool()
+
+    def _find_leaders(self) -> None:
+        topic, avoided = self.view, self.accumulator.avoided
+        self._leaders = (
+            led_partitions(topic, avoided) or led_partitions(topic) or range(len(topic.partitions))
+        )
+        if self._sticky is not None and self._sticky.partition not in self._leaders:
+            self._sticky = None
+        self._avoided = avoided
 
     def measure(self, value: bytes | None, key: bytes | None, headers: Headers) -> int:
         """The size of a record in bytes, overhead included. Raises RecordTooLarge."""
@@ -420,7 +463,8 @@ class TopicIntake:
         accumulator = self.accumulator
         accumulator.tick()
         size = self.measure(value, key, headers)
-        batch = self._open_batch(self.partition_of(value, key, partition), size)
+        number = self.partition_of(value, key, partition)
+        batch = self._open_batch(number, size, patience_of(partition, number))
         if granted_bytes:
             assert granted_bytes == size, "the record uses exactly the room that it waited for"
             batch.leased += size
@@ -453,7 +497,7 @@ class TopicIntake:
             rows.append((value, key, headers, accumulator.now_ms if timestamp is None else timestamp))
         return batch, index
 
-    def _open_batch(self, number: int | None, size: int) -> PendingBatch:
+    def _open_batch(self, number: int | None, size: int, patience_s: float) -> PendingBatch:
         """An open batch with room for a record of this size, in a given partition or the sticky one."""
         queue = self.sticky() if number is None else self.accumulator.queue(self.view, number)
         if queue.open is not None and not self._fits(queue.open, size):
@@ -462,9 +506,16 @@ class TopicIntake:
                 queue = self.sticky()
                 if not self._fits(queue.open, size):
                     queue.close_open()
-        if queue.open is None:
-            queue.open = self.accumulator.new_batch(queue)
-        return queue.open
+        if (batch := queue.open) is None:
+            batch = queue.open = self._new_batch(queue, patience_s)
+        elif self.accumulator.has_choice:
+            batch.filled_at = queue.filled_at = self.accumulator.last_number
+            if patience_s > batch.patience_s:  # noqa: PLR1730 - a call of `max` for each record costs more
+                batch.patience_s = patience_s
+        return batch
+
+    def _new_batch(self, queue: PartitionQueue, patience_s: float) -> PendingBatch:
+        return self.accumulator.new_batch(queue, patience_s if len(self.view.partitions) > 1 else math.inf)
 
     def _fits(self, batch: PendingBatch | None, size: int) -> bool:
         if batch is None or not (used := batch.leased - batch.left):
@@ -496,12 +547,18 @@ class TopicIntake:
             )
         if not 0 <= number < count:
             raise UnknownPartition(topic=self.view.name, partition=number, partitions=count)
+        if type(chosen) is Preferred and self.view.partitions[number].leader in self.accumulator.avoided:
+            if self._avoided is not self.accumulator.avoided:
+                self._find_leaders()
+            return self._leaders[number * len(self._leaders) // count]
         return number
 
     def sticky(self) -> PartitionQueue:
         """The queue for records without a key: one partition until its batch is full, or was sent and nothing
-        is under way, or STICKY_SECONDS have passed; then another.
+        is under way, or STICKY_SECONDS have passed; then another. Avoided brokers get no turn.
         """
+        if self._avoided is not self.accumulator.avoided:
+            self._find_leaders()
         queue, now = self._sticky, self.accumulator.now
         if queue is None or (
             queue.open is None and not (queue.in_flight and now - self._sticky_since < STICKY_SECONDS)
@@ -516,11 +573,13 @@ class TopicIntake:
 
     # --- columns ----------------------------------------------------------------------------------------
 
-    def add_columns(self, queue: PartitionQueue, columns: Columns, size_bytes: int) -> PendingBatch:
+    def add_columns(
+        self, queue: PartitionQueue, columns: Columns, size_bytes: int, patience_s: float = math.inf
+    ) -> PendingBatch:
         """Add records as a closed batch at the end of the queue. The caller has taken the room already."""
         self.accumulator.tick()
         self.close(queue)
-        batch = self.accumulator.new_batch(queue)
+        batch = self._new_batch(queue, patience_s)
         batch.columns = columns
         batch.leased = size_bytes
         batch.close()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import copy
 import enum
+import math
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from itertools import repeat
@@ -87,6 +88,7 @@ class PendingBatch:
         "deadline",
         "encoded",
         "error",
+        "filled_at",
         "indexes",
         "last_error",
         "leased",
@@ -94,6 +96,7 @@ class PendingBatch:
         "message",
         "number",
         "parts",
+        "patience_s",
         "places",
         "queue",
         "refusal",
@@ -118,6 +121,12 @@ class PendingBatch:
         self.deadline = deadline
         """When the delivery timeout of its first record ends."""
         self.state = BatchState.OPEN
+        self.patience_s = math.inf
+        """How long it waits for an avoided broker rather than go behind later records in another partition.
+        Infinite if it may not change its partition at all.
+        """
+        self.filled_at = number
+        """The number of the producer's newest batch when this one got its last record."""
         self.leased = 0
         """Bytes of the buffer that the batch holds."""
         self.left = 0
@@ -133,7 +142,7 @@ class PendingBatch:
         self.encoded: Batch | None = None
         self.base_sequence = -1
         self.attempt = 0
-        """The id of the attempt in flight, while SENT."""
+        """The id of the latest attempt. 0: it was never sent."""
         self.message: list[int] | None = None
         """The number of unanswered batches in the message it was sent in; all batches of the message share
         it.

@@ -74,6 +74,8 @@ class PartitionQueue:
         """Closed batches without a sequence number, in order. Settled ones are skipped. Bounded by the
         buffer.
         """
+        self.filled_at = 0
+        """The highest `filled_at` of its batches. One with a higher number has only later records."""
         self.in_flight: deque[PendingBatch] = deque()
         self.identity: Identity | None = None
         """The identity of the batches in flight. None before the first batch and after a hole."""

@@ -10,6 +10,8 @@ clock. Its policies, each with a bound:
 - After a refusal, a partition queue pauses, up to a second if refusals repeat, or until the metadata of its
   partition change. A broker whose stream was lost is retried after similar pauses.
 - A session is closed if it has unanswered attempts and received no answer for `stall_s`.
+- Records that may go to any partition avoid a broker that gives no connection or no answer (`diverting`). The
+  sender keeps connecting to it, and so finds out without risking a record when it is back.
 - A batch is given up at the delivery timeout of its first record (see `partition_queue` for what follows).
 """
 
@@ -23,6 +25,7 @@ from typing import Final, NamedTuple, TypeAlias
 from millpond._core.cluster_view import ClusterView, Unreached
 from millpond._core.producer.accumulator import Accumulator
 from millpond._core.producer.batch import BatchState, PendingBatch
+from millpond._core.producer.diverting import divert
 from millpond._core.producer.keyed import KeyedQueue
 from millpond._core.producer.partition_queue import IN_FLIGHT_MAX, Identity, PartitionQueue
 from millpond._core.producer.transaction import TransactionWrites
@@ -56,6 +59,10 @@ STALL_SECONDS: Final = 20.0
 """How long a session may get no answer. This is twice the time that a replica may lag before it leaves the
 ISR (rule 9), which can delay acks="all".
 """
+UNCONNECTED_SECONDS: Final = 0.4
+"""A broker is avoided when a connection takes longer. A mistake only spreads some records less evenly."""
+SILENT_SECONDS: Final = 2.0
+"""Likewise when it gives no answer for this long."""
 EPOCH_MAX: Final = (1 << 15) - 1
 """The highest producer epoch. The batch header has 16 bits for it."""
 WARN_AFTER_SECONDS: Final = 1.0
@@ -127,6 +134,15 @@ class Peer:
         self.troubled_at = 0.0
         """When the first of the consecutive failed sessions was lost."""
         self.is_trouble_reported = False
+        self.connect_by = math.inf
+        """When it is avoided unless a session has got its connection. Infinite if none is awaited."""
+
+    def takes_nothing(self, now: float) -> bool:
+        """Whether it owes a connection or an answer for too long, or again after a session has failed."""
+        session = self.session
+        if now >= self.connect_by or session is None or not session.outstanding:
+            return now >= self.connect_by
+        return self.trouble is not None or now >= session.heard_at + SILENT_SECONDS
 
 
 class Sender:
@@ -224,22 +240,46 @@ class Sender:
         queue.broker = None
         queue.drop(error_of)
 
+    def avoid_stuck_brokers(self, view: ClusterView, now: float) -> None:
+        """Find the brokers that take no records, and move batches away from them. Call `place_new` next."""
+        self._judge_brokers(now)
+        # A commit may have told the coordinator already how many records each partition gets.
+        if self.accumulator.avoided and not self.options.is_transactional:
+            for queue in divert(self.accumulator, view, now):
+                self._retire_if_idle(queue)
+
+    def _judge_brokers(self, now: float) -> None:
+        if not self.accumulator.has_choice:
+            return
+        before, avoided = self.accumulator.avoided, {}
+        for broker, peer in self.peers.items():
+            if not peer.queues:
+                peer.connect_by = math.inf  # it begins anew when it leads again
+            elif peer.takes_nothing(now):
+                avoided[broker] = before.get(broker, now)
+        if avoided != before:
+            self.accumulator.avoided = avoided
+
     def plan(self, view: ClusterView, now: float) -> list[Session]:
-        """Return the sessions to open now, for brokers with unsent batches and no session."""
+        """Return the sessions to open now, for brokers that need one and have none."""
         sessions = []
         for peer in list(self.peers.values()):
             if peer.session is not None:
                 continue
             if not peer.queues and peer.broker not in view.brokers:
                 del self.peers[peer.broker]
-            elif now >= peer.not_before and self._has_active_queues(peer):
+            elif now >= peer.not_before and self._needs_session(peer):
+                if self.accumulator.has_choice:
+                    peer.connect_by = min(peer.connect_by, now + UNCONNECTED_SECONDS)
                 self._sessions += 1
                 peer.session = Session(peer.broker, self._sessions)
                 sessions.append(peer.session)
         return sessions
 
-    def _has_active_queues(self, peer: Peer) -> bool:
-        return not self.accumulator.active.keys().isdisjoint(peer.queues)
+    def _needs_session(self, peer: Peer) -> bool:
+        return peer.broker in self.accumulator.avoided or not self.accumulator.active.keys().isdisjoint(
+            peer.queues
+        )
 
     def lost(self, session: Session, error: MillpondError | None, now: float) -> None:
         """Handle the end of a session. Its unanswered attempts may have been written if it was connected."""
@@ -248,6 +288,8 @@ class Sender:
         peer.session = None
         if not peer.failures:
             peer.troubled_at, peer.is_trouble_reported = now, False
+        if peer.broker in self.accumulator.avoided:
+            peer.connect_by = now
         peer.failures += 1
         peer.trouble = error
         peer.not_before = now + RETRY.delay_s(peer.failures, self._jitter())
@@ -262,9 +304,11 @@ class Sender:
             queue.trouble = _named(error, queue) or queue.trouble
 
     def take_unreachable_warning(self, now: float) -> MillpondError | None:
-        """The error of an unreachable leader with batches waiting, for a warning. Returned once."""
+        """The error of an unreachable leader that is needed or avoided, for a warning. Returned once."""
         for peer in self.peers.values():
             queue = next((queue for queue in peer.queues if queue in self.accumulator.active), None)
+            if queue is None and peer.broker in self.accumulator.avoided:
+                queue = next(iter(peer.queues), None)
             if (
                 queue is not None
                 and isinstance(peer.trouble, ClusterUnavailable)
@@ -334,6 +378,9 @@ class Sender:
                 break
         if attempts:
             session.messages += 1
+        if peer.connect_by < math.inf:  # only a stream that has its connection asks for messages
+            peer.connect_by = math.inf
+            self._judge_brokers(now)
         return attempts
 
     def _next_batch_to_send(self, queue: PartitionQueue, session: Session, now: float) -> PendingBatch | None:
@@ -440,6 +487,8 @@ class Sender:
             else:
                 self._on_attempt_refused(queue, batch, error, now)
             self._retire_if_idle(queue)
+        if session.broker in self.accumulator.avoided:
+            self._judge_brokers(now)
 
     def _on_attempt_refused(
         self, queue: PartitionQueue, batch: PendingBatch, error: MillpondError, now: float
@@ -542,8 +591,10 @@ class Sender:
         unsettled = self.accumulator.unsettled
         wake_at = math.inf if not unsettled else next(iter(unsettled.values())).deadline
         for peer in self.peers.values():
+            if peer.broker not in self.accumulator.avoided:
+                wake_at = min(wake_at, peer.connect_by)
             if peer.session is None:
-                if self._has_active_queues(peer):
+                if self._needs_session(peer):
                     wake_at = min(wake_at, peer.not_before)
             elif peer.session.outstanding and peer.session.failed is None:
                 wake_at = min(wake_at, peer.session.heard_at + self.options.stall_s)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
@@ -16,6 +17,7 @@ from millpond._core.producer.accumulator import (
     Partitioner,
     TopicIntake,
     headers_of,
+    patience_of,
 )
 from millpond._core.producer.batch import Columns, PendingBatch, copy_of
 from millpond._core.producer.keyed import IdempotencyKey
@@ -179,7 +181,8 @@ class SendMany:
                     queue = accumulator.queue(self._topic.view, number)
                 else:
                     queue = accumulator.keyed_queue(self._topic.view, number, self._key.of(columns))
-                batch = self._topic.add_columns(queue, columns, size)
+                patience_s = patience_of(self._partition, number) if self._key is None else math.inf
+                batch = self._topic.add_columns(queue, columns, size, patience_s)
                 batch.reported = True
             self._chunks.append(_Chunk(batch, indexes))
             sent += 1

@@ -56,6 +56,8 @@ class _Stream:
         self.session = session
         self.outbox = Outbox(requests)
         self.stalled: asyncio.Future[None] = loop.create_future()
+        self.connecting: asyncio.Task[Any] | None = None
+        """The stream's task, until it has its connection."""
 
 
 class ProduceStreams:
@@ -133,6 +135,8 @@ class ProduceStreams:
         self._ending.update(self._streams)
         for stream in self._streams.values():
             stream.outbox.wake()
+            if stream.connecting is not None and not self._sender.accumulator.unsettled:
+                stream.connecting.cancel()  # it only looks whether an avoided broker is back
         await until_ended(self._ending, self._ended, patience if seconds is None else min(patience, seconds))
 
     # --- the supervisor ---------------------------------------------------------------------------------
@@ -167,6 +171,7 @@ class ProduceStreams:
                     self._sender.repair(self._streams, now)
                     repair_at = now + REPAIR_SECONDS
                 self._sender.tick(now)
+                self._sender.avoid_stuck_brokers(view, now)
                 self._sender.place_new(view)
                 sessions = self._sender.plan(view, now)
                 self._wake_at = self._sender.wake_at()
@@ -177,6 +182,7 @@ class ProduceStreams:
                     session, self._serialized_requests(session), self._loop
                 )
                 running = self._tasks.start(self._run(session), f"produce-{session.broker}")
+                self._streams[session.number].connecting = running
                 running.add_done_callback(partial(self._on_stream_ended, session))
             for stream in self._streams.values():
                 if stream.session.failed is not None and not stream.stalled.done():
@@ -196,7 +202,7 @@ class ProduceStreams:
     def _on_stream_ended(self, session: Session, task: asyncio.Task[MillpondError | None]) -> None:
         # A callback, because the `finally` of a task does not run if the task is cancelled before it starts.
         error = None if task.cancelled() or task.exception() is not None else task.result()
-        del self._streams[session.number]
+        self._streams.pop(session.number).connecting = None  # a cycle would keep the call alive
         self._ending.discard(session.number)
         with self._lock:
             self._sender.lost(session, session.failed or error, self._now())
@@ -213,6 +219,7 @@ class ProduceStreams:
         receive, may_move = partial(self._on_response, stream), self._sender.options.answered
         async with StreamPump(self._tasks, link, PRODUCE, "Produce", receive, may_move=may_move) as pump:
             if await self._wait_for_connection(pump.call, stream):
+                stream.connecting = None
                 pump.start_writer(stream.outbox)
                 await pump.wait(stream.stalled)
             return await pump.result(stream.stalled, timeout=self._end_seconds)

@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, TypeVar
 
 from millpond import Write
+from millpond._core.producer.accumulator import Preferred
 from millpond._core.tasks.port import (
     ABSENT,
     Found,
@@ -118,9 +119,13 @@ class ClusterPort(RealPort):
         producer, (lane, key, value, priority, _) = await self._opened_producer(), messages[0]
         bound = producer.topic(self._topic(lane), priority=None if priority == "normal" else priority)
         if len(messages) == 1:
-            await bound.send(value, key=key.encode(), partition=lambda _key, _value, n: partition_in_turn(n))
+            await bound.send(
+                value, key=key.encode(), partition=Preferred(lambda _key, _value, n: partition_in_turn(n))
+            )
         else:
-            await bound.send_many([it.value for it in messages], keys=[it.key.encode() for it in messages])
+            values, keys = [it.value for it in messages], [it.key.encode() for it in messages]
+            spread = Preferred(lambda key, _value, n: bound.place_key(key or b"", n))
+            await bound.send_many(values, keys=keys, partition=spread)
 
     async def _schedule(self, message: Outgoing, **when: Any) -> None:
         lane, key, value, priority, delay_ms = message

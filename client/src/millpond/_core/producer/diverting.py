@@ -1,0 +1,64 @@
+"""Moves batches from brokers that take no records to other partitions (rule 19).
+
+A batch moves only if it was never sent, and any partition will do for each of its records. It goes behind
+records that the program sent later only when its patience has run out.
+"""
+
+from __future__ import annotations
+
+import math
+
+from millpond._core.cluster_view import ClusterView, TopicView
+from millpond._core.producer.accumulator import Accumulator, led_partitions
+from millpond._core.producer.batch import BatchState, PendingBatch
+from millpond._core.producer.partition_queue import PartitionQueue
+
+
+def divert(accumulator: Accumulator, view: ClusterView, now: float) -> list[PartitionQueue]:
+    """Move what may move, oldest first. Returns the queues that have lost batches."""
+    accumulator.cool()
+    targets: dict[PartitionQueue, PartitionQueue | None] = {}
+    relieved: dict[PartitionQueue, None] = {}
+    for batch in list(accumulator.unsettled.values()):
+        source = batch.queue
+        if source.broker is None or source.broker not in accumulator.avoided or not _may_move(batch):
+            continue
+        if source not in targets:
+            targets[source] = _target(accumulator, view.topics.get(source.topic), source)
+        target, waited_s = targets[source], now - accumulator.avoided[source.broker]
+        if target is not None and (target.filled_at < batch.number or waited_s >= batch.patience_s):
+            accumulator.active[target] = relieved[source] = None
+            _move(batch, target)
+    return list(relieved)
+
+
+def _may_move(batch: PendingBatch) -> bool:
+    if batch.attempt or batch.parts is not None or batch.patience_s == math.inf or not batch:
+        return False
+    return batch is batch.queue.open or (batch.state is BatchState.READY and batch in batch.queue.ready)
+
+
+def _target(
+    accumulator: Accumulator, topic: TopicView | None, source: PartitionQueue
+) -> PartitionQueue | None:
+    """Of the queues whose leaders take records, the one that has got none for the longest time."""
+    if topic is None or topic.topic_id != source.topic_id:
+        return None
+
+    def rank(number: int) -> tuple[int, bool]:
+        queue = accumulator.queues.get((topic.topic_id, number, 0))
+        return 0 if queue is None else queue.filled_at, number < source.partition
+
+    best = min(led_partitions(topic, accumulator.avoided), key=rank, default=None)
+    return None if best is None else accumulator.queue(topic, best)
+
+
+def _move(batch: PendingBatch, target: PartitionQueue) -> None:
+    if batch is batch.queue.open:
+        batch.queue.close_open()
+    target.close_open()
+    target.filled_at = max(target.filled_at, batch.filled_at)
+    # In this order an interrupt cannot leave it in two queues. In none, it fails at its deadline.
+    batch.queue.ready.remove(batch)
+    batch.queue = target
+    target.ready.append(batch)
