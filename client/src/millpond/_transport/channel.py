@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -18,6 +19,7 @@ from millpond._streams.notices import TICKET_BYTES, WISH_KEY, Offer, wish
 from millpond._transport import process
 from millpond._transport.authorization import Authorization, TokenFile
 from millpond._transport.convert import call_metadata, error_in
+from millpond._transport.proxies import BROKEN, ProxySigns
 from millpond._transport.runner import forks  # noqa: F401 - it takes the sockets of links from forked children
 from millpond._transport.tls import ClientTls, why_unreached
 from millpond.wire.cluster_id import CLUSTER_ID_KEY, OTHER_CLUSTER_KEY
@@ -102,6 +104,7 @@ class Link:
         self._check = check
         """Raises ClientClosed or ForkedClient if the connection cannot be used."""
         self._client_id = client_id
+        self.proxy = ProxySigns(address)
         self._token_file = authorization if isinstance(authorization, TokenFile) else None
         self._metadata = call_metadata(
             client_id, None if isinstance(authorization, TokenFile) else authorization
@@ -247,10 +250,12 @@ class Link:
             return told
         code, details = error.code(), error.details() or ""
         if code is grpc.StatusCode.INTERNAL and details == _WRITE_FAILED:
-            code, details = grpc.StatusCode.UNAVAILABLE, "connection broken"
+            code, details = grpc.StatusCode.UNAVAILABLE, BROKEN
         self._is_lost = code is grpc.StatusCode.UNAVAILABLE
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
             return OperationTimeout(what=f"{what} at {self.address}", timeout=timeout)
+        if (of_proxy := self.proxy.error_of(details, what, time.monotonic())) is not None:
+            return of_proxy
         if code is grpc.StatusCode.UNAVAILABLE:
             reason = _shorten_reason(details)
             is_explained = isinstance(reason, Unreached) or reason == _TIMED_OUT

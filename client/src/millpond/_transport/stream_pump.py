@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Sized
 from contextlib import suppress
 from typing import Any, Final, Self
@@ -22,6 +23,7 @@ from millpond._streams.frame_socket import FrameSocket
 from millpond._streams.notices import END_FRAME, MOVED, NOTICE, Offer
 from millpond._streams.outbox import Outbox
 from millpond._transport.channel import WRITE_ERRORS, Link, read_within
+from millpond._transport.proxies import BROKEN
 from millpond._transport.runner import forks
 from millpond._transport.tasks import Tasks, end
 from millpond.wire.errors import ClusterUnavailable, MillpondError
@@ -116,9 +118,10 @@ class StreamPump:
         return reading.result() if has_result else None
 
     async def _read(self) -> MillpondError | None:
-        call, link, error = self.call, self._link, None
+        call, link, error, has_worked = self.call, self._link, None, False
         try:
             while (message := await call.read()) is not grpc.aio.EOF:
+                has_worked = True
                 if not message.startswith(NOTICE):
                     self._receive(self._parse(message))
                 elif message == MOVED:
@@ -129,6 +132,8 @@ class StreamPump:
                 error = await _status_of(call, link, self._method)
         except grpc.aio.AioRpcError as failed:
             error = link.error_of(failed, self._method)
+        if has_worked and isinstance(error, ClusterUnavailable) and BROKEN in error.tried.values():
+            link.proxy.count_cut(self._method, BROKEN, time.monotonic())
         if self._direct_ended is not None and not isinstance(error, ClusterUnavailable):
             with suppress(TimeoutError):  # the status may have overtaken the last responses
                 async with asyncio.timeout(HALF_CLOSE_SECONDS):

@@ -10,11 +10,13 @@ import base64
 import math
 import struct
 from collections.abc import Callable, Generator, Iterable
+from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import unquote
 
 from grpc import StatusCode
 from grpc.aio import EOF, AioRpcError, Metadata
+from h2.errors import ErrorCodes
 
 from millpond._transport.http2.session import CLOSED, Session, Stream
 
@@ -24,8 +26,18 @@ _TIMEOUT_MS_MAX: Final = 99_999_999
 """The header has room for eight digits. Of a longer timeout the broker is not told."""
 _CODES: Final = {str(code.value[0]): code for code in StatusCode}
 _HTTP_CODES: Final = {
+    "400": StatusCode.INTERNAL,
+    "401": StatusCode.UNAUTHENTICATED,
+    "403": StatusCode.PERMISSION_DENIED,
     "404": StatusCode.UNIMPLEMENTED,
     **dict.fromkeys(("429", "502", "503", "504"), StatusCode.UNAVAILABLE),
+}
+_RESET_CODES: Final[dict[int | None, StatusCode]] = {
+    None: StatusCode.UNAVAILABLE,  # no reset: the connection has failed
+    ErrorCodes.REFUSED_STREAM: StatusCode.UNAVAILABLE,
+    ErrorCodes.CANCEL: StatusCode.CANCELLED,
+    ErrorCodes.ENHANCE_YOUR_CALM: StatusCode.RESOURCE_EXHAUSTED,
+    ErrorCodes.INADEQUATE_SECURITY: StatusCode.PERMISSION_DENIED,
 }
 
 
@@ -52,7 +64,8 @@ class Call:
         if timeout is not None:
             self._timer = session.loop.call_later(timeout, self._abort, StatusCode.DEADLINE_EXCEEDED)
             if timeout * 1000 <= _TIMEOUT_MS_MAX:
-                headers = [*headers, ("grpc-timeout", f"{math.ceil(timeout * 1000)}m")]
+                at, ms = sum(name.startswith(":") for name, _ in headers), max(1, math.ceil(timeout * 1000))
+                headers = [*headers[:at], ("grpc-timeout", f"{ms}m"), *headers[at:]]
         self._stream = Stream(headers, self._on_end)
         session.send(self._stream)
 
@@ -100,6 +113,8 @@ class Call:
             message = bytes(memoryview(self._stream.received)[_PREFIX.size : size])
             del self._stream.received[:size]
             return self._parse(message)
+        if self._code is StatusCode.OK and self._stream.received:
+            self._abort(StatusCode.INTERNAL, "the last response is incomplete")
         if self._code is not StatusCode.OK:
             raise self._error()
         return EOF
@@ -109,8 +124,10 @@ class Call:
         received = self._stream.received
         if len(received) >= _PREFIX.size:
             is_compressed, length = _PREFIX.unpack_from(received)
-            if is_compressed or length > self._message_bytes_max:
-                self._abort(StatusCode.INTERNAL, "a response is compressed or too large")
+            if is_compressed:
+                self._abort(StatusCode.INTERNAL, "a response is compressed")
+            elif length > self._message_bytes_max:
+                self._abort(StatusCode.RESOURCE_EXHAUSTED, f"a response of {length} bytes is too large")
             elif len(received) >= _PREFIX.size + length:
                 return int(_PREFIX.size + length)
         self._session.acknowledge(self._stream)
@@ -171,13 +188,14 @@ class Call:
         return self._metadata()
 
     def _metadata(self) -> Metadata:
-        fields = self._stream.fields.items()
-        return Metadata(
-            *(
-                (key, base64.b64decode(f"{value}==") if key.endswith("-bin") else value)
-                for key, value in fields
-            )
-        )
+        found: list[tuple[str, str | bytes]] = []
+        for key, value in self._stream.fields.items():
+            if key.endswith("-bin"):
+                with suppress(ValueError):  # a damaged value must not hide the status
+                    found += [(key, base64.b64decode(f"{part}==")) for part in value.split(",")]
+            else:
+                found.append((key, value))
+        return Metadata(*found)
 
     def _error(self) -> AioRpcError:
         assert self._code is not None, "the call has ended"
@@ -190,7 +208,8 @@ class Call:
         elif failure is not None:
             # The broker resets a call at its deadline, which a busy loop may read before its timer has run.
             is_late = self._timer is not None and self._timer.when() <= self._session.loop.time()
-            self._end(StatusCode.DEADLINE_EXCEEDED if is_late else StatusCode.UNAVAILABLE, failure)
+            broken = _RESET_CODES.get(self._stream.reset_code, StatusCode.INTERNAL)
+            self._end(StatusCode.DEADLINE_EXCEEDED if is_late else broken, failure)
         elif (code := _CODES.get(fields.get("grpc-status", ""))) is not None:
             self._end(code, unquote(fields.get("grpc-message", "")))
         else:

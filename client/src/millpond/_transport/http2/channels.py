@@ -22,7 +22,15 @@ class Channel:
         self._tls = tls
         self._message_bytes_max = message_bytes_max
         self._tasks = Tasks("client")
-        self._session: Session | None = None
+        self._sessions: list[Session] = []
+        """The last one takes new calls. Each of the others lasts only as long as its calls."""
+
+    def _session(self) -> Session:
+        self._sessions = [session for session in self._sessions if not session.is_lost]
+        if not self._sessions or self._sessions[-1].is_draining:
+            context = None if self._tls is None else self._tls.context
+            self._sessions.append(Session(self._address, context, self._tasks))
+        return self._sessions[-1]
 
     def unary_unary(
         self,
@@ -47,11 +55,8 @@ class Channel:
             timeout: float | None = None,
             metadata: Iterable[tuple[str, str | bytes]] = (),
         ) -> Call:
-            if self._session is None or self._session.is_lost:
-                context = None if self._tls is None else self._tls.context
-                self._session = Session(self._address, context, self._tasks)
             call = Call(
-                self._session, headers + as_headers(metadata), codec, self._message_bytes_max, timeout
+                self._session(), headers + as_headers(metadata), codec, self._message_bytes_max, timeout
             )
             if request is not None:
                 call.send_only(request)
@@ -62,9 +67,9 @@ class Channel:
     unary_stream = stream_stream = unary_unary
 
     async def close(self) -> None:
-        """Close the connection, and cancel its calls."""
-        if self._session is not None:
-            self._session.close(CLOSED)
+        """Close the connections, and cancel their calls."""
+        for session in self._sessions:
+            session.close(CLOSED)
         await self._tasks.stop()
 
 

@@ -11,11 +11,12 @@ import socket
 import ssl
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from typing import Final
+from typing import Any, Final
 
 from h2 import events
 from h2.config import H2Configuration
 from h2.connection import H2Connection
+from h2.errors import ErrorCodes
 from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes
 
@@ -26,13 +27,15 @@ from millpond._transport.tasks import Tasks
 from millpond.wire.frame_buffer import BUFFER_BYTES, FrameBuffer
 
 CONNECT_SECONDS: Final = 2.0
-"""How long one attempt to connect may take, with its handshakes. gRPC's channels have the same limit."""
+"""How long each step of connecting may take: the name with TCP, then TLS, then the settings of HTTP/2."""
 KEEPALIVE_SECONDS: Final = 10.0
 """A broker that was silent for this long gets a ping, and has as long again to answer."""
 WINDOW_BYTES: Final = 1 << 20
 """How much a stream receives ahead of its reader."""
 CLOSED: Final = "the channel was closed"
 """The reason with which streams end when their own client closes."""
+_NOT_ACCEPTED: Final = "failed to connect: connection refused this call"
+"""The reason for a request that was certainly not processed, in the words by which `Link` knows that."""
 
 _SETTINGS: Final[dict[SettingCodes | int, int]] = {
     SettingCodes.ENABLE_PUSH: 0,
@@ -41,8 +44,6 @@ _SETTINGS: Final[dict[SettingCodes | int, int]] = {
 }
 _CONNECTION_WINDOW_BYTES: Final = 1 << 30
 """So large that streams which nobody reads do not stop the others."""
-_CANCEL: Final = 8
-"""HTTP/2's error code for a stream that is no longer needed."""
 
 
 class Stream:
@@ -62,6 +63,23 @@ class Stream:
         self.unacknowledged_bytes = 0
         self.fields: dict[str, str] = {}
         """The headers and trailers of the response."""
+        self.reset_code: int | None = None
+        """The error code with which the other end has reset it."""
+
+    @property
+    def is_grpc(self) -> bool:
+        """Whether the response is one of gRPC, and not a proxy's own."""
+        kind = self.fields.get("content-type", "").lower().partition(";")[0].partition("+")[0].strip()
+        return self.fields.get(":status") == "200" and kind == "application/grpc"
+
+
+class _Draining(H2Connection):
+    """Lets accepted streams finish after a GOAWAY. h2 itself refuses every frame that follows one."""
+
+    def _receive_goaway_frame(self, frame: Any) -> tuple[list[Any], list[events.Event]]:
+        event = events.ConnectionTerminated()
+        event.error_code, event.last_stream_id = frame.error_code, frame.last_stream_id
+        return [], [event]
 
 
 class _Unframed(FrameBuffer):
@@ -82,9 +100,11 @@ class Session:
 
     def __init__(self, address: str, tls: ssl.SSLContext | None, tasks: Tasks) -> None:
         self.is_lost = False
+        self.is_draining = False
+        """Whether it takes no new streams, and closes after the last."""
         self.loop: Final = asyncio.get_running_loop()
         self._forks = process.forks
-        self._h2 = H2Connection(H2Configuration(header_encoding="latin-1"))
+        self._h2 = _Draining(H2Configuration(header_encoding="latin-1"))
         self._socket: FrameSocket | None = None
         self._opened = ExitStack()
         self._is_ready = False
@@ -105,7 +125,10 @@ class Session:
         host, _, port = address.rpartition(":")
         host = host.strip("[]")
         try:
-            self._socket = await framed(await connect(host, int(port), may_block=True), 0, tls, host)
+            connection = await connect(host, int(port), may_block=True)
+            self._begin_step()
+            self._socket = await framed(connection, 0, tls, host)
+            self._begin_step()
         except (socket.gaierror, UnicodeError):
             self.close("errors resolving its name")
         except OSError as error:
@@ -121,6 +144,10 @@ class Session:
             self._h2.update_settings(_SETTINGS)
             self._h2.increment_flow_control_window(_CONNECTION_WINDOW_BYTES)
             self._flush()
+
+    def _begin_step(self) -> None:
+        self._timer.cancel()
+        self._timer = self.loop.call_later(CONNECT_SECONDS, self.close, "timed out")
 
     def _close_unless_connected(self, _task: object) -> None:
         if self._socket is None:
@@ -170,7 +197,9 @@ class Session:
         self._sending.pop(stream, None)
         if self._streams.pop(stream.id, None) is not None and not self.is_lost:
             with suppress(ProtocolError):  # it is closed already
-                self._h2.reset_stream(stream.id, _CANCEL)
+                self._h2.reset_stream(
+                    stream.id, ErrorCodes.NO_ERROR if "grpc-status" in stream.fields else ErrorCodes.CANCEL
+                )
             self.acknowledge(stream)
             self._flush_soon()
 
@@ -188,6 +217,8 @@ class Session:
                 self._write(stream)
             if data := self._h2.data_to_send():
                 self._socket.send_unframed(data)
+            if self.is_draining and not self._streams:
+                self.close("the broker closed the connection")
         except ProtocolError as error:  # such as after a billion streams, when no id is left
             self.close(f"connection broken: {error}")
         except BaseException:  # an interrupt: how much was sent is unknown
@@ -227,7 +258,7 @@ class Session:
         try:
             for event in self._h2.receive_data(bytes(data)):
                 self._handle(event)
-        except ProtocolError:  # h2 also refuses whatever follows the announcement of the end
+        except ProtocolError:
             self.close("connection closed" if self._is_ready else "failed parsing HTTP/2")
         self._flush_soon()  # answers to pings, and requests for which there is room now
 
@@ -240,19 +271,30 @@ class Session:
                     self._timer.cancel()
                     self._keep_alive()
             case events.ConnectionTerminated():
-                self.close("the broker closed the connection")
+                self._drain(event)
             case events.DataReceived() if stream is not None:
                 stream.received += event.data or b""
                 stream.unacknowledged_bytes += event.flow_controlled_length or 0
                 stream.changed.set()
             case events.ResponseReceived() | events.TrailersReceived() if stream is not None:
                 stream.fields |= {str(name): str(value) for name, value in event.headers or ()}
-                if stream.fields.get(":status") != "200":  # a proxy's own answer, whose body is not gRPC's
+                if not stream.is_grpc:
                     self._end(stream, None)
             case events.StreamEnded() if stream is not None:
                 self._end(stream, None)
             case events.StreamReset() if stream is not None:
-                self._end(stream, "the call was cancelled")
+                code = stream.reset_code = int(event.error_code or 0)
+                is_refused = code == ErrorCodes.REFUSED_STREAM and not stream.fields
+                self._end(stream, _NOT_ACCEPTED if is_refused else f"RST_STREAM with error code {code}")
+
+    def _drain(self, goaway: events.ConnectionTerminated) -> None:
+        """End the streams that the other end has not accepted. The others go on, unless it names an error."""
+        self.is_draining = True
+        for stream in {*self._streams.values(), *self._sending}:
+            if not (stream.fields or 0 < stream.id <= (goaway.last_stream_id or 0)):
+                self._end(stream, _NOT_ACCEPTED)
+        if goaway.error_code != ErrorCodes.NO_ERROR:
+            self.close("the broker closed the connection")
 
     def _end(self, stream: Stream, failure: str | None) -> None:
         self.drop(stream)
