@@ -168,8 +168,9 @@ sim-cluster: $(VENV)/.installed-dev ## likewise of replication, judged on the wi
 failover: $(VENV)/.installed-dev ## KILLS=n times SIGKILL of a leader: until the next acknowledged write, and is all read
 	$(BIN)/python -m bench.failover --kills $(KILLS)
 
-deploy-check: $(VENV)/.installed-dev .tools/.installed ## the Helm chart and the alerts, by the programs that read them; upgrades and drains on Kubernetes' control plane
+deploy-check: $(VENV)/.installed-dev .tools/.installed ## the Helm chart, the alerts and the settings for proxies, by the programs that read them; upgrades and drains on Kubernetes' control plane
 	@$(MAKE) --no-print-directory .tools/.kubernetes || echo "NOT TESTED on Kubernetes' control plane: etcd and its servers cannot be had here"
+	@$(MAKE) --no-print-directory .tools/.proxies || echo "NOT TESTED behind nginx and HAProxy, which cannot be had here"
 	PATH="$(CURDIR)/.tools/bin:$$PATH" $(BIN)/python -m pytest --quiet tests/deploy
 
 kafka-check: $(VENV)/.installed-dev .kafka/.installed .kafka/programs/.installed .kafka/avro/.installed .kafka/kcat/.installed ## Kafka's own tools, Kafka Connect, kcat and other clients against the Kafka gateway: needs Java 17 and Maven, and uses Go and Node.js
@@ -325,6 +326,16 @@ CONTROL_PLANE := etcd kube-apiserver kube-controller-manager
 		[ -x .tools/kubernetes/bin/$$program ] || micromamba create --yes --quiet --prefix '$(CURDIR)/.tools/kubernetes' \
 			--channel conda-forge etcd kubernetes-server || exit 1; \
 		ln -sf ../kubernetes/bin/$$program .tools/bin/$$program; done
+	@touch $@
+
+# nginx and HAProxy: this machine's own, or else Debian's, which are only unpacked, so that no service starts.
+.tools/.proxies:
+	@mkdir -p .tools/bin .tools/proxies
+	@set -e; cd .tools/proxies; for program in nginx haproxy; do command -v $$program >/dev/null && continue; \
+		apt-get download $$(apt-get install --simulate --no-install-recommends $$program | awk '/^Inst lib/ {print $$2}') $$program; \
+		for package in *.deb; do dpkg -x "$$package" .; done; \
+		printf '#!/bin/sh\nLD_LIBRARY_PATH="%s" exec "%s" "$$@"\n' "$$PWD/usr/lib/$$(uname -m)-linux-gnu:$$PWD/usr/lib" "$$PWD/usr/sbin/$$program" > $$program; \
+		chmod +x $$program; ./$$program -v; mv $$program ../bin; done
 	@touch $@
 
 # PostgreSQL: this machine's own, which Debian keeps off the path, or else that of conda-forge.

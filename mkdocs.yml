@@ -60,6 +60,7 @@ nav:
       - connect/migrating.md
   - Operate:
       - operate/deploying.md
+      - operate/proxies.md
       - operate/kubernetes.md
       - operate/security.md
       - operate/rights.md
