@@ -66,10 +66,12 @@ class TableValues:
         if newest is not None and newest[0] != partition:
             others = self._superseded.setdefault(key, {})
             if newest[1] > timestamp:
-                others[partition] = timestamp
+                others[partition] = max(timestamp, others.get(partition, timestamp))
                 return False
             others.pop(partition, None)
             others[newest[0]] = newest[1]
+        elif newest is not None:
+            timestamp = max(timestamp, newest[1])  # it follows that record, even if its clock was behind
         self._newest[key] = partition, timestamp
         return True
 
