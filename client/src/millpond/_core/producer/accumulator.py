@@ -464,7 +464,8 @@ class TopicIntake:
         accumulator.tick()
         size = self.measure(value, key, headers)
         number = self.partition_of(value, key, partition)
-        batch = self._open_batch(number, size, patience_of(partition, number))
+        is_by_key = partition is None and number is not None  # the usual case is spared a call
+        batch = self._open_batch(number, size, math.inf if is_by_key else patience_of(partition, number))
         if granted_bytes:
             assert granted_bytes == size, "the record uses exactly the room that it waited for"
             batch.leased += size
