@@ -266,12 +266,16 @@ def judge_table(who: str, topic: Topic, promised: Iterable[Entry], table: Mappin
     """A table has these records, or later ones. Raises Anomaly."""
     for entry in promised:
         allowed = [entry, *entry.log.after(entry)]
+        # Between partitions the later timestamp counts, and a broker's clock stamps what was scheduled.
+        by_brokers = [each.timestamp for each in allowed if each.write.is_scheduled]
         allowed += [
             other
             for log in topic.logs
             if log is not entry.log  # the topic has grown
             for other in log.by_key.get(entry.key, ())
-            if other.write.is_scheduled or other.write.act.told_at + TIMESTAMP_SECONDS > entry.write.at
+            if other.write.is_scheduled
+            or other.write.act.told_at + TIMESTAMP_SECONDS > entry.write.at
+            or any(timestamp <= other.timestamp for timestamp in by_brokers)
         ]
         if any(each.offset < each.log.start for each in allowed):
             continue

@@ -107,6 +107,7 @@ class Entry:
     write: Write
     part: Part | None
     at: float
+    timestamp: int = 0
     origin: Entry | None = None
     """That of which it is a restored copy."""
     headers: Headers = NO_HEADERS
