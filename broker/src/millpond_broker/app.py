@@ -47,6 +47,7 @@ from millpond_broker.rpc.server import RpcOptions, RpcServer
 from millpond_broker.serving.fetch import FetchLimits
 from millpond_broker.serving.produce import ProduceLimits
 from millpond_broker.storage.files import Files, OsFiles
+from millpond_broker.storage.side_by_side import SideBySide
 from millpond_broker.storage.space import WatchedFiles
 from millpond_broker.system import DiskThread, SystemClock
 
@@ -170,6 +171,7 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
         answer_bootstrap=None if setup is None else setup.answer_bootstrap,
         voter_role=setup,
         cleaning=ProcessCleaning(),
+        sync_threads=(sync_threads := SideBySide()),
     )
     encryption = Encryption() if tls is None else tls.clients
     options = RpcOptions(
@@ -180,9 +182,8 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
     )
     server = RpcServer(broker, options)
     async with AsyncExitStack() as cleanup:
-        cleanup.callback(syncs.close)
-        cleanup.callback(disk.close)
-        cleanup.callback(logs.close)
+        for threads in sync_threads, syncs, disk, logs:
+            cleanup.callback(threads.close)
         cleanup.push_async_callback(server.stop, 0)
         port = await server.start()
         _warn_if_exposed(config)

@@ -66,6 +66,7 @@ from millpond_broker.serving.producer_ids import ProducerIds
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.group_commit import GroupCommit
+from millpond_broker.storage.side_by_side import SideBySide
 from millpond_broker.storage.space import WatchedFiles
 from millpond_broker.system import Blocking, Clock, ClusterClock, chore, until_stopped
 from millpond_broker.transactions.coordinator import Transactions
@@ -125,6 +126,7 @@ class Broker:
         voter_role: VoterRole | None = None,
         logs: Blocking | None = None,
         cleaning: Cleaning | None = None,
+        sync_threads: SideBySide | None = None,
     ) -> None:
         """`logs` runs up to LOGS_AT_ONCE calls concurrently; without it, logs use `disk`.
 
@@ -153,7 +155,7 @@ class Broker:
             is_required=options.security_required,
             administrators=options.administrators,
         )
-        self._syncs = syncs
+        self._syncs, self._sync_threads = syncs, sync_threads
         self._disk = disk
         self._logs = logs
         self._cleaning = cleaning
@@ -212,7 +214,7 @@ class Broker:
             log = await until_stopped(stopping, self._open_metadata(directory))
             if log is None:
                 return
-            group_commit = GroupCommit(self._files, directory.partitions)
+            group_commit = GroupCommit(self._files, directory.partitions, threads=self._sync_threads)
             self._metadata = metadata = Metadata(log, options.broker_id, incarnation, streams)
             metadata.subscribe(self.access.follow)
             try:

@@ -177,6 +177,15 @@ def _syncfs_reports_errors() -> bool:
     return name.sysname == "Linux" and match is not None and (int(match[1]), int(match[2])) >= (5, 8)
 
 
+def dirty_bytes() -> int:
+    """Return how much all programs have written that is not on any disk yet; 0 if that is unknown."""
+    try:
+        told = Path("/proc/meminfo").read_bytes()
+    except OSError:
+        return 0
+    return sum(map(int, re.findall(rb"\n(?:Dirty|Writeback): +(\d+)", told))) << 10
+
+
 def open_file_system(path: Path) -> OsFileSystem | None:
     """Return a handle that syncs the whole file system of a directory, as `Files.file_system` does."""
     if sys.platform != "linux":

@@ -30,6 +30,9 @@ QUICK_SECONDS: Final = 0.001
 """The event loop waits for a sync only if the one before took no longer than this."""
 BLOCK_SECONDS_MAX: Final = 0.002
 """How long the event loop waits for a sync before it goes on."""
+POSTPONED_MAX: Final = 64
+"""How many logs write their small files in one round. After a fail-over thousands have some, and a round with
+all of them would hold up the other partitions, and look like a disk that hangs."""
 FEW_RECORDS: Final = 4
 """With more unsynced records, the next ones are probably arriving, and are better read during the sync."""
 
@@ -130,13 +133,16 @@ class Syncer:
 
     def _begin_due_syncs(self) -> int:
         """Move the partitions that are due to `_syncing`. Return the number of their unsynced records."""
-        due, self._due, records = self._due, {}, 0
+        due, records, left = self._due, 0, POSTPONED_MAX
+        self._due = {}
         for partition in due:
             log = partition.log
             if log is None:
                 continue
             if log.failure is not None:
                 self._failed(partition)
+            elif log.has_postponed and (left := left - 1) < 0:
+                self._due[partition] = None
             elif (part := log.begin_sync()) is not None:
                 self._syncing[partition] = part
                 records += part.next_offset - log.durable_end

@@ -432,7 +432,10 @@ class ReplicaManager:
         if partition is None:
             partition = self._new_partition(key, shown_name(topic), topic.config)
         options = self._options_for(topic.config, KeyRules.of(topic.config, len(topic.partitions)))
-        partition.configure(shown_name(topic), options, log_options_of(topic.config))
+        postpones = self._image.feature_level >= COMPARISON_LEVEL
+        partition.configure(
+            shown_name(topic), options, log_options_of(topic.config, postpones_files=postpones)
+        )
         partition.floor = max(partition.floor, dict(state.floors).get(me, 0))
         is_wanted = are_logs_wanted(state, topic.min_insync_of(len(state.replicas)))
         if is_wanted and self._image.feature_level >= COMPARISON_LEVEL:

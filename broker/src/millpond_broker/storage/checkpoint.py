@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from millpond_broker.storage.document import DocumentDamaged, read_document, write_document
 from millpond_broker.storage.files import Files
+from millpond_broker.storage.postponed import Postponed
 
 _CHECKPOINT: Final = "checkpoint"
 
@@ -140,6 +142,7 @@ class CheckpointFile:
         self._files = files
         self._directory = directory
         self.current = current
+        self.writes: Final = Postponed()
 
     def save(
         self,
@@ -191,10 +194,15 @@ class CheckpointFile:
         )
 
     def _replace(self, new: Checkpoint) -> None:
-        new.write(self._files, self._directory)
+        self.writes.now(partial(new.write, self._files, self._directory))
         self.current = new
 
-    def mark_in_use(self) -> None:
-        """Remove the clean close before the log is changed. Raises OSError."""
-        if self.current.clean is not None:
+    def mark_in_use(self, *, may_wait: bool = False) -> None:
+        """Remove the clean close before the log is changed. Before an append that `may_wait` for the sync,
+        since a start sees that the last segment has grown. Raises OSError.
+        """
+        if may_wait:
+            self.current = replace(self.current, clean=None)
+            self.writes.later(partial(self.current.write, self._files, self._directory))
+        elif self.current.clean is not None:
             self.save()

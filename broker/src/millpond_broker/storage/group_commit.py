@@ -2,7 +2,8 @@
 
 The method depends on the number of files, by measurement (docs/internals/decisions.md, "Storage"): up to
 FILES_SYNCED_ONE_BY_ONE_MAX files are synced one by one; for more, one sync covers all files of a file system.
-If the file system does not report errors, its files are always synced one by one.
+If the file system does not report errors, its files are always synced one by one. A broker syncs them
+side by side instead, also if other programs have left much for a whole sync to write.
 """
 
 from __future__ import annotations
@@ -11,12 +12,16 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from millpond_broker.storage.files import File, Files, FileSystem
 
 if TYPE_CHECKING:
     from millpond_broker.storage.log import Log
+    from millpond_broker.storage.side_by_side import SideBySide
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 FILES_SYNCED_ONE_BY_ONE_MAX: Final = 2
 """Above this number, one syncfs is cheaper than a sync of each file, which has to wait for the journal every
@@ -62,8 +67,14 @@ class GroupCommit:
     """
 
     def __init__(
-        self, files: Files, directory: Path, one_by_one_max: int = FILES_SYNCED_ONE_BY_ONE_MAX
+        self,
+        files: Files,
+        directory: Path,
+        one_by_one_max: int = FILES_SYNCED_ONE_BY_ONE_MAX,
+        *,
+        threads: SideBySide | None = None,
     ) -> None:
+        self._threads = threads
         self._one_by_one_max = one_by_one_max
         self._file_systems: dict[int | None, FileSystem | None] = {}
         for path in (directory, *(directory / name for name in files.list(directory))):
@@ -76,8 +87,11 @@ class GroupCommit:
         """Make the files durable. Return the results in the same order, for the owners of the logs to settle.
         Never raises OSError.
         """
-        if len(pending) <= self._one_by_one_max:
-            return [_sync_result(part, _sync_one(part), is_alone=True) for part in pending]
+        if logs := [part.log for part in pending if part.log.has_postponed]:
+            self._map(lambda log: log.write_postponed(), logs)
+        is_alone = len(pending) <= self._one_by_one_max
+        if is_alone or (self._threads is not None and self._threads.is_cheaper_than_syncfs(len(pending))):
+            return self._map(lambda part: _sync_result(part, _sync_one(part), is_alone=is_alone), pending)
         devices = [_device(part) for part in pending]
         errors: dict[int | None, OSError | None] = {}  # the results of whole-device syncs
         for device, count in Counter(devices).items():
@@ -85,10 +99,17 @@ class GroupCommit:
             if file_system is not None and count > self._one_by_one_max:
                 # The error does not say which file is affected, so none on that device counts as durable.
                 errors[device] = _error_of(file_system.sync)
+        placed = list(zip(pending, devices, strict=True))
+        rest = iter(self._map(_sync_one, [part for part, device in placed if device not in errors]))
         return [
-            _sync_result(part, errors[device] if device in errors else _sync_one(part), is_alone=False)
-            for part, device in zip(pending, devices, strict=True)
+            _sync_result(part, errors[device] if device in errors else next(rest), is_alone=False)
+            for part, device in placed
         ]
+
+    def _map(self, call: Callable[[T], R], items: Sequence[T]) -> list[R]:
+        if self._threads is None or len(items) <= 1:
+            return [*map(call, items)]
+        return self._threads.map(call, items)
 
     def close(self) -> None:
         """Close the descriptors."""

@@ -1,7 +1,7 @@
 """One partition's log: append, read, truncate, trim, and keep track of what is durable.
 
 A log has one owner at a time (an event loop, or the holder of its lock). Only the blocking sync of a
-`PendingSync` may run elsewhere. The invariants are:
+`PendingSync`, `write_postponed` and a `ColdRead` may run elsewhere. The invariants are:
 
     log_start <= durable_end <= log_end
     every segment but the last is sealed: it was synced before its successor was created
@@ -14,7 +14,8 @@ until `reopen`: rule 40) and proven corruption (`corruption`, until the log is m
 from __future__ import annotations
 
 import errno
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final, Self
 
@@ -40,6 +41,7 @@ from millpond_broker.storage.files import DISK_FULL, Buffer, Files, removed
 from millpond_broker.storage.group_commit import PendingSync
 from millpond_broker.storage.health import Health
 from millpond_broker.storage.options import LogOptions
+from millpond_broker.storage.postponed import Postponed
 from millpond_broker.storage.prepared import PAGE_BYTES, Demand
 from millpond_broker.storage.reading import Framed, LogReader, Readable
 from millpond_broker.storage.recovery import Recovery, recover
@@ -103,6 +105,7 @@ class Log(Health):
         if found.checkpoint.compacted_to is None:
             checkpoint.assume_compacted_to(max(self.log_end, found.checkpoint.durable_end))
         self.epochs = found.epochs
+        self._epoch_writes = Postponed()
         self.producers = found.producers
         self._files = files
         self._segments = Segments(
@@ -243,6 +246,7 @@ class Log(Health):
 
     def _sync(self, segment: Segment) -> None:
         """Sync as the owner of the log: everything appended is durable when this returns."""
+        self.write_postponed()
         try:
             segment.sync()
         except OSError as error:  # of any kind: even a full disk has lost pages if a sync reports it
@@ -332,7 +336,7 @@ class Log(Health):
                 if self._segments.last.open_file is None:
                     self._segments.last.open()
                 if self._checkpoint.current.clean is not None:
-                    self._checkpoint.mark_in_use()
+                    self._checkpoint.mark_in_use(may_wait=self.options.postpones_files)
                 if self._segments.last.is_full(headers, next_offset, added_bytes, self.options):
                     self._roll()
                 if not headers[-1].leader_epoch == self.last_epoch == self.epochs.latest:
@@ -369,13 +373,31 @@ class Log(Health):
         self._idle_at = self.log_end
 
     def _begin_epochs(self, headers: Sequence[BatchHeader]) -> None:
-        """Record a new leader epoch before its first batch is written (rule 1). If the batch is not written
+        """Record a new leader epoch before its first batch is durable (rule 1). If the batch is not written
         after all, the next start or the next append of another epoch removes the entry.
         """
         epochs = with_epochs(self.epochs, self.log_end, headers)
         if epochs.entries() != self.epochs.entries():
-            save_epochs(self._files, self.directory, epochs)
+            # A start can add what the file lacks, but would believe an entry that has become wrong.
+            only_adds = epochs.entries()[: len(self.epochs.entries())] == self.epochs.entries()
+            if only_adds and self.options.postpones_files:
+                self._epoch_writes.later(self._saving(epochs))
+            else:
+                self._epoch_writes.now(self._saving(epochs))
             self.epochs = epochs
+
+    def _saving(self, epochs: LeaderEpochs) -> Callable[[], None]:
+        return partial(save_epochs, self._files, self.directory, LeaderEpochs(epochs.entries()))
+
+    @property
+    def has_postponed(self) -> bool:
+        """Whether `write_postponed` has something to do."""
+        return self._epoch_writes.is_due or self._checkpoint.writes.is_due
+
+    def write_postponed(self) -> None:
+        """Write the small files that appends have left for the sync. It may run in any thread."""
+        self._epoch_writes.catch_up()
+        self._checkpoint.writes.catch_up()
 
     def _write_batches(
         self, headers: Sequence[BatchHeader], buffers: Sequence[Buffer], added_bytes: int
@@ -560,7 +582,7 @@ class Log(Health):
             finally:
                 self.log_end = self._segments.last.next_offset
             self.epochs.cut_from(self.log_end)
-            save_epochs(self._files, self.directory, self.epochs)
+            self._epoch_writes.now(self._saving(self.epochs))
             self.producers = load_producers(
                 self._files, self.directory, self._segments.as_list(), self.log_start
             )
@@ -604,7 +626,7 @@ class Log(Health):
             self._checkpoint.save(durable_end=start, high_watermark=start, is_cut=True)
             self._segments.empty(start, asides)
             self.epochs, self.producers, self.last_epoch = LeaderEpochs(), Producers(), None
-            forget_all(self._files, self.directory)
+            self._epoch_writes.now(partial(forget_all, self._files, self.directory))
             self._checkpoint.begin_anew(offset)
             self.durable_end = self._noted_high_watermark = offset
             self._segments.begin(offset)
@@ -641,7 +663,7 @@ class Log(Health):
             if not self.size_bytes:
                 self.last_epoch = None  # the last batch was deleted, and a restart would find none either
             if self.epochs.cut_before(log_start):
-                save_epochs(self._files, self.directory, self.epochs)
+                self._epoch_writes.now(self._saving(self.epochs))
 
     def _drop_last_segment(self) -> None:
         """Replace the last segment, which has no records left. On a full disk, the next `retain` does it."""

@@ -54,9 +54,14 @@ class LogOptions:
     prepare_after_syncs: int | None = None
     """After how many syncs of small appends space is prepared (`prepared`). None means never. The owner of
     such a log calls `release_idle_space` now and then."""
+    postpones_files: bool = False
+    """Whether the first append of an epoch, or after a start, leaves its small files to the sync (rule 1).
+    Versions below feature level 11 cannot recover such a log after a crash."""
 
 
-def log_options_of(config: TopicConfig, *, prepares_space: bool = True) -> LogOptions:
+def log_options_of(
+    config: TopicConfig, *, prepares_space: bool = True, postpones_files: bool = False
+) -> LogOptions:
     """Return the topic settings that concern its logs."""
     is_deleted, compaction = config.cleanup_policy != "compact", None
     if config.cleanup_policy != "delete":
@@ -72,5 +77,6 @@ def log_options_of(config: TopicConfig, *, prepares_space: bool = True) -> LogOp
         retention_ms=config.retention_ms if is_deleted else None,
         retention_bytes=config.retention_bytes if is_deleted else None,
         compaction=compaction,
+        postpones_files=postpones_files,
         prepare_after_syncs=PREPARE_AFTER_SYNCS if prepares_space else None,
     )

@@ -32,7 +32,7 @@ from millpond_broker.storage.files import Files
 from millpond_broker.storage.prepared import filler_start
 from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch, LogDamaged, behind, is_recorded_as_durable
 from millpond_broker.storage.segment import Segment, follows, segment_bases
-from millpond_broker.storage.sidecars import load_epochs, load_producers, save_epochs
+from millpond_broker.storage.sidecars import completed_epochs, load_epochs, load_producers, save_epochs
 
 
 class Corruption(NamedTuple):
@@ -168,7 +168,7 @@ def _recover_segments(
         segments = _drop_empty_last_segment(files, directory, segments)
         segments, report = _verify(files, directory, segments, checkpoint)
     has_lost = checkpoint.has_lost or report.cut_bytes > 0
-    log_end = segments[-1].next_offset
+    log_end, checkpoint_end = segments[-1].next_offset, checkpoint.durable_end
     if report.corruption is not None:
         checkpoint = replace(checkpoint, clean=None, corrupt_at=report.corruption.offset)
         checkpoint.write(files, directory)
@@ -182,15 +182,17 @@ def _recover_segments(
             has_lost=has_lost,
         )
         checkpoint.write(files, directory)
-    epochs, on_record = load_epochs(files, directory, segments)
-    if report.corruption is None and epochs.entries() != on_record:
-        # Otherwise removed epochs would be valid again once the log has grown past their start.
-        save_epochs(files, directory, epochs)
-    producers = load_producers(files, directory, segments, checkpoint.log_start)
     if report.clean_epoch is not None and checkpoint.clean is not None:
         last_epoch = checkpoint.clean.last_epoch
     else:
         last_epoch = next((at.last_epoch() for at in reversed(segments) if at.size_bytes), None)
+    epochs, on_record = load_epochs(files, directory, segments)
+    if last_epoch is not None and (epochs.latest is None or epochs.latest < last_epoch):
+        epochs = completed_epochs(epochs, segments, checkpoint_end)
+    if report.corruption is None and epochs.entries() != on_record:
+        # Otherwise removed epochs would be valid again once the log has grown past their start.
+        save_epochs(files, directory, epochs)
+    producers = load_producers(files, directory, segments, checkpoint.log_start)
     report = replace(report, log_end=log_end, last_epoch=last_epoch, may_have_lost=has_lost)
     for segment in segments[:-1]:  # verification may have opened many of them
         segment.release()

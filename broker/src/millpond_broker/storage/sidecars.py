@@ -36,12 +36,23 @@ def load_epochs(
         on_record = epochs.entries()
         epochs.cut_from(log_end)
         return epochs, on_record
-    epochs, end = LeaderEpochs(), segments[0].base_offset
+    return completed_epochs(LeaderEpochs(), segments, segments[0].base_offset), []
+
+
+def completed_epochs(epochs: LeaderEpochs, segments: list[Segment], checkpoint_end: int) -> LeaderEpochs:
+    """Add the epochs that a crash has kept out of the file (rule 1). Unless writing the file has failed, it
+    has all that began before `checkpoint_end`.
+    """
+    end = segments[0].base_offset
+    if epochs.latest is not None:
+        known = next(_headers_from(segments, min(checkpoint_end, segments[-1].next_offset) - 1), None)
+        if known is not None and known.leader_epoch <= epochs.latest:
+            end = known.next_offset
     for header in _headers_from(segments, end):
         if epochs.latest is None or header.leader_epoch > epochs.latest:
             epochs.begin(header.leader_epoch, end)
         end = header.next_offset
-    return epochs, []
+    return epochs
 
 
 def stored_epochs(files: Files, directory: Path) -> LeaderEpochs | None:

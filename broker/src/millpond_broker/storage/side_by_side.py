@@ -1,0 +1,53 @@
+"""Threads for the files of one group commit. A rented disk takes long for a sync, but does many at once."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final, TypeVar
+
+from millpond_broker.platforms import dirty_bytes
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+THREADS: Final = 16
+"""Each holds at most one descriptor of its own."""
+SLOW_SECONDS: Final = 0.0005
+"""Quicker calls are not worth waking a thread."""
+DIRTY_BYTES_PER_FILE: Final = 256 << 10
+"""Writing so much takes about as long as one more file in a round of separate syncs."""
+
+
+class SideBySide:
+    """Makes blocking calls at the same time while they are slow. It has one caller at a time."""
+
+    def __init__(self) -> None:
+        self._pool = ThreadPoolExecutor(THREADS - 1, "syncs")
+        self._is_slow = False
+
+    def is_cheaper_than_syncfs(self, files: int) -> bool:
+        """Whether a sync of the whole file system may have to write much more than these files."""
+        return dirty_bytes() > files * DIRTY_BYTES_PER_FILE
+
+    def map(self, call: Callable[[T], R], items: Sequence[T]) -> list[R]:
+        """Return the result of `call` for each item."""
+        width = min(THREADS, len(items)) if self._is_slow or len(items) > THREADS else 1
+        results: dict[int, R] = {}
+
+        def share(first: int) -> None:
+            for at in range(first, len(items), width):
+                results[at] = call(items[at])
+
+        if items:
+            others, began = [self._pool.submit(share, first) for first in range(1, width)], time.monotonic()
+            share(0)
+            self._is_slow = (time.monotonic() - began) * width > SLOW_SECONDS * len(items)
+            for other in others:
+                other.result()
+        return [results[at] for at in range(len(items))]
+
+    def close(self) -> None:
+        """End the threads."""
+        self._pool.shutdown()

@@ -1,0 +1,92 @@
+"""The first append of an epoch, or after a start, waits for no sync (rule 1)."""
+
+import threading
+from contextlib import closing, suppress
+from dataclasses import replace
+from unittest.mock import patch
+
+import pytest
+
+from millpond_broker.storage import side_by_side
+from millpond_broker.storage.checkpoint import Checkpoint
+from millpond_broker.storage.group_commit import GroupCommit
+from millpond_broker.storage.log import Log
+from millpond_broker.storage.side_by_side import THREADS, SideBySide
+from millpond_broker.storage.sidecars import stored_epochs
+from tests.sim.disk import SimulatedCrash
+from tests.support.builders.storage import DIRECTORY, PARTITION, begun, disk, fill, open_log, tiny
+
+OPTIONS = replace(tiny(), postpones_files=True)
+EPOCHS = [(1, 0), (3, 2), (4, 4)]
+
+
+def commit(files, log):
+    GroupCommit(files, DIRECTORY.parent).sync([begun(log)])[0].settle()
+
+
+def restarted_and_elected_twice(files):
+    log = open_log(files, OPTIONS)
+    fill(log, 2, epoch=1)
+    log.close(7)
+    log = open_log(files, OPTIONS)
+    with patch.object(files, "_sync", side_effect=AssertionError("an append has synced")):
+        fill(log, 2, epoch=3)
+        fill(log, 2, epoch=4)
+    return log
+
+
+def test_the_sync_writes_what_the_appends_have_left():
+    commit(files := disk(), restarted_and_elected_twice(files))
+    files.crash()
+    assert stored_epochs(files, DIRECTORY).entries() == EPOCHS
+    assert Checkpoint.read(files, DIRECTORY).clean is None
+
+
+@pytest.mark.parametrize("how", ["kill", "crash"])
+@pytest.mark.parametrize("operations", range(13))
+def test_a_start_has_the_epochs_of_all_batches_wherever_the_sync_was_interrupted(operations, how):
+    log = restarted_and_elected_twice(files := disk(operations))
+    files.crash_after(operations)
+    with suppress(SimulatedCrash):
+        commit(files, log)
+    getattr(files, how)()
+    log = open_log(files, OPTIONS)
+    assert log.log_end == 6 or how == "crash"
+    assert log.epochs.entries() == [each for each in EPOCHS if each[1] < log.log_end]
+    assert stored_epochs(files, DIRECTORY).entries() == log.epochs.entries()
+
+
+def test_a_start_has_the_epochs_that_could_never_be_written():
+    log = restarted_and_elected_twice(files := disk())
+    files.fail_writes(DIRECTORY / "leader-epochs.new")
+    commit(files, log)
+    log.close(8)
+    files.heal()
+    assert open_log(files, OPTIONS).epochs.entries() == EPOCHS
+
+
+def test_a_truncation_is_not_undone_by_a_write_that_waited():
+    log = restarted_and_elected_twice(files := disk())
+    log.truncate(3)
+    log.write_postponed()
+    assert stored_epochs(files, DIRECTORY).entries() == EPOCHS[:2]
+
+
+def test_many_files_are_synced_at_once_and_their_results_stay_in_order():
+    together, items = threading.Barrier(THREADS, timeout=30), [*range(2 * THREADS)]
+    with closing(SideBySide()) as threads:
+        assert threads.map(lambda item: (together.wait(), item)[1], items) == items
+
+
+@pytest.mark.parametrize(("dirty", "whole_syncs"), [(20_000, 1), (128 << 20, 0)])
+def test_a_group_commit_does_not_write_the_pages_of_a_neighbour(monkeypatch, dirty, whole_syncs):
+    monkeypatch.setattr(side_by_side, "dirty_bytes", lambda: dirty)
+    files = disk()
+    logs = [Log.open(files, DIRECTORY.with_name(name), PARTITION, tiny()) for name in "abc"]
+    for log in logs:
+        fill(log, 1)
+    with closing(SideBySide()) as threads, patch.object(files, "_sync_all", wraps=files._sync_all) as whole:
+        GroupCommit(files, DIRECTORY.parent, threads=threads).sync([*map(begun, logs)])
+    assert whole.call_count == whole_syncs
+    files.crash()
+    assert [Log.open(files, log.directory, PARTITION, tiny()).log_end for log in logs] == [1, 1, 1]
