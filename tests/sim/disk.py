@@ -62,6 +62,8 @@ class SimFiles:
         self.capacity_bytes = capacity_bytes
         self.lacked_room: set[Path] = set()
         """The files that could not be written, or only in part, for lack of room."""
+        self.is_cold = False
+        """Whether its files say that no page is in memory."""
         self.operations = 0
         self.all_written_ms = 0
         self._random = random
@@ -461,6 +463,9 @@ class _SimFile:
     def device(self) -> int:
         self._enter(changes=False)
         return self._disk._device(self._path)
+
+    def is_cached(self, position: int, size: int) -> bool:
+        return not self._disk.is_cold
 
     def is_at(self, path: Path) -> bool:
         self._enter(changes=False)

@@ -177,6 +177,16 @@ def _syncfs_reports_errors() -> bool:
     return name.sysname == "Linux" and match is not None and (int(match[1]), int(match[2])) >= (5, 8)
 
 
+def is_cached(descriptor: int, position: int, size: int) -> bool:
+    """Whether these bytes of a file can be read without waiting for the disk; True if that is unknown."""
+    if (no_wait := getattr(os, "RWF_NOWAIT", None)) is None:
+        return True
+    try:
+        return os.preadv(descriptor, [bytearray(size)], position, no_wait) == size
+    except (OSError, NotImplementedError) as error:
+        return not isinstance(error, BlockingIOError)
+
+
 def dirty_bytes() -> int:
     """Return how much all programs have written that is not on any disk yet; 0 if that is unknown."""
     try:

@@ -39,6 +39,8 @@ ACKS: Final = {produce_pb2.ACKS_ALL: Acks.ALL, produce_pb2.ACKS_LEADER: Acks.LEA
 DATA_DIR: Final = Path("/data")
 REAP_SECONDS: Final = 1.0
 """After a death: what is left of its tasks is cancelled once more."""
+COLD_EVERY: Final = 4
+"""In one run of so many, consumers that are behind are served by other threads."""
 CROWDED_EVERY: Final = 7
 """In one world of so many, brokers are short of descriptors, so that idle logs close their files."""
 
@@ -113,6 +115,7 @@ class BrokerHost:
         self._stopping = asyncio.Event()
 
         files = ProcessFiles(self.disk, owner)
+        self.disk.is_cold = world.seed % COLD_EVERY == COLD_EVERY - 1
         disk = SimBlocking(loop, owner, random, self.speed)
         streams = SimPeerStreams(world.network, owner, self.broker_id, world.doors)
 

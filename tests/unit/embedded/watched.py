@@ -108,6 +108,9 @@ class _WatchedFile:
     def device(self) -> int:
         return self._inner.device()
 
+    def is_cached(self, position: int, size: int) -> bool:
+        return self._inner.is_cached(position, size)
+
     def is_at(self, path: Path) -> bool:
         return self._inner.is_at(path)
 

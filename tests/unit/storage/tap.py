@@ -74,6 +74,9 @@ class TapFile:
     def device(self) -> int:
         return self.inner.device()
 
+    def is_cached(self, position: int, size: int) -> bool:
+        return self.inner.is_cached(position, size)
+
     def is_at(self, path: Path) -> bool:
         return self.inner.is_at(path)
 

@@ -3,30 +3,26 @@
 from __future__ import annotations
 
 from millpond.wire.errors import CorruptBatch, NotLeader, StorageFailed
-from millpond_broker.replication.partition import Bounds, Partition
+from millpond_broker.replication.partition import Partition
+from millpond_broker.storage.log import Log
 from millpond_broker.storage.scan import StoredBatch
 
 
-def read_as_follower(
-    partition: Partition, offset: int, bytes_max: int, *, leader_epoch: int, is_uncommitted: bool
-) -> tuple[list[StoredBatch], Bounds]:
-    """Return batches as `Partition.read`, and the bounds, while this replica follows the leader of that
-    epoch. The result is empty for offsets that this replica does not have yet.
-
-    Raises OffsetOutOfRange for an offset before the log start, and NotLeader if the leader has to be asked.
-    """
-    partition.check_restored()
+def log_of_follower(partition: Partition, leader_epoch: int) -> Log:
+    """Return the log while this replica follows the leader of that epoch. Raises NotLeader otherwise."""
     log, following, name = partition.log, partition.following, partition.name
-    refusal = NotLeader(topic=name.topic, partition=name.partition)
     if log is None or following is None or not following.serves(leader_epoch):
-        raise refusal
-    end = following.high_watermark if is_uncommitted else partition.stable_end
-    bounds = Bounds(log.log_start, end, log.log_end)
-    if offset >= end:
-        return [], bounds
+        raise NotLeader(topic=name.topic, partition=name.partition)
+    return log
+
+
+def read_as_follower(partition: Partition, log: Log, offsets: range, bytes_max: int) -> list[StoredBatch]:
+    """Return batches as `Partition.read`. Raises OffsetOutOfRange for an offset before the log start, and
+    NotLeader if the leader has to be asked.
+    """
     try:
-        return log.read(offset, bytes_max, end), bounds
+        return log.read(offsets.start, bytes_max, offsets.stop)
     except (StorageFailed, CorruptBatch):
-        if log.corruption is not None:
-            following.log_corrupt()
-        raise refusal from None
+        if log.corruption is not None and partition.following is not None:
+            partition.following.log_corrupt()
+        raise NotLeader(topic=partition.name.topic, partition=partition.name.partition) from None

@@ -33,6 +33,10 @@ class LatestBatches:
             while self._size_bytes > BYTES_MAX:
                 self._size_bytes -= len(self._batches.popleft().framed)
 
+    def reaches(self, offset: int) -> bool:
+        """Whether the cache goes back to this offset."""
+        return bool(self._batches) and self._batches[0].batch.header.base_offset <= offset
+
     def clear(self) -> None:
         """Empty the cache."""
         self._batches.clear()

@@ -665,6 +665,10 @@ class Partition:
         self._metrics.fetch_read_seconds.observe(self._clock.monotonic() - began)
         return batches
 
+    def is_recent(self, offset: int) -> bool:
+        """Whether the batches from this offset on are in memory."""
+        return self._latest.reaches(offset)
+
     def without_aborted(self, stored: Sequence[StoredBatch]) -> list[bytes | memoryview]:
         """Return these batches for a reader of committed records: aborted ones are empty (rule 21)."""
         if self.log is None or not (transactions := self.log.producers.transactions).aborted:

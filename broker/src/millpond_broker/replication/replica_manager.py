@@ -54,6 +54,7 @@ from millpond_broker.peers.control_messages import Borrow, Coordinated
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.peers.port import PeerStream, PeerStreams
 from millpond_broker.replication.cleaner import BlockingCleaning, Cleaner, Cleaning
+from millpond_broker.replication.cold_reads import ColdReads
 from millpond_broker.replication.disk_stalls import DiskStalls
 from millpond_broker.replication.follower import Following
 from millpond_broker.replication.follower_stream import StreamToLeader
@@ -136,7 +137,7 @@ class ReplicaManager:
         self._options = options
         self._files = files
         self._directory = directory
-        self._disk = disk
+        self._disk, self.cold_reads = disk, ColdReads(disk)
         self._clock = clock
         self._metrics = metrics
         self._streams = streams
@@ -298,6 +299,7 @@ class ReplicaManager:
             tasks.create_task(self._tick(), name="ticks")
             tasks.create_task(chore(self._clock, lambda: self.cleaner.run(self._held.values)), name="cleaner")
             tasks.create_task(self.mender.run(), name="mender")
+            tasks.create_task(self.cold_reads.run(), name="cold reads")
             first = int.from_bytes(self._options.incarnation)
             tasks.create_task(self.scrubber.run(self._held.values, first), name="scrubber")
             tasks.create_task(self._wait_until_broken(), name="metadata followed")

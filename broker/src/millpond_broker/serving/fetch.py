@@ -18,11 +18,13 @@ from typing import Final, NamedTuple
 from millpond.wire.errors import InvalidRequest, MillpondError, OffsetOutOfRange
 from millpond_broker.access.quotas import Hold
 from millpond_broker.observe.metrics import BrokerMetrics
-from millpond_broker.replication.follower_reads import read_as_follower
+from millpond_broker.replication.cold_reads import ReadAhead
+from millpond_broker.replication.follower_reads import log_of_follower, read_as_follower
 from millpond_broker.replication.gaps import with_gaps_marked
 from millpond_broker.replication.lag import hidden_offset_counter
 from millpond_broker.replication.partition import Bounds, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
+from millpond_broker.storage.scan import StoredBatch
 
 SUBSCRIPTIONS_MAX: Final = 20_000
 """The limit for one stream; it is higher than the number of partitions on a broker."""
@@ -129,6 +131,7 @@ class FetchSession:
     def __init__(self, partitions: ReplicaManager, limits: FetchLimits, metrics: BrokerMetrics) -> None:
         self._partitions = partitions
         self._limits = limits
+        self._ahead: Final = ReadAhead(partitions.cold_reads)
         self._metrics = metrics
         self.admit: Callable[[bytes], None] | None = None
         """Raises Forbidden unless the caller may read the topic. None allows all topics."""
@@ -220,6 +223,7 @@ class FetchSession:
         subscription = self._subscriptions.pop(handle, None)
         if subscription is not None:
             subscription.partition.unwatch(subscription)
+            self._ahead.forget(subscription)
 
     def ready(self, subscription: Subscription) -> None:
         """Schedule a turn for the subscription, which may have records to send."""
@@ -255,7 +259,7 @@ class FetchSession:
         diverged_at: int | None = None,
         hidden_offsets: int = 0,
     ) -> None:
-        self._subscriptions.pop(handle, None)
+        self.stop(handle)
         self._ends.append(Fetched(handle, b"", None, error, diverged_at, hidden_offsets=hidden_offsets))
         self.wake()
 
@@ -295,22 +299,32 @@ class FetchSession:
             self._has_room.set()
         return answers
 
+    def _read(self, subscription: Subscription, bytes_max: int) -> tuple[list[StoredBatch], Bounds] | None:
+        """Return the next batches and the bounds; None while they come from the disk. Raises as the read."""
+        partition, offset, follows = subscription.partition, subscription.next_offset, subscription.follows
+        partition.check_restored()
+        end = partition.high_watermark if subscription.is_uncommitted else partition.stable_end
+        log = partition.leading()[0] if follows is None else log_of_follower(partition, follows)
+        stored: list[StoredBatch] | None = []
+        if offset < end and not partition.is_recent(offset):
+            stored = self._ahead.take(subscription, log, range(offset, end), bytes_max)
+        else:
+            self._ahead.forget(subscription)
+        if stored is None:
+            return None
+        if not stored and follows is None:
+            stored = partition.read(offset, bytes_max, end)
+        elif not stored and offset < end:
+            stored = read_as_follower(partition, log, range(offset, end), bytes_max)
+        return stored, Bounds(log.log_start, end, log.log_end)
+
     def _read_subscription(self, subscription: Subscription, bytes_max: int) -> Fetched | None:
         """Read the next batches for one subscription; None if there is nothing to send."""
         partition = subscription.partition
         try:
-            if subscription.follows is None:
-                end = None if subscription.is_uncommitted else partition.stable_end
-                stored = partition.read(subscription.next_offset, bytes_max, end)
-                bounds = partition.bounds(end)
-            else:
-                stored, bounds = read_as_follower(
-                    partition,
-                    subscription.next_offset,
-                    bytes_max,
-                    leader_epoch=subscription.follows,
-                    is_uncommitted=subscription.is_uncommitted,
-                )
+            if (found := self._read(subscription, bytes_max)) is None:
+                return None
+            stored, bounds = found
         except MillpondError as error:
             hidden = (
                 hidden_offset_counter(partition)(error.offset, error.log_start)
@@ -354,6 +368,7 @@ class FetchSession:
 
     def close(self) -> None:
         """Release all subscriptions after the stream has ended."""
+        self._ahead.close()
         for subscription in self._subscriptions.values():
             subscription.partition.unwatch(subscription)
         self._subscriptions.clear()

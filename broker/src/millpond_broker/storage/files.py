@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Protocol
 
-from millpond_broker.platforms import device_and_inode, open_file_system, sync_all, sync_data
+from millpond_broker.platforms import device_and_inode, is_cached, open_file_system, sync_all, sync_data
 
 Buffer = bytes | memoryview
 
@@ -43,6 +43,9 @@ class File(Protocol):
 
     def read_at(self, position: int, size: int) -> bytes:
         """Return up to `size` bytes from `position`; fewer only at the end of the file."""
+
+    def is_cached(self, position: int, size: int) -> bool:
+        """Whether reading these bytes would not wait for the disk, as far as the system tells."""
 
     def size(self) -> int:
         """Return the current length in bytes."""
@@ -173,6 +176,9 @@ class OsFile:
             parts.append(data)
         return b"".join(parts)
 
+    def is_cached(self, position: int, size: int) -> bool:
+        return is_cached(self._descriptor, position, size)
+
     def size(self) -> int:
         return os.fstat(self._descriptor).st_size
 
@@ -226,6 +232,7 @@ class FailStopFile:
         self._failure: OSError | None = None
         self.write_at = file.write_at
         self.read_at = file.read_at
+        self.is_cached = file.is_cached
         self.size = file.size
         self.device = file.device
         self.is_at = file.is_at

@@ -37,6 +37,7 @@ from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.core.storage.retention import IsNeeded, nothing_needed
 from millpond_broker.storage.checkpoint import CheckpointFile, CleanClose, Compacted
 from millpond_broker.storage.cleaning import CleanedSegment, CleaningJob, CleaningReport
+from millpond_broker.storage.cold import PROBE_BYTES, ColdRead
 from millpond_broker.storage.files import DISK_FULL, Buffer, Files, removed
 from millpond_broker.storage.group_commit import PendingSync
 from millpond_broker.storage.health import Health
@@ -508,6 +509,38 @@ class Log(Health):
         15).
         """
         return self._reader.read_framed(offset, bytes_max, below)
+
+    def plan_cold_read(self, offsets: range, bytes_max: int) -> ColdRead | None:
+        """Return a read for another thread if `read` would wait for the disk; None also if it would fail."""
+        if not offsets or not self._is_sound_at(offsets.start):
+            return None
+        segment = self._segments.at(offsets.start)
+        try:
+            _, position = entry = self._segments.entry_before(offsets.start)
+            end = min(segment.size_bytes, position + bytes_max + PROBE_BYTES)
+            size = min(PROBE_BYTES, end - position)
+            if all(segment.file.is_cached(at, size) for at in {position, end - size}):
+                return None
+        except (BadBatch, OSError):
+            return None
+        return ColdRead(
+            files=self._files,
+            segment=segment,
+            generation=self.generation,
+            may_have_gaps=self._segments.may_have_gaps,
+            entry=entry,
+            size_bytes=segment.size_bytes,
+            offsets=offsets,
+            bytes_max=bytes_max,
+        )
+
+    def still_has(self, read: ColdRead, offset: int) -> bool:
+        """Whether the batches of a cold read from this offset on were neither cut, trimmed nor compacted."""
+        is_same = read.generation == self.generation and self._segments.at(offset) is read.segment
+        return is_same and self._is_sound_at(offset)
+
+    def _is_sound_at(self, offset: int) -> bool:
+        return self.failure is None and self.corruption is None and self.log_start <= offset < self.log_end
 
     def verify_at(self, offset: int) -> None:
         """Read at an offset where another reader has found damage, so that the log records it. Files are

@@ -149,10 +149,13 @@ class Segments:
                     yield stored
             return
 
+    def at(self, offset: int) -> Segment:
+        """Return the last segment that begins at or before `offset`, or else the first."""
+        return self._list[max(0, bisect_right(self._list, offset, key=lambda each: each.base_offset) - 1)]
+
     def entry_before(self, offset: int) -> tuple[int, int]:
         """Return the (offset, position) of the index entry before `offset`. Raises BadBatch, OSError."""
-        at = bisect_right(self._list, offset, key=lambda segment: segment.base_offset) - 1
-        segment = self._list[max(0, at)]
+        segment = self.at(offset)
         try:
             return segment.entry_before(offset)
         finally:
@@ -162,8 +165,7 @@ class Segments:
         """Return the log end after all batches that end after `offset` are removed; it is at or before
         `offset`. Raises LogDamaged, OSError.
         """
-        at = bisect_right(self._list, offset, key=lambda segment: segment.base_offset) - 1
-        segment = self._list[max(0, at)]
+        segment = self.at(offset)
         try:
             return segment.end_after_truncation(offset)
         finally:

@@ -135,6 +135,7 @@ class _WatchedFile:
         self._file = file
         # Operations that need no space are called directly.
         self.read_at = file.read_at
+        self.is_cached = file.is_cached
         self.size = file.size
         self.device = file.device
         self.is_at = file.is_at

@@ -1,0 +1,108 @@
+"""Reads for consumers in other threads what is not in the page cache, so that a replay delays nobody."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from dataclasses import dataclass
+from itertools import islice
+from typing import Final
+
+from millpond_broker.replication.partition import Watcher
+from millpond_broker.storage.cold import ColdRead
+from millpond_broker.storage.log import Log
+from millpond_broker.storage.scan import StoredBatch
+from millpond_broker.system import Blocking
+
+AT_ONCE: Final = 4
+"""Half of the threads for logs, so that a fail-over can still truncate and open some."""
+PER_STREAM: Final = 2
+"""How many chunks one stream may have, in memory or on their way from the disk."""
+
+
+@dataclass(eq=False, slots=True)
+class _Chunk:
+    plan: ColdRead
+    reader: Watcher
+    batches: deque[StoredBatch] | None = None
+    """None until they are read."""
+
+
+class ColdReads:
+    """The reads of all streams, in the order of their arrival. `run` is its task."""
+
+    def __init__(self, disk: Blocking) -> None:
+        self._disk = disk
+        self._due: dict[_Chunk, None] = {}  # at most PER_STREAM for each stream
+        self._wake = asyncio.Event()
+
+    def add(self, chunk: _Chunk) -> None:
+        """Read a chunk, and then wake its reader."""
+        self._due[chunk] = None
+        self._wake.set()
+
+    def discard(self, chunk: _Chunk) -> None:
+        """Do not begin to read a chunk."""
+        self._due.pop(chunk, None)
+
+    async def run(self) -> None:
+        """Read until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            for number in range(AT_ONCE):
+                tasks.create_task(self._work(), name=f"cold reads {number}")
+
+    async def _work(self) -> None:
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            while self._due:
+                del self._due[chunk := next(iter(self._due))]
+                chunk.batches = deque(await self._disk.run(chunk.plan.run))
+                chunk.reader.wake()
+
+
+class ReadAhead:
+    """The cold reads of one stream. Its readers take turns."""
+
+    def __init__(self, reads: ColdReads) -> None:
+        self._reads = reads
+        # Up to PER_STREAM of these, the oldest, are read. At most one for each subscription.
+        self._chunks: dict[Watcher, _Chunk] = {}
+
+    def take(self, reader: Watcher, log: Log, offsets: range, bytes_max: int) -> list[StoredBatch] | None:
+        """Return batches from the first of `offsets` on, where the last call has ended. If there are none,
+        the reader reads the log itself. None means that it has to wait, and is woken.
+        """
+        chunk = self._chunks.get(reader)
+        if chunk is not None and chunk.batches is not None and not log.still_has(chunk.plan, offsets.start):
+            self.forget(reader)
+            chunk = None
+        if chunk is None:
+            if (plan := log.plan_cold_read(offsets, bytes_max)) is None:
+                return []
+            chunk = self._chunks[reader] = _Chunk(plan, reader)
+            if len(self._chunks) <= PER_STREAM:
+                self._reads.add(chunk)
+        if chunk.batches is None:
+            return None
+        taken: list[StoredBatch] = []
+        while chunk.batches and (header := chunk.batches[0].batch.header).base_offset < offsets.stop:
+            bytes_max -= header.size_bytes
+            if taken and bytes_max < 0:
+                return taken
+            taken.append(chunk.batches.popleft())
+        self.forget(reader)
+        return taken
+
+    def forget(self, reader: Watcher) -> None:
+        """Drop what was read for a reader, and give its turn to the next."""
+        if reader in self._chunks:
+            first = list(islice(self._chunks.values(), PER_STREAM + 1))
+            self._reads.discard(chunk := self._chunks.pop(reader))
+            if len(first) > PER_STREAM and chunk in first[:-1]:
+                self._reads.add(first[-1])
+
+    def close(self) -> None:
+        """The stream has ended."""
+        while self._chunks:
+            self._reads.discard(self._chunks.popitem()[1])

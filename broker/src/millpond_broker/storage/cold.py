@@ -1,0 +1,51 @@
+"""Reads batches that are not in the page cache, in a way that needs nothing of the open log."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from typing import Final
+
+from millpond.wire.errors import UnsupportedFormat
+from millpond_broker.storage.files import Files
+from millpond_broker.storage.scan import BadBatch, ScanStopped, StoredBatch, scan
+from millpond_broker.storage.segment import Segment, follows
+
+PROBE_BYTES: Final = 8 << 10
+"""How much of each end of a read is looked for in the page cache."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ColdRead:
+    """A read from one segment, which `Log.plan_cold_read` has planned."""
+
+    files: Files
+    segment: Segment
+    generation: int
+    may_have_gaps: bool
+    entry: tuple[int, int]
+    """The offset and position at which the scan begins."""
+    size_bytes: int
+    """Of the segment."""
+    offsets: range
+    bytes_max: int
+
+    def run(self) -> list[StoredBatch]:
+        """Return verified batches, in any thread. They count only if `Log.still_has` them afterwards. Any
+        error ends the result: the log's own read then finds it, and draws the consequences.
+        """
+        found: list[StoredBatch] = []
+        end, position = self.entry
+        errors = OSError, BadBatch, ScanStopped, UnsupportedFormat
+        with suppress(*errors), closing(self.files.open(self.segment.path)) as file:
+            chunk_bytes = self.bytes_max + PROBE_BYTES
+            for stored in scan(file, position, self.size_bytes, chunk_bytes, lambda _: not found):
+                header = stored.batch.header
+                gap_ok = self.may_have_gaps and not stored.position == position > 0
+                if not follows(header, end, gap_ok=gap_ok) or header.base_offset >= self.offsets.stop:
+                    break
+                if (end := header.next_offset) > self.offsets.start:
+                    found.append(stored)
+                    if stored.end_position - position >= self.bytes_max:
+                        break
+        return found
