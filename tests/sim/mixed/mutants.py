@@ -376,7 +376,8 @@ ENDS: Final = (
             transactor_rests=0.1,
             backup_every=0.05,
             backup_stands_still=0.0,
-            growth_every=0.3,
+            growth_every=1.0,  # so that topics still grow when the slow process has connected
+            seconds=4,
             then=the_backup_is_slow,
         ),
     ),
