@@ -137,3 +137,11 @@ def moves_under_faults(seed, keeps_order):
         elif part.error.outcome is Outcome.NOT_WRITTEN:
             assert b"%05d" % number not in stored
     return sum(batch.queue is not queue for batch, _, _, queue in sent)
+
+
+def test_a_job_does_not_go_to_a_partition_without_a_leader(world):
+    first, *others = world.topic.view.partitions
+    world.topic.follow(
+        replace(world.topic.view, partitions=(first._replace(leader=None), *others)), world.view
+    )
+    assert world.topic.partition_of(b"job", b"id", FIRST) != 0

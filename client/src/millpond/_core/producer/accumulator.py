@@ -62,7 +62,7 @@ class Preferred:
         self._partitioner = partitioner
 
     def __call__(self, key: bytes | None, value: bytes | None, partitions: int) -> int:
-        """The partition of a record, unless its leader is avoided."""
+        """The partition of a record, unless it has no leader or that is avoided."""
         return self._partitioner(key, value, partitions)
 
 
@@ -548,7 +548,9 @@ class TopicIntake:
             )
         if not 0 <= number < count:
             raise UnknownPartition(topic=self.view.name, partition=number, partitions=count)
-        if type(chosen) is Preferred and self.view.partitions[number].leader in self.accumulator.avoided:
+        if type(chosen) is Preferred and (
+            (leader := self.view.partitions[number].leader) is None or leader in self.accumulator.avoided
+        ):
             if self._avoided is not self.accumulator.avoided:
                 self._find_leaders()
             return self._leaders[number * len(self._leaders) // count]
