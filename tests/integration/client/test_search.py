@@ -19,7 +19,13 @@ from millpond._transport.channel import Link, may_have_arrived
 from millpond._transport.connection import METADATA, NOTHING
 from millpond._transport.producer.stream import PRODUCE
 from millpond._transport.stream_pump import read_response
-from millpond.errors import BrokerNotReady, ClusterUnavailable, InvalidConfig, Unauthenticated
+from millpond.errors import (
+    BrokerNotReady,
+    ClusterUnavailable,
+    InvalidConfig,
+    PartialDelivery,
+    Unauthenticated,
+)
 from millpond.v1 import admin_pb2, metadata_pb2
 from tests.support.scripted_broker import ScriptedBroker
 from tests.support.served_broker import serving
@@ -191,3 +197,37 @@ async def test_a_cluster_made_anew_is_followed_with_a_warning_but_not_by_calls_u
         assert [topic.name for topic in await client.admin.list_topics()] == ["for-the-new"]
         await client.close()
     assert caplog.text.count(f"cluster {old.hex()} answers at no known address") == 1
+
+
+async def test_a_foreign_bootstrap_address_that_was_down_at_first_is_not_followed(pair):
+    one, two = (each.address for each in pair)
+    answers = {one: OURS}
+
+    async def ask(link):
+        if link.address not in answers:
+            raise ClusterUnavailable(tried={link.address: Unreached.REFUSED})
+        return answers[link.address]
+
+    async with millpond.connect(one) as client:
+        connection = client.connection
+        searching = search.Search((one, two), connection._tasks, connection.link, connection._new_link, ask)
+        assert await searching.first((one, two)) == (one, OURS)
+        answers = {two: OTHER}
+        assert await searching.again((one, two), OURS) is None
+        answers = {one: OTHER}
+        assert await searching.again((one, two), OURS) == (one, OTHER)
+
+
+async def test_records_that_wait_for_room_do_not_go_to_the_next_cluster(tmp_path):
+    async with serving(tmp_path / "next") as other, millpond.connect(other.address) as client:
+        await client.admin.create_topic("t", partitions=1)
+    async with serving(tmp_path / "first") as first:
+        client = await millpond.connect(first.address)
+        await client.admin.create_topic("t", partitions=1)
+        producer = await client.producer(buffer_bytes=1 << 20)
+        await producer.send("t", b"first")
+    sending = asyncio.ensure_future(producer.send_many("t", [bytes(100_000)] * 30))
+    async with serving(tmp_path / "next", listen=first.address), client:
+        with pytest.raises(PartialDelivery):
+            await sending
+        assert (await producer.send("t", b"new")).offset == 0

@@ -378,8 +378,11 @@ class Connection:
         return Deadline.after(now, seconds, self.view.cluster_id)
 
     def _check_call(self, deadline: Deadline) -> None:
-        """Like `check`. Raises ClusterUnavailable for a call that began in another cluster (rule N2)."""
         self.check()
+        self.check_cluster(deadline)
+
+    def check_cluster(self, deadline: Deadline) -> None:
+        """Raise ClusterUnavailable for a call that began in another cluster (rule N2)."""
         if deadline.cluster_id not in (self.view.cluster_id, b""):
             raise ClusterUnavailable(
                 tried={f"cluster {deadline.cluster_id.hex()}": "another has replaced it"}

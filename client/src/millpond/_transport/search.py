@@ -64,8 +64,8 @@ class Search:
         """The last error of each address since the watch last worked."""
         self.refusal: Unauthenticated | InvalidConfig | None = None
         """What was wrong with the client's settings since then."""
-        self._strangers: set[bytes] = set()
-        """Clusters that were at a bootstrap address from the beginning, but answered late."""
+        self._ours = set(bootstrap if len(bootstrap) == 1 else ())
+        """The addresses at which the client's cluster has answered. Only there can it be made anew."""
 
     async def first(self, addresses: Sequence[str]) -> Found | None:
         """Ask all addresses at once, and return the first in their order that answers, if all agree."""
@@ -77,8 +77,9 @@ class Search:
         async def ask(link: Link) -> None:
             if isinstance(answer := await self._answer_on(link), bytes):
                 ids[link.address] = answer
-                if found is not None and answer != found.cluster_id:
-                    self._strangers.add(answer)
+                if found is None or answer == found.cluster_id:
+                    self._ours.add(link.address)
+                else:
                     _log.warning("%s; this client stays with that of %s", _conflict(ids), found.address)
 
         asking = [self._tasks.start(ask(self._link(address)), "search") for address in addresses]
@@ -99,6 +100,7 @@ class Search:
             answer = await self._answer_on(self._link(address))
             if answer == cluster_id:
                 self.tried.pop(address, None)
+                self._ours.add(address)
                 return Found(address, cluster_id)
             if isinstance(answer, bytes):  # from a broker that is too old to refuse
                 self.tried[address] = Unreached.OTHER_CLUSTER
@@ -117,11 +119,12 @@ class Search:
                 link = self._new_link(address)
                 try:
                     ids[address] = await self._ask(link)
-                except MillpondError:
+                except MillpondError as error:
+                    self.tried[address] = f"{Unreached.OTHER_CLUSTER}: {error}"
                     return None
                 finally:
                     await link.close()
-        if len(set(ids.values())) != 1 or self._strangers.intersection(ids.values()):
+        if len(set(ids.values())) != 1 or self._ours.isdisjoint(ids):
             return None
         return Found(*next(iter(ids.items())))
 

@@ -156,7 +156,7 @@ class Pipeline:
         """Wait for `size_bytes` of buffer space, and take them. With None, wait until the last refused record
         fits, and take nothing.
 
-        Returns whether there was room before the deadline.
+        Returns whether there was room before the deadline. Raises as `Connection.check_cluster`.
         """
         self.connection.check_place()
         loop = asyncio.get_running_loop()
@@ -167,6 +167,7 @@ class Pipeline:
             async with asyncio.timeout_at(deadline.at):
                 await future
             self.check()
+            self.connection.check_cluster(deadline)
         except TimeoutError:
             with self.lock:
                 self.accumulator.leave(waiter)

@@ -26,6 +26,7 @@ from millpond._core.retry import Deadline
 from millpond._transport.producer.delivery import SendResult, settled
 from millpond._transport.producer.pipeline import Pipeline
 from millpond.wire.errors import (
+    ClusterUnavailable,
     InvalidRequest,
     MillpondError,
     PartialDelivery,
@@ -158,8 +159,8 @@ class SendMany:
         sent = 0
         for number, indexes in self._interleave_batches():
             size = self._size_of(indexes)
-            if not await self._acquire_room(size, deadline):
-                self._failed.update(dict.fromkeys(indexes, accumulator.no_room(deadline.timeout)))
+            if (refusal := await self._acquire_room(size, deadline)) is not None:
+                self._failed.update(dict.fromkeys(indexes, refusal))
                 continue
             with self._pipeline.lock:
                 if not self._topic.view.topic_id:  # deleted meanwhile
@@ -189,11 +190,18 @@ class SendMany:
             if sent % YIELD_BATCHES == 0:
                 await asyncio.sleep(0)
 
-    async def _acquire_room(self, size: int, deadline: Deadline) -> bool:
-        with self._pipeline.lock:
-            if not self._topic.accumulator.crowded and self._topic.accumulator.take_room(size):
-                return True
-        return await self._pipeline.wait_for_room(size, deadline)
+    async def _acquire_room(self, size: int, deadline: Deadline) -> MillpondError | None:
+        """Take room for a batch, or return why its records fail."""
+        accumulator = self._topic.accumulator
+        try:
+            self._pipeline.connection.check_cluster(deadline)
+            with self._pipeline.lock:
+                has_room = not accumulator.crowded and accumulator.take_room(size)
+            if has_room or await self._pipeline.wait_for_room(size, deadline):
+                return None
+        except ClusterUnavailable as error:
+            return error
+        return accumulator.no_room(deadline.timeout)
 
     def _interleave_batches(self) -> Iterator[tuple[int | None, range | list[int]]]:
         """Yield (partition, indexes) of each batch, alternating between partitions. None: any partition."""
