@@ -9,6 +9,7 @@ from millpond_broker.replication.cold_reads import PER_STREAM
 from millpond_broker.storage.cold import ColdRead
 from millpond_broker.storage.reading import LogReader
 from tests.sim.cluster.script import play, values_of, within
+from tests.support.builders.storage import VALUE_BYTES, disk, fill, open_log, per_segment
 
 VALUES = [Random(number).randbytes(20_000) for number in range(40)]
 
@@ -55,3 +56,11 @@ def test_what_is_removed_during_a_cold_read_is_not_sent_and_others_go_on(change)
         assert await replay == VALUES[-1:]
 
     play(story, brokers=1, voters=1)
+
+
+def test_a_read_that_would_run_into_a_cold_segment_ends_before_it():
+    log = open_log(disk(), per_segment(3, VALUE_BYTES))
+    fill(log, 6)
+    log._segments.last.file.is_cached = lambda *_: False
+    assert log.plan_cold_read(range(3), 1 << 20) is None
+    assert len(log.plan_cold_read(range(6), 1 << 20).run()) == 3

@@ -90,3 +90,21 @@ def test_a_group_commit_does_not_write_the_pages_of_a_neighbour(monkeypatch, dir
     assert whole.call_count == whole_syncs
     files.crash()
     assert [Log.open(files, log.directory, PARTITION, tiny()).log_end for log in logs] == [1, 1, 1]
+
+
+def test_a_log_whose_epochs_found_no_room_still_opens_and_is_cut_and_trimmed():
+    log = open_log(files := disk(), OPTIONS)
+    for epoch in range(1, 90):  # their file outgrows a sector
+        fill(log, 1, epoch=epoch)
+        if epoch == 10:
+            commit(files, log)
+    files.capacity_bytes = sum(files.list(DIRECTORY).values())
+    commit(files, log)
+    files.crash()
+    log = open_log(files, OPTIONS)
+    log.truncate(88)
+    log.trim(2)
+    assert log.has_postponed
+    files.capacity_bytes = None
+    log.write_postponed()
+    assert stored_epochs(files, DIRECTORY).entries() == [(epoch, epoch - 1) for epoch in range(3, 89)]

@@ -53,6 +53,7 @@ from millpond_broker.storage.scan import UNCOUNTED_BYTES, BadBatch, LogDamaged, 
 from millpond_broker.storage.segment import APPEND_BYTES_MAX, RELATIVE_OFFSET_MAX, Segment, segment_path
 from millpond_broker.storage.segments import Appended, SegmentInfo, Segments
 from millpond_broker.storage.sidecars import (
+    can_wait_for_room,
     forget_all,
     load_producers,
     save_epochs,
@@ -109,6 +110,8 @@ class Log(Health):
         self._epoch_writes = Postponed()
         self.producers = found.producers
         self._files = files
+        if found.are_epochs_due:
+            self._epoch_writes.later(self._saving(self.epochs))
         self._segments = Segments(
             files,
             directory,
@@ -387,6 +390,17 @@ class Log(Health):
                 self._epoch_writes.now(self._saving(epochs))
             self.epochs = epochs
 
+    def _save_fewer_epochs(self) -> None:
+        """Store the epochs after a truncation or a trim. Raises OSError."""
+        try:
+            self._epoch_writes.now(write := self._saving(self.epochs))
+        except OSError as error:
+            if not self._epoch_writes.is_due:
+                raise
+            self._epoch_writes.later(write)
+            if not can_wait_for_room(self._files, self.directory, self.epochs, error):
+                raise
+
     def _saving(self, epochs: LeaderEpochs) -> Callable[[], None]:
         return partial(save_epochs, self._files, self.directory, LeaderEpochs(epochs.entries()))
 
@@ -516,11 +530,9 @@ class Log(Health):
             return None
         segment = self._segments.at(offsets.start)
         try:
-            _, position = entry = self._segments.entry_before(offsets.start)
-            end = min(segment.size_bytes, position + bytes_max + PROBE_BYTES)
-            size = min(PROBE_BYTES, end - position)
-            if all(segment.file.is_cached(at, size) for at in {position, end - size}):
+            if self._segments.is_cached(offsets, bytes_max + PROBE_BYTES, PROBE_BYTES):
                 return None
+            entry = self._segments.entry_before(offsets.start)
         except (BadBatch, OSError):
             return None
         return ColdRead(
@@ -615,7 +627,7 @@ class Log(Health):
             finally:
                 self.log_end = self._segments.last.next_offset
             self.epochs.cut_from(self.log_end)
-            self._epoch_writes.now(self._saving(self.epochs))
+            self._save_fewer_epochs()
             self.producers = load_producers(
                 self._files, self.directory, self._segments.as_list(), self.log_start
             )
@@ -696,7 +708,7 @@ class Log(Health):
             if not self.size_bytes:
                 self.last_epoch = None  # the last batch was deleted, and a restart would find none either
             if self.epochs.cut_before(log_start):
-                self._epoch_writes.now(self._saving(self.epochs))
+                self._save_fewer_epochs()
 
     def _drop_last_segment(self) -> None:
         """Replace the last segment, which has no records left. On a full disk, the next `retain` does it."""

@@ -32,7 +32,13 @@ from millpond_broker.storage.files import Files
 from millpond_broker.storage.prepared import filler_start
 from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch, LogDamaged, behind, is_recorded_as_durable
 from millpond_broker.storage.segment import Segment, follows, segment_bases
-from millpond_broker.storage.sidecars import completed_epochs, load_epochs, load_producers, save_epochs
+from millpond_broker.storage.sidecars import (
+    can_wait_for_room,
+    completed_epochs,
+    load_epochs,
+    load_producers,
+    save_epochs,
+)
 
 
 class Corruption(NamedTuple):
@@ -77,6 +83,8 @@ class Recovered(NamedTuple):
     epochs: LeaderEpochs
     producers: Producers
     report: Recovery
+    are_epochs_due: bool
+    """Whether there was no room to store all epochs."""
 
 
 def recover(files: Files, directory: Path, index_interval_bytes: int) -> Recovered:
@@ -189,14 +197,19 @@ def _recover_segments(
     epochs, on_record = load_epochs(files, directory, segments)
     if last_epoch is not None and (epochs.latest is None or epochs.latest < last_epoch):
         epochs = completed_epochs(epochs, segments, checkpoint_end)
+    are_epochs_due = False
     if report.corruption is None and epochs.entries() != on_record:
         # Otherwise removed epochs would be valid again once the log has grown past their start.
-        save_epochs(files, directory, epochs)
+        try:
+            save_epochs(files, directory, epochs)
+        except OSError as error:
+            if not (are_epochs_due := can_wait_for_room(files, directory, epochs, error)):
+                raise
     producers = load_producers(files, directory, segments, checkpoint.log_start)
     report = replace(report, log_end=log_end, last_epoch=last_epoch, may_have_lost=has_lost)
     for segment in segments[:-1]:  # verification may have opened many of them
         segment.release()
-    return Recovered(segments, checkpoint, log_end, epochs, producers, report)
+    return Recovered(segments, checkpoint, log_end, epochs, producers, report, are_epochs_due)
 
 
 def _load_indexes(segment: Segment) -> None:

@@ -161,6 +161,20 @@ class Segments:
         finally:
             self._note_read(segment)
 
+    def is_cached(self, offsets: range, size_bytes: int, probe_bytes: int) -> bool:
+        """Whether a read would find its first and last bytes of each segment in the page cache. Raises
+        BadBatch, OSError.
+        """
+        offset = offsets.start
+        while offset < offsets.stop and size_bytes > 0 and (segment := self.at(offset)).next_offset > offset:
+            _, position = self.entry_before(offset)
+            length = min(size_bytes, segment.size_bytes - position)
+            probe = min(probe_bytes, length)
+            if not all(segment.file.is_cached(at, probe) for at in {position, position + length - probe}):
+                return False
+            offset, size_bytes = segment.next_offset, size_bytes - length
+        return True
+
     def end_after_truncation(self, offset: int) -> int:
         """Return the log end after all batches that end after `offset` are removed; it is at or before
         `offset`. Raises LogDamaged, OSError.

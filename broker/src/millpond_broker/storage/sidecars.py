@@ -15,7 +15,7 @@ from millpond.wire.header import BatchHeader
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.storage.document import DocumentDamaged, read_document, write_document
-from millpond_broker.storage.files import Files
+from millpond_broker.storage.files import DISK_FULL, Files
 from millpond_broker.storage.scan import BadBatch, LogDamaged
 from millpond_broker.storage.segment import Segment, segment_name
 
@@ -87,6 +87,17 @@ def with_epochs(epochs: LeaderEpochs, log_end: int, headers: Sequence[BatchHeade
 def save_epochs(files: Files, directory: Path, epochs: LeaderEpochs) -> None:
     """Store the leader epochs durably."""
     write_document(files, directory / _LEADER_EPOCHS, _LEADER_EPOCHS, {"epochs": epochs.entries()})
+
+
+def can_wait_for_room(files: Files, directory: Path, epochs: LeaderEpochs, error: OSError) -> bool:
+    """Whether `save_epochs` has failed on a full disk, and the file only lacks what a start can add. Such a
+    log must still open and be trimmed.
+    """
+    if error.errno not in DISK_FULL:
+        return False
+    stored, entries = stored_epochs(files, directory) or LeaderEpochs(), epochs.entries()
+    untrimmed = [each for each in stored.entries() if not entries or each[0] >= entries[0][0]]
+    return untrimmed == entries[: len(untrimmed)]
 
 
 def save_producers(files: Files, directory: Path, producers: Producers, log_end: int) -> None:
