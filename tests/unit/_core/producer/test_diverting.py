@@ -142,6 +142,6 @@ def moves_under_faults(seed, keeps_order):
 def test_a_job_does_not_go_to_a_partition_without_a_leader(world):
     first, *others = world.topic.view.partitions
     world.topic.follow(
-        replace(world.topic.view, partitions=(first._replace(leader=None), *others)), world.view
+        world.topic.view._replace(partitions=(first._replace(leader=None), *others)), world.view
     )
     assert world.topic.partition_of(b"job", b"id", FIRST) != 0
