@@ -396,3 +396,23 @@ def test_a_blocked_broker_whose_streams_break_only_after_it_was_fenced_is_not_pr
         assert state_of(world, "orders").leader_epoch == epoch
 
     play(story, brokers=6)
+
+
+def test_a_last_member_whose_log_opens_late_and_torn_needs_no_restart():
+    async def story(world, client):
+        await placed(world, client, [4, 5, 6])
+        await client.admin.alter_topic("orders", min_insync=1)
+        await send(client, *VALUES)
+        path, position = forgettable(replica(world, 4, "orders").log)[-1]
+        for broker in 5, 6, 4:
+            world.hosts[broker].kill()
+            await asyncio.sleep(1)
+        disk = world.hosts[4].disk
+        disk.cut(path, position + 20)
+        disk.fail_reads(path)
+        start(world, 4, 5, 6)
+        await asyncio.sleep(10)
+        disk.heal()
+        await nothing_is_lost(world, client)
+
+    play(story, brokers=6)

@@ -108,17 +108,17 @@ class ReplicaRepair:
 
     def handle_unreported_loss(self, partition: Partition, state: PartitionImage) -> bool:
         """Whether the log lost records after this broker had registered, while the ISR or the ELR relies on
-        them (rule 15). The replica then takes no part until it has left both. The last member waits for a
-        restart, which reports the loss. If there are no other replicas, it continues. So does a last member
-        that was mended: it is elected as recovering, just as it would be after that report.
+        them (rule 15). The replica then takes no part until it has left both. The last member takes the
+        partition offline, until the logs are compared (rule 50). If there are no other replicas, it goes on.
         """
         me = self._broker_id
         partition.has_lost &= (me in state.isr or me in state.elr) and set(state.replicas) != {me}
-        partition.has_lost &= not self._is_last_and_mended(partition, state)
+        partition.has_lost &= not state.is_offline
         if not partition.has_lost:
             return False
         if not self.gives_up(partition, state):
             event(_log, logging.ERROR, "lost_bytes_unreported", log=str(partition.name))
+            self._requests.give_up(partition, leaves=True)
         return True
 
     def start_over(self, partition: Partition, log: Log, state: PartitionImage) -> None:

@@ -322,6 +322,8 @@ def _choose_leader(inputs: _PlanInput, topic: TopicImage, number: int) -> tuple[
     partition = topic.partitions[number]
     if (leader := next_leader(partition, inputs.alive)) is not None:
         return leader, ElectionKind.CLEAN
+    if partition.is_offline and is_complete(partition, reports := _log_reports(inputs, topic, number)):
+        return longest_log(partition, reports), ElectionKind.COMPARED_IN_DOUBT
     unverified = set() if partition.is_offline else inputs.live.keys() & partition.unverified
     cut, emptied = [each.broker_id for each in partition.cuts], _members_that_lost_everything(partition)
     choice = (

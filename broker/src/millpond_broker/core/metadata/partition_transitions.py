@@ -37,7 +37,7 @@ def trusted_members(old: PartitionImage, members: Members) -> Members:
 
 def are_logs_wanted(partition: PartitionImage, min_insync: int) -> bool:
     """Whether replicas report their logs. Nothing is committed while they do (rule 6)."""
-    return bool(partition.unverified) or 0 < len(partition.isr) < min_insync
+    return bool(partition.unverified) or partition.is_offline or 0 < len(partition.isr) < min_insync
 
 
 def _unverified_of(old: PartitionImage, elr: Members) -> Members:
