@@ -38,6 +38,8 @@ class ProxySigns:
 
     def error_of(self, details: str, what: str, now: float) -> MillpondError | None:
         """The error of a call that ended with this text and no error of a broker. None: it shows no proxy."""
+        if "http1.x server" in details:
+            return None  # that port takes no gRPC at all, whatever status it names
         if reset := _RESET.search(details):
             reason = f"the stream was reset with HTTP/2 error {reset[1]}"
             self.count_cut(what, reason, now)
