@@ -392,8 +392,9 @@ class Log(Health):
 
     def _save_fewer_epochs(self) -> None:
         """Store the epochs after a truncation or a trim. Raises OSError."""
+        write = self._saving(self.epochs)
         try:
-            self._epoch_writes.now(write := self._saving(self.epochs))
+            self._epoch_writes.now(write)
         except OSError as error:
             if not self._epoch_writes.is_due:
                 raise
