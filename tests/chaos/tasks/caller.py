@@ -15,7 +15,7 @@ from contextlib import suppress
 from random import Random
 from typing import Final
 
-from millpond.errors import MillpondError
+from millpond.errors import MillpondError, PartialDelivery
 from millpond.tasks import Job, JobFailed, UnknownJob
 from tests.chaos.tasks import app as tasks
 from tests.chaos.tasks.journal import note
@@ -97,10 +97,11 @@ def _call(draw: Random) -> None:
         try:
             draw.choice((_plain, _plain, _unique, _unique, _fan_in, _cancelled, _cancelled))(draw)
         except Exception as error:  # the judge is told
-            if not (
-                isinstance(error, MillpondError) and (error.retriable or isinstance(error, TimeoutError))
-            ):
-                note("error", text=traceback.format_exc().replace("}", ")"))
+            for cause in error.failed.values() if isinstance(error, PartialDelivery) else [error]:
+                if not (
+                    isinstance(cause, MillpondError) and (cause.retriable or isinstance(cause, TimeoutError))
+                ):
+                    note("error", text=f"{traceback.format_exc()}{cause!r}".replace("}", ")"))
         time.sleep(draw.uniform(0, 0.1))
 
 
