@@ -108,6 +108,8 @@ class Entry:
     part: Part | None
     at: float
     timestamp: int = 0
+    stored_at: float = 0.0
+    """As `at`, but for a restored copy the time of the restore, from which its ttl counts (rule K5)."""
     origin: Entry | None = None
     """That of which it is a restored copy."""
     headers: Headers = NO_HEADERS

@@ -224,6 +224,6 @@ def _wrong_call(
     elif (
         (wrote := (calm_writes or {}).get(entry.write))
         and wrote.ttl
-        and entry.at + wrote.ttl + 0.002 < call.began_at
+        and entry.stored_at + wrote.ttl + 0.002 < call.began_at
     ):
         yield Anomaly("expired-key", f"{call}, which {wrote} has written")

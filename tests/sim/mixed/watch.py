@@ -183,7 +183,7 @@ class Watch:
             if write is None or record.key is None or write.topic != log.topic.name:
                 raise Anomaly("phantom-write", f"{log} has {record}, which nobody has sent there")
             entry = Entry(log, record.offset, record.key, record.value, write, part, self._model.now())
-            entry.timestamp = record.timestamp
+            entry.timestamp, entry.stored_at = record.timestamp, entry.at
             entry.headers = record.headers
             if log.topic.owner is not None:
                 log.topic.owner.features.add("priorities")
