@@ -106,6 +106,15 @@ groups:
           summary: "{{ $labels.instance }} has a problem with its disk or its logs: {{ $labels.kind }}"
           description: Its log, /readyz and `millpond cluster status` name the affected partitions and the reason.
 
+      - alert: MillpondSlowDisk
+        expr: millpond_trouble{kind="disk_slow"} > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: docs/operate/runbook.md#disks
+          summary: The disk of {{ $labels.instance }} is far slower than those of the other brokers
+          description: Its partitions go on without it where they can, with one copy less in sync.
+
       - alert: MillpondClock
         expr: millpond_trouble{kind="clock"} > 0
         labels: {severity: critical}

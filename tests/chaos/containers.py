@@ -21,7 +21,7 @@ STOP_SECONDS: Final = 40
 LOG_LINES_MAX: Final = 200_000
 EXPLAINED: Final = frozenset({"disk_hangs", "metadata_voter_hangs"})
 """Errors in a broker's log that standing still explains: whoever is paused notices that time has passed."""
-EXPLAINED_TROUBLES: Final = frozenset({"disk_hangs", "peer_unreachable", "too_few_in_sync"})
+EXPLAINED_TROUBLES: Final = frozenset({"disk_hangs", "disk_slow", "peer_unreachable", "too_few_in_sync"})
 """Troubles that a broker rightly reports while it or the others are struck."""
 CANCELLED: Final = "asyncio.exceptions.CancelledError"
 _LOSE: Final = """

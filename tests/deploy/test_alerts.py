@@ -23,7 +23,7 @@ BUCKETS: Final = ("0.001", "0.25", "0.5", "1.0", "+Inf")
 
 TROUBLES: Final = (
     "disk_full open_files disk_hangs log_failed log_damaged records_lost clock address_unreachable"
-    " certificate"
+    " certificate disk_slow"
 ).split()
 QUEUE: Final = 'topic="emails",group="mailers"'
 BY_BROKER: Final = {
@@ -72,6 +72,7 @@ FAULTS: Final = {
     "MillpondDiskFull": {'millpond_trouble{kind="disk_full"}': "1"},
     "MillpondDiskFillsUp": {"millpond_disk_free_bytes": "100000000000-500000000"},
     "MillpondStorageTrouble": {'millpond_trouble{kind="disk_hangs"}': "1"},
+    "MillpondSlowDisk": {'millpond_trouble{kind="disk_slow"}': "1"},
     "MillpondClock": {'millpond_trouble{kind="clock"}': "1"},
     "MillpondAddressUnreachable": {'millpond_trouble{kind="address_unreachable"}': "1"},
     "MillpondCertificate": {'millpond_trouble{kind="certificate"}': "1"},

@@ -29,6 +29,7 @@ from millpond_broker.cluster.image_digest import Digests
 from millpond_broker.cluster.membership import Membership
 from millpond_broker.cluster.peer_requests import AnswerBootstrap, PeerRequests, VoterRole
 from millpond_broker.cluster.readiness import features_enabled
+from millpond_broker.cluster.slow_disks import SlowDisks
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, Command, RegisterBroker
 from millpond_broker.features import Features
@@ -257,6 +258,7 @@ class Broker:
                 tasks.create_task(member.heartbeats.run(), name="heartbeats"),
                 tasks.create_task(chore(self._clock, lambda: self._upkeep(partitions)), name="upkeep"),
                 tasks.create_task(self._check_for_trouble(partitions), name="troubles"),
+                tasks.create_task(parts.disks.run(), name="slow disks"),
                 tasks.create_task(member.metadata.log.failed(), name="metadata"),
                 tasks.create_task(
                     log_expiring_tokens(member.metadata, self._clock, parts.controller), name="tokens"
@@ -302,8 +304,9 @@ class Broker:
         controller = Controller(host, digests)
         partitions = self._make_replicas(directory, group_commit, metadata, incarnation, lease)
         logs, unreached = partitions.log_reports, partitions.unreached
+        disks = self._make_slow_disks(host, partitions, directory)
         heartbeats = Heartbeats(
-            host, controller.beat, lease=lease, digests=digests, logs=logs, unreached=unreached
+            host, controller.beat, lease=lease, digests=digests, logs=logs, unreached=unreached, disks=disks
         )
         peer_requests.follow(metadata, controller, partitions)
         if streams is not None:
@@ -331,7 +334,15 @@ class Broker:
         self._credentials = Credentials(metadata, clock)
         self._features = features = self._make_features(metadata, partitions)
         peer_requests.serve_features(features.answer)
-        return _Parts(partitions, controller, member, peer_requests, end_following, features)
+        return _Parts(partitions, controller, member, peer_requests, end_following, features, disks)
+
+    def _make_slow_disks(
+        self, host: ControllerHost, partitions: ReplicaManager, directory: DataDirectory
+    ) -> SlowDisks:
+        hand_over = None if self._voter_role is None else self._voter_role.hand_over
+        disks = SlowDisks(host, partitions, self._files, directory.pace, disk=self._disk, hand_over=hand_over)
+        partitions.syncer.on_synced = disks.synced
+        return disks
 
     def _make_replicas(
         self,
@@ -648,3 +659,4 @@ class _Parts:
     peer_requests: PeerRequests
     end_following: Callable[[], None]
     features: Features
+    disks: SlowDisks

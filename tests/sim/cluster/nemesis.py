@@ -337,8 +337,8 @@ class Nemesis:
         self._for_a_while(host.resume)
 
     def _slow_disk(self, host: BrokerHost) -> None:
-        """In some cases for so long that its replicas lag, or that it gives up what it leads."""
-        host.speed.stall, seconds = self.random.choice(((0.02, 3.0), (0.2, 3.0), (1.0, 5.0), (4.0, 14.0)))
+        """In some cases for so long that it is avoided (rule 54), lags, or gives up what it leads."""
+        host.speed.stall, seconds = self.random.choice(((0.02, 3.0), (0.2, 8.0), (1.0, 5.0), (4.0, 14.0)))
 
         def mend() -> None:
             host.speed.stall = 0.0

@@ -16,6 +16,7 @@ from typing import Final
 from millpond.wire.errors import MillpondError
 from millpond_broker.cluster.image_digest import Digests
 from millpond_broker.core.cluster.clocks import ClusterTime
+from millpond_broker.core.cluster.disk_pace import DiskReport
 from millpond_broker.core.cluster.internal_topics import grown_topics
 from millpond_broker.core.cluster.planner import PlanOptions, plan
 from millpond_broker.core.cluster.sessions import (
@@ -107,8 +108,9 @@ class Controller:
             own = self._digests.of(image)
             differs = bool(own) and own != beat.digest
         everywhere = current.version_applied_by_others(beat.heartbeat.broker_id)
+        time, disks = current.time(), current.disks_of_others(beat.heartbeat.broker_id)
         return HeartbeatReply(
-            heard, image.controller_epoch, image.version, log.leader, everywhere, differs, current.time()
+            heard, image.controller_epoch, image.version, log.leader, everywhere, differs, time, disks
         )
 
     def connection_closed(self, broker_id: int) -> None:
@@ -192,6 +194,7 @@ class _ControllerTerm:
         heard = self._sessions.heard(heartbeat, self._now_ms())
         is_news = before is None or not before.is_heard or before.feature_level != heartbeat.feature_level
         is_news |= before is not None and tuple(before.logs.values()) != heartbeat.logs
+        is_news |= before is not None and before.is_slow != bool(heartbeat.disk and heartbeat.disk.is_slow)
         if is_news or heard is HeartbeatResult.FENCED or self._followed.feature_level < FEATURE_LEVEL:
             self._wake.set()
         return heard
@@ -199,6 +202,10 @@ class _ControllerTerm:
     def time(self) -> ClusterTime | None:
         """Return the cluster's time, computed from the brokers' latest heartbeats."""
         return time_of(self._sessions.open, self._followed, self._now_ms())
+
+    def disks_of_others(self, asker: int) -> tuple[DiskReport, ...]:
+        """Return what the live brokers except `asker` report about their disks."""
+        return tuple(each.disk for key, each in self._sessions.open.items() if each.disk and key != asker)
 
     def version_applied_by_others(self, asker: int) -> int:
         """Return the metadata version that all live brokers except `asker` have applied."""

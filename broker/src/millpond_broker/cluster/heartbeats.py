@@ -18,6 +18,7 @@ from millpond.wire.errors import BrokerNotReady, OperationTimeout
 from millpond_broker.cluster.controller import ControllerHost
 from millpond_broker.cluster.image_digest import Digests
 from millpond_broker.cluster.readiness import Readiness
+from millpond_broker.cluster.slow_disks import SlowDisks
 from millpond_broker.core.cluster.comparison import LogReport
 from millpond_broker.core.cluster.sessions import Heartbeat, HeartbeatResult
 from millpond_broker.core.metadata.apply import BrokerImage, BrokerState, MetadataImage
@@ -144,11 +145,13 @@ class Heartbeats:
         digests: Digests,
         logs: Callable[[], tuple[LogReport, ...]] = tuple,
         unreached: Callable[[], tuple[int, ...]] = tuple,
+        disks: SlowDisks | None = None,
     ) -> None:
         """`beat_here` passes a heartbeat to the controller on this broker. `logs` and `unreached` return
         those fields of a `Heartbeat`.
         """
         self._logs = logs
+        self._disks = disks
         self._unreached = unreached
         # The metadata version that all other live brokers have, according to the last answer.
         self._everywhere = 0
@@ -260,6 +263,7 @@ class Heartbeats:
             clock=self._clock.report(),
             logs=self._logs(),
             unreached=self._unreached(),
+            disk=None if self._disks is None else self._disks.report(),
         )
         beat = HeartbeatRequest(heartbeat, self._digests.of(image))
         sent_at = self._clock.boottime()
@@ -274,6 +278,8 @@ class Heartbeats:
             self._apply_answer(answer, image)
             if self._clock.boottime() - sent_at < SESSION_SECONDS:  # else this process was paused
                 self._clock.told(answer.time)
+                if self._disks is not None:
+                    self._disks.heard(answer.disks)
             in_session = answer.heard is HeartbeatResult.EXTENDED
             self.readiness.heard(_known_at(sent_at, by_itself=by_itself), in_session=in_session)
             if answer.heard is HeartbeatResult.EXTENDED:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from millpond_broker.core.cluster.clocks import ClusterTime
+from millpond_broker.core.cluster.disk_pace import DiskReport
 from millpond_broker.core.cluster.sessions import Heartbeat, HeartbeatResult
 from millpond_broker.core.groups.lag import Lag, ReadPosition
 from millpond_broker.core.metadata.commands import Envelope
@@ -59,6 +60,8 @@ class HeartbeatReply:
     corrupt."""
     time: ClusterTime | None = None
     """None if the controller compares no clocks (rule 45)."""
+    disks: tuple[DiskReport, ...] = ()
+    """What the other live brokers report about their disks (rule 54)."""
 
 
 @dataclass(frozen=True, slots=True)

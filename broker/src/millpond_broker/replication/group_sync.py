@@ -67,6 +67,8 @@ class Syncer:
         # The monotonic time at which the current sync began; None if there is none.
         self._began: float | None = None
         self._was_quick = False
+        self.on_synced: Callable[[float], None] = lambda _seconds: None
+        """Is told how long each sync took."""
 
     def request(self, partition: Partition) -> None:
         """Schedule a sync after an append, or a repair after a failure. Repeated requests cost next to
@@ -156,6 +158,7 @@ class Syncer:
         self._was_quick = seconds <= QUICK_SECONDS
         self._metrics.sync_seconds.observe(seconds)
         self._metrics.syncs += 1
+        self.on_synced(seconds)
         for partition, result in zip(self._syncing, results, strict=True):
             result.settle()
             log = partition.log

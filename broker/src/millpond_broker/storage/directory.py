@@ -3,6 +3,7 @@
 <directory>/identity        document: layout version, directory id, role
 <directory>/lock            locked while open
 <directory>/cluster         document: the cluster to which it belongs, once that is known (`cluster_record`)
+<directory>/pace            written only to time the disk, and never read (rule 54)
 <directory>/partitions/     one directory for each partition log
 """
 
@@ -48,6 +49,7 @@ class DataDirectory:
         self.is_new = is_new
         self.directory_id = directory_id
         self.partitions = path / _PARTITIONS
+        self.pace = path / "pace"
         self._lock = lock
 
     @classmethod

@@ -153,7 +153,7 @@ class ControlFact(_message.Message):
     def __init__(self, name: _Optional[str] = ..., text: _Optional[str] = ..., number: _Optional[int] = ...) -> None: ...
 
 class ControlBeat(_message.Message):
-    __slots__ = ("broker_id", "broker_epoch", "applied_index", "feature_level", "loop_lag_ms", "digest", "clock", "logs", "unreached")
+    __slots__ = ("broker_id", "broker_epoch", "applied_index", "feature_level", "loop_lag_ms", "digest", "clock", "logs", "unreached", "disk")
     BROKER_ID_FIELD_NUMBER: _ClassVar[int]
     BROKER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -163,6 +163,7 @@ class ControlBeat(_message.Message):
     CLOCK_FIELD_NUMBER: _ClassVar[int]
     LOGS_FIELD_NUMBER: _ClassVar[int]
     UNREACHED_FIELD_NUMBER: _ClassVar[int]
+    DISK_FIELD_NUMBER: _ClassVar[int]
     broker_id: int
     broker_epoch: int
     applied_index: int
@@ -172,7 +173,20 @@ class ControlBeat(_message.Message):
     clock: ControlClock
     logs: _containers.RepeatedCompositeFieldContainer[ControlLog]
     unreached: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, broker_id: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., applied_index: _Optional[int] = ..., feature_level: _Optional[int] = ..., loop_lag_ms: _Optional[int] = ..., digest: _Optional[bytes] = ..., clock: _Optional[_Union[ControlClock, _Mapping]] = ..., logs: _Optional[_Iterable[_Union[ControlLog, _Mapping]]] = ..., unreached: _Optional[_Iterable[int]] = ...) -> None: ...
+    disk: ControlDisk
+    def __init__(self, broker_id: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., applied_index: _Optional[int] = ..., feature_level: _Optional[int] = ..., loop_lag_ms: _Optional[int] = ..., digest: _Optional[bytes] = ..., clock: _Optional[_Union[ControlClock, _Mapping]] = ..., logs: _Optional[_Iterable[_Union[ControlLog, _Mapping]]] = ..., unreached: _Optional[_Iterable[int]] = ..., disk: _Optional[_Union[ControlDisk, _Mapping]] = ...) -> None: ...
+
+class ControlDisk(_message.Message):
+    __slots__ = ("broker_id", "sync_ms", "asks", "is_slow")
+    BROKER_ID_FIELD_NUMBER: _ClassVar[int]
+    SYNC_MS_FIELD_NUMBER: _ClassVar[int]
+    ASKS_FIELD_NUMBER: _ClassVar[int]
+    IS_SLOW_FIELD_NUMBER: _ClassVar[int]
+    broker_id: int
+    sync_ms: int
+    asks: bool
+    is_slow: bool
+    def __init__(self, broker_id: _Optional[int] = ..., sync_ms: _Optional[int] = ..., asks: bool = ..., is_slow: bool = ...) -> None: ...
 
 class ControlLog(_message.Message):
     __slots__ = ("topic_id", "partition", "partition_epoch", "log_start", "log_end", "epoch_ends", "high_watermark")
@@ -225,7 +239,7 @@ class ControlTime(_message.Message):
     def __init__(self, now_ms: _Optional[int] = ..., is_confirmed: bool = ..., held_ms: _Optional[int] = ...) -> None: ...
 
 class ControlBeaten(_message.Message):
-    __slots__ = ("heard", "controller_epoch", "version", "leader", "everywhere", "differs", "time")
+    __slots__ = ("heard", "controller_epoch", "version", "leader", "everywhere", "differs", "time", "disks")
     HEARD_FIELD_NUMBER: _ClassVar[int]
     CONTROLLER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -233,6 +247,7 @@ class ControlBeaten(_message.Message):
     EVERYWHERE_FIELD_NUMBER: _ClassVar[int]
     DIFFERS_FIELD_NUMBER: _ClassVar[int]
     TIME_FIELD_NUMBER: _ClassVar[int]
+    DISKS_FIELD_NUMBER: _ClassVar[int]
     heard: ControlHeard
     controller_epoch: int
     version: int
@@ -240,7 +255,8 @@ class ControlBeaten(_message.Message):
     everywhere: int
     differs: bool
     time: ControlTime
-    def __init__(self, heard: _Optional[_Union[ControlHeard, str]] = ..., controller_epoch: _Optional[int] = ..., version: _Optional[int] = ..., leader: _Optional[int] = ..., everywhere: _Optional[int] = ..., differs: bool = ..., time: _Optional[_Union[ControlTime, _Mapping]] = ...) -> None: ...
+    disks: _containers.RepeatedCompositeFieldContainer[ControlDisk]
+    def __init__(self, heard: _Optional[_Union[ControlHeard, str]] = ..., controller_epoch: _Optional[int] = ..., version: _Optional[int] = ..., leader: _Optional[int] = ..., everywhere: _Optional[int] = ..., differs: bool = ..., time: _Optional[_Union[ControlTime, _Mapping]] = ..., disks: _Optional[_Iterable[_Union[ControlDisk, _Mapping]]] = ...) -> None: ...
 
 class ControlWho(_message.Message):
     __slots__ = ()

@@ -376,6 +376,10 @@ _TROUBLE_TEXTS: Final = {
         "free space, or let topics keep less (millpond topic alter TOPIC --config retention_ms=MS{b})",
     ),
     "open_files": ("out of file descriptors", "raise the limit of open files (ulimit -n), and restart it"),
+    "disk_slow": (
+        "whose disk is far slower than the others",
+        "check that volume, its limits and its other users; the broker returns when the disk is quick again",
+    ),
     "disk_hangs": ("whose disk does not finish writing", "check the disk and the system log of that machine"),
     "log_failed": ("whose disk failed", 'see "When a disk fails" in the runbook'),
     "log_damaged": (

@@ -207,10 +207,12 @@ def _plan_partition_changes(inputs: _PlanInput) -> tuple[list[Election], list[Pa
     }
     off = _brokers_with_wrong_clocks(inputs)
     unreached = {other for key in inputs.alive for other in inputs.live[key].unreached} & inputs.alive
-    if not off and not unreached and not tally(inputs.image).unsettled:
+    slow = _brokers_with_slow_disks(inputs)
+    if not (off or unreached or slow) and not tally(inputs.image).unsettled:
         return [], []
     fit = inputs.alive - off - unreached
-    settled &= fit
+    well = fit - slow
+    settled &= well
     moves_left = inputs.options.rebalance_max
     elections: list[Election] = []
     finishes: list[PartitionSeen] = []
@@ -225,6 +227,9 @@ def _plan_partition_changes(inputs: _PlanInput) -> tuple[list[Election], list[Pa
             elif partition.leader in unreached and (choice := _choose_relief(inputs, topic, number)):
                 elections.append(Election(topic_id, number, choice[0], seen, choice[1]))
             elif partition.leader in off and (relief := next_leader(partition, fit)):
+                elections.append(Election(topic_id, number, relief, seen, ElectionKind.RELIEVING))
+            elif moves_left and partition.leader in slow and (relief := next_leader(partition, well)):
+                moves_left -= 1
                 elections.append(Election(topic_id, number, relief, seen, ElectionKind.RELIEVING))
             elif partition.adding or partition.removing:
                 if why_not_finish_reassignment(partition, topic.min_insync_of(len(partition.target))) is None:
@@ -241,6 +246,13 @@ def _brokers_with_wrong_clocks(inputs: _PlanInput) -> set[int]:
     if inputs.image.feature_level < CLOCKS_LEVEL:
         return set()
     return {key for key, session in inputs.live.items() if session.clock is not None and session.clock.is_off}
+
+
+def _brokers_with_slow_disks(inputs: _PlanInput) -> set[int]:
+    """Return the brokers with slow disks, which lead only if no fit replica is in sync (rule 54)."""
+    if inputs.image.feature_level < CLOCKS_LEVEL:  # which brought the election that relieves a leader
+        return set()
+    return {key for key, session in inputs.live.items() if session.is_slow}
 
 
 def _can_elect_preferred_leader(partition: PartitionImage, settled: Container[int]) -> bool:

@@ -25,6 +25,7 @@ from millpond_broker.core.cluster.clocks import (
     cluster_time,
 )
 from millpond_broker.core.cluster.comparison import LogReport
+from millpond_broker.core.cluster.disk_pace import DiskReport
 from millpond_broker.core.metadata.commands import CLOCKS_LEVEL
 from millpond_broker.core.metadata.image import BrokerImage, BrokerState, MetadataImage
 from millpond_broker.core.metadata.replicas import members
@@ -67,6 +68,8 @@ class Heartbeat:
     """Its logs of the partitions that have unverified members (rule 50)."""
     unreached: tuple[int, ...] = ()
     """The brokers to which it cannot connect as a follower (rule 51)."""
+    disk: DiskReport | None = None
+    """None unless it is timing its disk (rule 54)."""
 
 
 class HeartbeatResult(enum.Enum):
@@ -101,6 +104,12 @@ class Session:
     reported_at_ms: Mapping[LogReport, int] = field(default_factory=dict)
     """When each of these reports first came."""
     unreached: tuple[int, ...] = ()
+    disk: DiskReport | None = None
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether its disk is far slower than those of the others (rule 54)."""
+        return self.disk is not None and self.disk.is_slow
 
 
 def time_of(live: Mapping[int, Session], image: MetadataImage, now_ms: int) -> ClusterTime | None:
@@ -206,6 +215,7 @@ class Sessions:
             logs={(report.topic_id, report.partition): report for report in heartbeat.logs},
             reported_at_ms={report: session.reported_at_ms.get(report, now_ms) for report in heartbeat.logs},
             unreached=heartbeat.unreached,
+            disk=heartbeat.disk,
         )
         known.expires_at_ms = max(known.expires_at_ms, now_ms + self._options.session_ms)
         return HeartbeatResult.FENCED if is_fenced else HeartbeatResult.EXTENDED

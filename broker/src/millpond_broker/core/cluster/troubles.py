@@ -27,6 +27,7 @@ class TroubleKind(enum.StrEnum):
     LOG_DAMAGED = "log_damaged"
     RECORDS_LOST = "records_lost"
     RECORDS_SET_ASIDE = "records_set_aside"
+    DISK_SLOW = "disk_slow"
     CLOCK = "clock"
     PEER_UNREACHABLE = "peer_unreachable"
     TOO_FEW_IN_SYNC = "too_few_in_sync"
@@ -61,6 +62,7 @@ _DESCRIPTIONS: Final[Mapping[TroubleKind, str]] = MappingProxyType(
         TroubleKind.LOG_DAMAGED: "the log is damaged",
         TroubleKind.RECORDS_LOST: "records were lost",
         TroubleKind.RECORDS_SET_ASIDE: "the leader lacks records that may have been acknowledged",
+        TroubleKind.DISK_SLOW: "the disk is far slower than those of the other brokers",
         TroubleKind.CLOCK: "the clock needs attention",
         TroubleKind.PEER_UNREACHABLE: "the peer port of a running broker cannot be reached from here",
         TroubleKind.TOO_FEW_IN_SYNC: "too few replicas are in sync to accept records with acks=all",

@@ -68,6 +68,8 @@ class Follower:
     is_leaving: bool = False
     # The follower may join the ISR, and commits wait for it from now on (rules 6 and 10).
     is_joining: bool = False
+    # It is slow but needed, so commits wait for it to catch up (rule 54).
+    is_awaited: bool = False
     # If the follower's log ends before this offset, it may hold records whose tombstones the leader has
     # already removed (rule 43).
     whole_from: int = 0
@@ -85,7 +87,7 @@ class Follower:
         self.has_session = False
         self.is_due = False
         self.is_owed = False
-        self.is_joining = False
+        self.is_joining = self.is_awaited = False
 
 
 @dataclass(slots=True)

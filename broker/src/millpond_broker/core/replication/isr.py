@@ -47,10 +47,26 @@ class Committed:
     brokers: Mapping[int, IsrEligibility]
     has_elr: bool = False
     """Whether replicas outside the ISR may be elected, so that nothing may be committed (rule 13)."""
+    slow: frozenset[int] = frozenset()
+    """The replicas with slow disks, which are in the ISR only while it needs them (rule 54)."""
+
+    @property
+    def needed(self) -> int:
+        """The size of an ISR that can do without slow replicas: a majority, and the minimum."""
+        return max(self.min_insync, len(self.replicas) // 2 + 1)
 
     @classmethod
-    def of(cls, topic: TopicImage, state: PartitionImage, image: MetadataImage) -> Committed:
-        """Return the metadata of one partition from an image."""
+    def of(
+        cls,
+        topic: TopicImage,
+        state: PartitionImage,
+        image: MetadataImage,
+        slow: frozenset[int] = frozenset(),
+    ) -> Committed:
+        """Return the metadata of one partition from an image. `slow`: the brokers with slow disks."""
+        if slow:  # a reassignment ends only when its target is in sync
+            spared = state.removing if state.adding or state.removing else state.replicas
+            slow = slow.intersection(spared if topic.config.flush == "commit" else ())
         brokers = {
             member: IsrEligibility(broker.epoch, may_join=broker.state is BrokerState.RUNNING)
             for member in state.replicas
@@ -63,6 +79,7 @@ class Committed:
             min_insync=topic.min_insync_of(len(state.replicas)),
             brokers=brokers,
             has_elr=bool(state.elr),
+            slow=slow,
         )
 
 
@@ -145,6 +162,11 @@ class InSync:
             and standing.may_join
             and standing.broker_epoch == broker_epoch
         )
+
+    def shuns(self, broker_id: int) -> bool:
+        """Whether a replica is slow, and the ISR is large enough without it (rule 54)."""
+        committed = self.committed
+        return broker_id in committed.slow and len(committed.isr - {broker_id}) >= committed.needed
 
     def commit(self, committed: Committed) -> None:
         """Apply newer metadata."""

@@ -158,14 +158,14 @@ class Leader(Generic[W]):
         """Whether `tick` would change nothing: no member lags, no replica is joining, and no request is in
         progress.
         """
-        if self.in_sync.is_asking:
+        if self.in_sync.is_asking or (self.in_sync.committed.slow and self._slow_to_spare(set())):
             return False
         isr, log_end = self.in_sync.committed.isr, self._ends.log_end
         for (
             follower
         ) in self._followers.all:  # not `any`, which costs twice as much, for each partition and tick
             is_behind = follower.end < log_end or follower.silent_since_ms is not None
-            if follower.is_joining or (is_behind and follower.broker_id in isr):
+            if follower.is_joining or follower.is_awaited or (is_behind and follower.broker_id in isr):
                 return False
         return True
 
@@ -381,6 +381,7 @@ class Leader(Generic[W]):
         for follower in self._followers.all:
             if (
                 follower.is_joining
+                or follower.is_awaited
                 or follower.went_back
                 or follower.is_leaving
                 or follower.broker_id not in isr
@@ -423,13 +424,16 @@ class Leader(Generic[W]):
         """
         broker_id = follower.broker_id
         follower.went_back &= broker_id in self.in_sync.maximal
-        follower.is_joining = (
+        may_join = (
             follower.has_session
             and broker_id not in self.in_sync.committed.isr
             and self.in_sync.is_eligible(broker_id, follower.broker_epoch)
-            and (follower.is_joining or self._has_caught_up(follower))
+            and not self.in_sync.shuns(broker_id)
             and not self._is_lagging(follower, now_ms)
         )
+        follower.is_joining = may_join and (follower.is_joining or self._has_caught_up(follower))
+        is_slow = broker_id in self.in_sync.committed.slow
+        follower.is_awaited = may_join and is_slow and follower.end >= self.epoch_start
 
     def _has_caught_up(self, follower: Follower) -> bool:
         """Whether a follower has caught up, including deleted records (rule 7), which it would restore if it
@@ -457,7 +461,19 @@ class Leader(Generic[W]):
                     or (is_tick and self._is_lagging(follower, now_ms))
                 ):
                     leaving.add(broker_id)
+        if is_tick and self.in_sync.committed.slow:
+            leaving.update(self._slow_to_spare(leaving))
         return self.in_sync.want(joining, leaving, unseated, now_ms)
+
+    def _slow_to_spare(self, leaving: set[int]) -> list[int]:
+        """Return the slow members that the ISR can do without (rule 54). A member without a session may be
+        dead, so it replaces none.
+        """
+        committed = self.in_sync.committed
+        connected = {each.broker_id for each in self._followers.all if each.has_session}
+        staying = committed.isr & (connected | committed.slow | {self.term.broker_id}) - leaving
+        slow = sorted(staying & committed.slow - {self.term.broker_id}, key=lambda at: (at in connected, at))
+        return slow[: max(0, len(staying) - committed.needed)]
 
     def _committed_end(self) -> int:
         """Return the lowest end of all replicas that are in the ISR, may be in it already, or are about to
@@ -465,7 +481,9 @@ class Leader(Generic[W]):
         """
         end, maximal = self._ends.own_end, self.in_sync.maximal
         for follower in self._followers.all:
-            if follower.end < end and (follower.is_joining or follower.broker_id in maximal):
+            if follower.end < end and (
+                follower.is_joining or follower.is_awaited or follower.broker_id in maximal
+            ):
                 end = follower.end
         return end
 

@@ -13,6 +13,7 @@ from google.protobuf.message import DecodeError
 from millpond.wire.errors import ErrorCode, InternalError
 from millpond_broker.core.cluster.clocks import ClockReport
 from millpond_broker.core.cluster.comparison import LogReport
+from millpond_broker.core.cluster.disk_pace import DiskReport
 from millpond_broker.core.cluster.sessions import Heartbeat, HeartbeatResult
 from millpond_broker.core.groups.lag import Lag
 from millpond_broker.core.metadata.commands import Envelope, Undecodable
@@ -168,6 +169,7 @@ def _decode_envelope(data: bytes) -> Envelope:
 
 
 _CLOCK: Final = Mapper().conversion(ClockReport, pb.ControlClock.DESCRIPTOR)
+_DISK: Final = Mapper().conversion(DiskReport, pb.ControlDisk.DESCRIPTOR)
 _LOG: Final = Mapper().conversion(LogReport, pb.ControlLog.DESCRIPTOR)
 
 
@@ -183,6 +185,7 @@ def _encode_heartbeat(m: HeartbeatRequest) -> pb.ControlBeat:
         clock=None if h.clock is None else _CLOCK.encode(h.clock),
         logs=map(_LOG.encode, h.logs),
         unreached=h.unreached,
+        disk=None if h.disk is None else _DISK.encode(h.disk),
     )
 
 
@@ -196,6 +199,7 @@ def _decode_heartbeat(m: pb.ControlBeat) -> HeartbeatRequest:
         clock=_CLOCK.decode(m.clock) if m.HasField("clock") else None,
         logs=tuple(map(_LOG.decode, m.logs)),
         unreached=tuple(m.unreached),
+        disk=_DISK.decode(m.disk) if m.HasField("disk") else None,
     )
     return HeartbeatRequest(heartbeat, m.digest)
 

@@ -1,0 +1,143 @@
+"""Times this broker's disk while any disk of the cluster seems slow, and acts on the verdicts (rule 54).
+
+The reports travel in heartbeats and their answers. While all syncs are quick, nothing is timed or sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+from millpond_broker.cluster.controller import ControllerHost
+from millpond_broker.core.cluster.disk_pace import SLOW_MS_MIN, DiskPace, DiskReport, Sample
+from millpond_broker.core.cluster.troubles import TroubleKind
+from millpond_broker.replication.replica_manager import ReplicaManager
+from millpond_broker.storage.files import Files
+from millpond_broker.system import Blocking
+
+PAUSE_SECONDS: Final = 0.5
+"""Between two timed writes."""
+TICK_MS: Final = 10
+"""A wait is counted in ticks of the event loop, so that a loop that is late counts less, not more."""
+TIMING_MS: Final = 6000
+"""How long the disk is timed after the last reason for it."""
+KEPT_MS: Final = 3000
+"""How long a report counts. In that time, a new controller has heard from every live broker."""
+HAND_OVER_MS: Final = 10_000
+"""Between two attempts of a slow controller to let another voter lead."""
+
+
+class SlowDisks:
+    """Finds out whether this broker's disk is slow, and learns which others are. `run` is its task."""
+
+    def __init__(
+        self,
+        host: ControllerHost,
+        partitions: ReplicaManager,
+        files: Files,
+        path: Path,
+        *,
+        disk: Blocking,
+        hand_over: Callable[[], None] | None,
+    ) -> None:
+        """`path` is the file to write. `hand_over` lets another voter become the controller."""
+        self._host = host
+        self._partitions = partitions
+        self._files = files
+        self._path = path
+        self._disk = disk
+        self._hand_over = hand_over
+        self._pace = DiskPace()
+        # The reports of the other brokers by id, with the time of their arrival.
+        self._others: dict[int, tuple[DiskReport, int]] = {}
+        self._was_sync_slow = False
+        self._began_ms: int | None = None
+        self._times_until_ms = self._asks_until_ms = self._hands_over_at_ms = self._now_ms()
+        self._wake = asyncio.Event()
+
+    def synced(self, seconds: float) -> None:
+        """Note how long a sync of logs took. Two long ones in a row are a reason to time the disk."""
+        was_slow, self._was_sync_slow = self._was_sync_slow, seconds * 1000 >= SLOW_MS_MIN
+        if was_slow and self._was_sync_slow and self._host.streams is not None:
+            self._keep_timing()
+            self._asks_until_ms = self._times_until_ms
+
+    def report(self) -> DiskReport | None:
+        """Return the report for a heartbeat."""
+        pending_ms = 0 if self._began_ms is None else self._now_ms() - self._began_ms
+        has_cause = self._now_ms() < self._asks_until_ms
+        return self._pace.report(self._host.broker_id, pending_ms, has_cause=has_cause)
+
+    def heard(self, reports: Sequence[DiskReport]) -> None:
+        """Take the other brokers' reports from the controller's answer."""
+        now_ms = self._now_ms()
+        self._others = self._recent() | {each.broker_id: (each, now_ms) for each in reports}
+        self._partitions.avoid(frozenset(key for key, (each, _) in self._others.items() if each.is_slow))
+        if any(each.asks for each in reports):
+            self._keep_timing()
+
+    async def run(self) -> None:
+        """Time the disk whenever there is a reason, until cancelled."""
+        while True:
+            await self._wake.wait()
+            while self._pace.is_slow or self._now_ms() < self._times_until_ms:
+                sample = await self._sample()
+                others = [each for each, _ in self._recent().values()]
+                if sample is None:
+                    self._pace.forget()
+                else:
+                    self._pace.add(sample, [each.sync_ms for each in others])
+                self._act(others)
+                await asyncio.sleep(PAUSE_SECONDS)
+            self._pace.forget()
+            self._wake.clear()
+
+    def _act(self, others: Sequence[DiskReport]) -> None:
+        report, metadata = self.report(), self._host.metadata
+        if report is None or not report.is_slow:
+            self._partitions.troubles.clear(TroubleKind.DISK_SLOW)
+            return
+        self._partitions.troubles.report(TroubleKind.DISK_SLOW, reason=f"a sync takes {report.sync_ms:,} ms")
+        has_relief = any(not each.is_slow and each.broker_id in metadata.image.voters for each in others)
+        if self._hand_over and metadata.log.term and has_relief and self._now_ms() >= self._hands_over_at_ms:
+            self._hands_over_at_ms = self._now_ms() + HAND_OVER_MS
+            self._hand_over()
+
+    async def _sample(self) -> Sample | None:
+        """Time one write. Return None if it fails: a disk that is full or broken is a matter of rule 40."""
+        loop, waited_ms = asyncio.get_running_loop(), 0
+        timer: asyncio.TimerHandle
+
+        def tick() -> None:
+            nonlocal timer, waited_ms
+            waited_ms += TICK_MS
+            timer = loop.call_later(TICK_MS / 1000, tick)
+
+        timer = loop.call_later(TICK_MS / 1000, tick)
+        self._began_ms = began_ms = self._now_ms()
+        try:
+            await self._disk.run(self._write)
+        except OSError:
+            return None
+        finally:
+            timer.cancel()
+            self._began_ms = None
+        return Sample(began_ms, self._now_ms(), waited_ms)
+
+    def _write(self) -> None:
+        with closing(self._files.open(self._path, create=not self._files.exists(self._path))) as file:
+            file.write_at(0, [b"%20d\n" % self._now_ms()])
+            file.sync()
+
+    def _recent(self) -> dict[int, tuple[DiskReport, int]]:
+        return {key: each for key, each in self._others.items() if self._now_ms() - each[1] < KEPT_MS}
+
+    def _keep_timing(self) -> None:
+        self._times_until_ms = self._now_ms() + TIMING_MS
+        self._wake.set()
+
+    def _now_ms(self) -> int:
+        return int(self._host.clock.monotonic() * 1000)

@@ -1,0 +1,88 @@
+"""Decides whether a broker's disk is far slower than those of the other brokers (rule 54).
+
+All brokers time the same small write, because their real syncs differ with their loads. Times are in ms, by a
+monotonic clock.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from statistics import median_high
+from typing import Final, NamedTuple
+
+SLOW_MS_MIN: Final = 50
+"""A quicker disk is never slow, however quick the others are."""
+SLOW_FACTOR: Final = 5
+"""How many times longer than the others a slow disk takes."""
+WINDOW_MS: Final = 3000
+SAMPLES_MIN: Final = 3
+"""A disk is judged by its latest samples: at least so many, over at least `WINDOW_MS`."""
+WELL_MS: Final = 10_000
+"""How long a slow disk must be quick to be well again. Each relapse doubles it."""
+WELL_MS_MAX: Final = 320_000
+"""The limit of that doubling. A disk that stays well for so long starts afresh."""
+
+
+class DiskReport(NamedTuple):
+    """What a broker tells the others while it times its disk."""
+
+    broker_id: int
+    sync_ms: int
+    asks: bool
+    """Whether the others should time their disks, too."""
+    is_slow: bool
+
+
+class Sample(NamedTuple):
+    """One timed write. A busy processor can prolong it, but adds nothing to `waited_ms`."""
+
+    began_ms: int
+    ended_ms: int
+    waited_ms: int
+
+
+class DiskPace:
+    """The latest samples of one disk, and the verdict on it."""
+
+    def __init__(self) -> None:
+        self.is_slow = False
+        self._samples: deque[Sample] = deque()
+        self._well_ms = WELL_MS
+        self._slow_at_ms: int | None = None
+
+    def report(self, broker_id: int, pending_ms: int, *, has_cause: bool) -> DiskReport | None:
+        """Return the report, or None without samples. `pending_ms`: the age of a write that is under way.
+        `has_cause`: syncs of logs were long here. Without that, idle brokers would keep asking each other.
+        """
+        if not self._samples:
+            return None
+        sync_ms = median_high(each.ended_ms - each.began_ms for each in self._samples)
+        asks = self.is_slow or (has_cause and self._samples[-1].waited_ms >= SLOW_MS_MIN)
+        return DiskReport(broker_id, max(sync_ms, pending_ms), asks, self.is_slow)
+
+    def forget(self) -> None:
+        """Drop the samples and the verdict, because the disk is no longer timed."""
+        self._samples.clear()
+        self.is_slow = False
+
+    def add(self, sample: Sample, others_ms: Sequence[int]) -> None:
+        """Judge the disk anew. `others_ms` is what the other brokers report now."""
+        samples, now_ms = self._samples, sample.ended_ms
+        samples.append(sample)
+        while len(samples) > SAMPLES_MIN and now_ms - samples[1].began_ms >= WINDOW_MS:
+            samples.popleft()
+        if len(samples) < SAMPLES_MIN or now_ms - samples[0].began_ms < WINDOW_MS:
+            return
+        limit_ms = max(SLOW_MS_MIN, SLOW_FACTOR * median_high(others_ms or (0,)))
+        waits = [each.waited_ms for each in samples]
+        quick_for_ms = float("inf") if self._slow_at_ms is None else now_ms - self._slow_at_ms
+        if not self.is_slow:
+            if others_ms and min(waits) >= limit_ms:
+                is_relapse = quick_for_ms < self._well_ms + WELL_MS_MAX
+                self._well_ms = min(2 * self._well_ms, WELL_MS_MAX) if is_relapse else WELL_MS
+                self.is_slow, self._slow_at_ms = True, now_ms
+        elif 2 * median_high(waits) >= limit_ms:
+            self._slow_at_ms = now_ms
+        elif quick_for_ms >= self._well_ms:
+            self.is_slow = False
