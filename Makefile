@@ -33,6 +33,8 @@ CLUSTER = --project '$(PROJECT)' --compose '$(COMPOSE)' --port $(PORT)
 # together, and which begin first. pyproject.toml describes the marks by which the targets select tests.
 WORKERS ?= 4
 PYTEST = $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadgroup --no-loadscope-reorder
+# Status 5 means that PYTEST_ARGS select none of them.
+ALONE = $(BIN)/python -m pytest -m alone $(PYTEST_ARGS)$(if $(PYTEST_ARGS), || [ $$? -eq 5 ])
 
 BIN := $(VENV)/bin
 # --no-compile, because few of the installed modules are ever imported.
@@ -78,13 +80,15 @@ test: check-style ## all that check does, and all tests but the proofs and those
 	@$(MAKE) --no-print-directory --jobs=2 check-types check-tests
 
 proofs: $(VENV)/.installed-dev ## simulated clusters, planted bugs, crashes at every step, real clusters under faults, the manual's programs
-	$(PYTEST) -m 'simulated or real' $(PYTEST_ARGS)
+	$(PYTEST) -m 'simulated or real and not alone' $(PYTEST_ARGS)
+	$(ALONE)
 
 proofs-simulated: $(VENV)/.installed-dev ## only the proofs that need no real brokers
 	$(PYTEST) -m simulated $(PYTEST_ARGS)
 
 proofs-real: $(VENV)/.installed-dev ## only the others
-	$(PYTEST) -m real $(PYTEST_ARGS)
+	$(PYTEST) -m 'real and not alone' $(PYTEST_ARGS)
+	$(ALONE)
 
 search: $(VENV)/.installed-dev ## new cases for all that is random, before a release or after a larger change: SEARCH_SEEDS=n for each simulation
 	@first=$(if $(filter file,$(origin FIRST)),$$(($$(date +%s) * 1000)),$(FIRST)); failed=; \

@@ -12,7 +12,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-KINDS: Final = frozenset({"simulated", "real", "browser", "interpreter", "portable"})
+KINDS: Final = frozenset({"simulated", "real", "alone", "browser", "interpreter", "portable"})
 """The marks that only a `pytestmark` may give. `pyproject.toml` describes them."""
 
 _STATEMENT: Final = re.compile(r"^pytestmark = (\[.*?\]$|[^\n]*)", re.MULTILINE | re.DOTALL)

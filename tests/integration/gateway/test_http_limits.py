@@ -20,7 +20,7 @@ from millpond_gateway.http.routes.producing import HEADERS_MAX
 from tests.support.gateway import Answer, Gateway, running
 from tests.support.waiting import block_until
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.alone]
 
 CHART_MIB = 512
 NESTED = b'{"a":' * 99 + b"1" + b"}" * 99

@@ -108,6 +108,8 @@ class RequestSender:
         async def make_calls() -> None:
             for call in calls:
                 await call
+                if count > CALLS_MAX:  # a call that is refused at once gives other requests no turn
+                    await asyncio.sleep(0)
 
         if (count := len(ways) + len(later)) == 1:
             await make_calls()
