@@ -52,7 +52,7 @@ class Written(NamedTuple):
 class World:
     """A compacted log on a simulated disk, and a dictionary to compare it with. `run` does so many things."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, postpones: bool = False) -> None:
         self.random = Random(seed)
         self.disk = SimFiles(Random(seed))
         self.now_ms = 1000
@@ -75,6 +75,7 @@ class World:
             segment_bytes=self.random.choice((600, 1500, 5000)),
             index_interval_bytes=self.random.choice((1, 300)),
             sealed_segments_open_max=2,
+            postpones_files=postpones,
             compaction=CompactionOptions(delete_retention_ms=RETENTION_MS),
         )
         self.log = self.open()
@@ -198,7 +199,7 @@ class World:
         """Everything is durable, and some of it committed."""
         if (pending := self.log.begin_sync()) is not None:
             try:
-                pending.file.sync()
+                pending.sync()
             except OSError as error:
                 self.log.sync_failed(pending, error)
                 self.mend()
@@ -278,6 +279,10 @@ class World:
             )
             if job is None:
                 return
+            if log.durable_end < job.segments[-1].next_offset:
+                self.sync()
+                if not log.is_current(job, settled):
+                    return
             job = replace(job, spare_bytes=0)
             for offset in self.written:
                 if offset < job.rules.clean_end:
@@ -302,6 +307,11 @@ class World:
         except (OSError, LogDamaged) as error:
             if isinstance(error, LogDamaged):
                 raise Violation("damaged log", error) from error
+        try:
+            self.log.postponed.catch_up()
+        except OSError as error:
+            self.log.fail(error)
+            self.mend()
         self.disk.heal()
         remove_outputs(self.disk, DIRECTORY)
 
@@ -391,10 +401,10 @@ class World:
             raise Violation("not compacted", sorted(keys))
 
 
-def run(seed: int, steps: int = 60) -> str | None:
+def run(seed: int, steps: int = 60, *, postpones: bool = False) -> str | None:
     """Run one world. Return the name of what went wrong, or None."""
     try:
-        World(seed).run(steps)
+        World(seed, postpones=postpones).run(steps)
     except Violation as found:
         return found.name
     except (MillpondError, OSError, AssertionError) as error:

@@ -33,10 +33,11 @@ FOUND_WITHIN = 150
 
 @pytest.mark.search
 @pytest.mark.parametrize("part", range(5))
-def test_no_seed_loses_moves_or_revives_anything(part: int) -> None:
+@pytest.mark.parametrize("postpones", [False, True])
+def test_no_seed_loses_moves_or_revives_anything(part: int, postpones: bool) -> None:
     """Rules 34 and 41."""
     for seed in SEEDS[part::5]:
-        assert run(seed) is None, f"seed {seed}"
+        assert run(seed, postpones=postpones) is None, f"seed {seed}"
 
 
 # --- planted bugs ---------------------------------------------------------------------------------------
@@ -89,7 +90,7 @@ _plan = Log.plan_cleaning
 
 def _forgets_what_was_interrupted(self: Segments) -> None:
     _retire_all(self)
-    self._unfinished = None
+    self._postponed.drop()
 
 
 _retire_all = Segments.retire_all

@@ -56,6 +56,8 @@ class LogMachine(RuleBasedStateMachine):
     least and the greatest high watermark that may be on record.
     """
 
+    postpones = False
+
     @initialize(
         seed=st.integers(0, 2**32),
         segment_bytes=st.sampled_from([1_500, 4_096, 20_000]),
@@ -91,6 +93,7 @@ class LogMachine(RuleBasedStateMachine):
             segment_bytes=self.segment_bytes,
             index_interval_bytes=self.index_interval_bytes,
             sealed_segments_open_max=2,
+            postpones_files=self.postpones,
             prepare_after_syncs=self.prepare_after_syncs,
         )
         self.log = Log.open(self.disk, DIRECTORY, TopicPartition("t", 0), options)
@@ -134,8 +137,10 @@ class LogMachine(RuleBasedStateMachine):
     def settle(self) -> None:
         """The model takes over where the log starts and ends."""
         start, end = self.log.log_start, self.log.log_end
-        self.records = {offset: held for offset, held in self.records.items() if start <= offset < end}
-        self.end, self.confirmed, self.starts = end, self.log.durable_end, {start}
+        stored = self.log.stored_start if self.postpones else start
+        self.records = {offset: held for offset, held in self.records.items() if stored <= offset < end}
+        self.starts = {start, *(each for each in self.starts if stored <= each < start)}
+        self.end, self.confirmed = end, self.log.durable_end
         self.anew = None
         self.marks = (min(self.marks[0], end), min(self.marks[1], end))
 
@@ -229,8 +234,16 @@ class LogMachine(RuleBasedStateMachine):
         assert mark <= self.log.durable_end
         self.marks = (min(self.marks[0], mark), max(self.marks[1], mark))
 
+    def catch_up(self) -> None:
+        self.log.postponed.catch_up()
+        self.log.note_written()
+        assert self.log.stored_start == self.log.log_start
+        self.settle()
+
     def checkpoint(self) -> None:
+        self.catch_up()
         self.log.checkpoint()
+        self.catch_up()
         self.marks = (self.log.high_watermark,) * 2
 
     @rule()
@@ -293,7 +306,7 @@ class LogMachine(RuleBasedStateMachine):
             (
                 (at, held.timestamp)
                 for at, held in sorted(self.records.items())
-                if held.timestamp >= timestamp
+                if held.timestamp >= timestamp and at >= self.log.log_start
             ),
             None,
         )
@@ -358,6 +371,7 @@ class LogMachine(RuleBasedStateMachine):
             index_interval_bytes=self.index_interval_bytes,
             retention_bytes=limit or None,
             retention_ms=None if limit else 1,
+            postpones_files=self.postpones,
             prepare_after_syncs=self.prepare_after_syncs,
         )
         below = self.log.durable_end
@@ -470,7 +484,9 @@ class LogMachine(RuleBasedStateMachine):
         while self.syncs:
             self.finish(self.syncs.pop(0))
         confirmed = self.confirmed
-        assert self.read_below(confirmed) == {at: held for at, held in self.records.items() if at < confirmed}
+        assert self.read_below(confirmed) == {
+            at: held for at, held in self.records.items() if self.log.log_start <= at < confirmed
+        }
         if then == "reopen":
             self.log.reopen()
             assert self.log.log_end == self.log.durable_end == confirmed
@@ -578,9 +594,16 @@ def used_bytes(disk: SimFiles) -> int:
     return sum(disk.list(DIRECTORY).values())
 
 
-LogMachine.TestCase.settings = settings(
+class PostponingLogMachine(LogMachine):
+    """A broker's log, whose files are behind until a checkpoint lets them catch up (rule 70)."""
+
+    postpones = True
+
+
+LogMachine.TestCase.settings = PostponingLogMachine.TestCase.settings = settings(
     max_examples=int(os.environ.get("EXAMPLES", "250")),
     stateful_step_count=50,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
 )
 TestLog = LogMachine.TestCase
+TestPostponingLog = PostponingLogMachine.TestCase

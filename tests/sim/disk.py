@@ -17,7 +17,7 @@ import copy
 import errno
 import os
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -64,6 +64,8 @@ class SimFiles:
         """The files that could not be written, or only in part, for lack of room."""
         self.is_cold = False
         """Whether its files say that no page is in memory."""
+        self.on_sync: Callable[[Path], None] = lambda _path: None
+        """Called before each sync of any kind."""
         self.operations = 0
         self.all_written_ms = 0
         self._random = random
@@ -148,6 +150,7 @@ class SimFiles:
 
     def sync_directory(self, path: Path) -> None:
         self._enter(changes=True)
+        self.on_sync(path)
         directory = self._directory(path)
         if self._take_sync_fault(path, named=True) is not None:
             raise _error(errno.EIO, path)
@@ -480,6 +483,7 @@ class _SimFile:
 
     def sync(self) -> None:
         self._enter(changes=True)
+        self._disk.on_sync(self._path)
         self._disk._sync(self._path, self._pages)
         if self._failures_seen != self._pages.failed_syncs:
             self._failures_seen = self._pages.failed_syncs
@@ -509,6 +513,7 @@ class _SimFileSystem:
         if self._closed:
             raise _error(errno.EBADF, self._path)
         self._disk._enter_boot(self._boot, self._path, changes=True)
+        self._disk.on_sync(self._path)
         self._disk._sync_all(self._device)
         failures = self._disk._failed_syncs[self._device]
         if self._failures_seen != failures:

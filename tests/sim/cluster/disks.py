@@ -91,14 +91,15 @@ class Disks:
             for number, state in enumerate(topic.partitions)
             if self.may_rot(key := (topic_id, number)) and not self._is_rotten(key)
             if len(logs := self._logs(key, state.isr)) == len(state.replicas) > 1
-            if all(log.log_start < log._checkpoint.current.high_watermark for _, log in logs)
+            if all(log.log_start < log._checkpoint.stored.high_watermark for _, log in logs)
+            if not any(log.is_replacing for _, log in logs)  # its positions are not those of its files
         ]
         if not whole:
             return
         key, logs = self._random.choice(whole)
         # What a checkpoint does not cover yet looks like an interrupted write after a crash.
         start = max(log.log_start for _, log in logs)
-        end = min(log._checkpoint.current.high_watermark for _, log in logs)
+        end = min(log._checkpoint.stored.high_watermark for _, log in logs)
         taken: list[range] = []
         for host, log in logs:
             with suppress(OSError, LogDamaged, SimulatedCrash):  # other faults are at work

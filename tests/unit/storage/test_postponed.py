@@ -1,5 +1,6 @@
-"""The first append of an epoch, or after a start, waits for no sync (rule 1)."""
+"""The owner of a log waits for no sync (rules 1 and 70)."""
 
+import errno
 import threading
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -7,10 +8,13 @@ from unittest.mock import patch
 
 import pytest
 
-from millpond_broker.storage import side_by_side
+from millpond_broker.storage import side_by_side, sidecars
 from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.log import Log
+from millpond_broker.storage.recovery import corruptions
+from millpond_broker.storage.segment import segment_bases, segment_path
+from millpond_broker.storage.segments import PINNED_MAX
 from millpond_broker.storage.side_by_side import THREADS, SideBySide
 from millpond_broker.storage.sidecars import stored_epochs
 from tests.sim.disk import SimulatedCrash
@@ -22,6 +26,8 @@ EPOCHS = [(1, 0), (3, 2), (4, 4)]
 
 def commit(files, log):
     GroupCommit(files, DIRECTORY.parent).sync([begun(log)])[0].settle()
+    log.postponed.catch_up()
+    log.note_written()
 
 
 def restarted_and_elected_twice(files):
@@ -35,7 +41,7 @@ def restarted_and_elected_twice(files):
     return log
 
 
-def test_the_sync_writes_what_the_appends_have_left():
+def test_another_thread_writes_what_the_appends_have_left():
     commit(files := disk(), restarted_and_elected_twice(files))
     files.crash()
     assert stored_epochs(files, DIRECTORY).entries() == EPOCHS
@@ -58,17 +64,19 @@ def test_a_start_has_the_epochs_of_all_batches_wherever_the_sync_was_interrupted
 
 def test_a_start_has_the_epochs_that_could_never_be_written():
     log = restarted_and_elected_twice(files := disk())
-    files.fail_writes(DIRECTORY / "leader-epochs.new")
-    commit(files, log)
-    log.close(8)
-    files.heal()
+    with patch.object(sidecars, "write_document", side_effect=OSError(errno.ENOSPC, "full")):
+        commit(files, log)
+        log.note_high_watermark(6)
+        log.checkpoint()
+        log.leave()
+    assert Checkpoint.read(files, DIRECTORY).durable_end == 6
     assert open_log(files, OPTIONS).epochs.entries() == EPOCHS
 
 
 def test_a_truncation_is_not_undone_by_a_write_that_waited():
     log = restarted_and_elected_twice(files := disk())
     log.truncate(3)
-    log.write_postponed()
+    log.postponed.catch_up()
     assert stored_epochs(files, DIRECTORY).entries() == EPOCHS[:2]
 
 
@@ -104,7 +112,50 @@ def test_a_log_whose_epochs_found_no_room_still_opens_and_is_cut_and_trimmed():
     log = open_log(files, OPTIONS)
     log.truncate(88)
     log.trim(2)
-    assert log.has_postponed
+    assert log.postponed.is_due
     files.capacity_bytes = None
-    log.write_postponed()
+    log.postponed.catch_up()
     assert stored_epochs(files, DIRECTORY).entries() == [(epoch, epoch - 1) for epoch in range(3, 89)]
+
+
+ROLLING = replace(OPTIONS, segment_bytes=1)
+
+
+def test_rolls_trims_and_checkpoints_leave_their_syncs_to_others():
+    log, synced = open_log(files := disk(), ROLLING), []
+    fill(log, 2)
+    commit(files, log)
+    files.on_sync = synced.append
+    fill(log, 2)
+    log.note_high_watermark(2)
+    log.checkpoint()
+    log.trim(2)
+    assert (synced, log.log_start, log.stored_start, log.durable_end) == ([], 2, 0, 2)
+    commit(files, log)
+    files.crash()
+    assert list(segment_bases(files, DIRECTORY)) == [2, 3]
+    assert open_log(files, ROLLING).position()[:3] == (2, 4, 4)
+
+
+def test_the_last_segment_grows_while_too_many_wait_for_the_disk():
+    log = open_log(files := disk(), ROLLING)
+    fill(log, PINNED_MAX + 10)
+    assert len(log.segments()) == PINNED_MAX + 1
+    commit(files, log)
+    fill(log, 1)
+    assert len(log.segments()) == PINNED_MAX + 2
+
+
+@pytest.mark.parametrize("was_synced", [False, True])
+def test_a_bad_batch_before_the_last_segment_is_torn_unless_a_later_one_says_that_it_was_durable(was_synced):
+    log = open_log(files := disk(), ROLLING)
+    fill(log, 2)
+    if was_synced:
+        GroupCommit(files, DIRECTORY.parent).sync([begun(log)])[0].settle()
+    fill(log, 1)
+    files.kill()
+    files.cut(segment_path(DIRECTORY, 1), 30)
+    assert [(each.offset, each.is_torn) for each in corruptions(files, DIRECTORY)] == [(1, not was_synced)]
+    log = open_log(files, ROLLING)
+    assert (log.corruption is not None, 2 in segment_bases(files, DIRECTORY)) == (was_synced, was_synced)
+    assert log.recovery.may_have_lost != was_synced

@@ -1,7 +1,7 @@
 """Compacts the logs of compacted topics, one after the other, while they are in use (rules 34 and 43).
 
 Every replica cleans its own log. The work is done elsewhere (`Cleaning`); the event loop only decides which
-logs are worth cleaning and puts the new segments in place, which takes a few syncs for each.
+logs are worth cleaning, and takes the new segments.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from millpond.wire.errors import (
     StorageFull,
 )
 from millpond_broker.observe.logs import event
+from millpond_broker.replication.group_sync import Syncer
 from millpond_broker.replication.partition import Partition, State
 from millpond_broker.storage.cleaning import CleanedSegment, CleaningJob, CleaningReport, clean
 from millpond_broker.storage.files import DISK_FULL, Files
@@ -90,6 +91,7 @@ class Cleaner:
         cleaning: Cleaning,
         *,
         disk: Blocking,
+        syncer: Syncer,
         clock: ClusterClock,
         name: str,
         log_failed: Callable[[Partition], None],
@@ -98,6 +100,7 @@ class Cleaner:
         self._files = files
         self._cleaning = cleaning
         self._disk = disk
+        self._syncer = syncer
         self._clock = clock
         self._name = name
         self._log_failed = log_failed
@@ -189,6 +192,10 @@ class Cleaner:
             removed_bytes += cleaned.size_bytes_before - cleaned.size_bytes
 
         try:
+            while not job.is_dry and log.durable_end < job.segments[-1].next_offset:
+                if partition.log is not log or not log.is_current(job, partition.settled_end):
+                    raise _PassOutdated
+                await self._syncer.next_sync()
             report = await self._cleaning.run(job, take)
             if not job.is_dry:
                 if partition.log is not log or log.generation != job.generation:
@@ -243,8 +250,12 @@ class Cleaner:
             self._log_failed(partition)
 
     async def _remove_leftovers(self, log: Log) -> None:
+        def remove() -> None:
+            log.postponed.catch_up()  # that moves the new segments away
+            remove_outputs(self._files, log.directory)
+
         try:
-            await self._disk.run(lambda: remove_outputs(self._files, log.directory))
+            await self._disk.run(remove)
         except OSError as error:  # the next start of this broker removes the files
             event(_log, logging.WARNING, "cleaning_not_removed", log=str(log.directory), error=str(error))
 

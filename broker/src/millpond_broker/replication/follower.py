@@ -16,16 +16,18 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from millpond.wire.errors import CorruptBatch, MillpondError, StorageFailed, StorageFull, UnsupportedFormat
 from millpond_broker.core.replication.follower import Follower, FollowerEffects, FollowerFault, FollowerState
-from millpond_broker.core.replication.messages import Answer, Push, Serving
+from millpond_broker.core.replication.messages import Acknowledgement, Answer, Push, Serving, Statement
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.replication_messages import Acknowledged, Stated
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.replica import parse_push
 
 if TYPE_CHECKING:
+    from millpond_broker.replication.bookkeeper import Bookkeeper
     from millpond_broker.replication.partition import Partition
 
 FromLeader = TypeVar("FromLeader", Serving, Push)
+ToLeader = TypeVar("ToLeader", Statement, Acknowledgement)
 _log: Final = logging.getLogger(__name__)
 
 AGAIN_SECONDS_MIN: Final = 0.02
@@ -37,6 +39,8 @@ again."""
 
 class FollowerHost(Protocol):
     """What a follower needs from its broker. None of these methods block."""
+
+    bookkeeper: Bookkeeper
 
     def request_sync(self, partition: Partition) -> None:
         """Schedule a sync, or the repair of a log that failed."""
@@ -67,15 +71,20 @@ class Following:
         *,
         known_in: int,
         on_end: Callable[[], None],
+        push_again: Callable[[], None],
     ) -> None:
         """`known_in` is the leader epoch from which the machine's high watermark is known. `on_end` is called
-        once the replica stops following.
+        once the replica stops following, and `push_again` when it may take a push that it did not take.
         """
         self._partition = partition
         self._machine = machine
         self._host = host
         self.known_in_epoch = known_in
         self._on_end = on_end
+        self._push_again = push_again
+        self._is_holding = False
+        # Whether the leader was told a log start that is behind, because the true one was not durable.
+        self._owes_start = False
         # Sends a message to the leader; None while there is no stream.
         self._send: Callable[[Any], None] | None = None
         self._again: asyncio.TimerHandle | None = None
@@ -143,19 +152,19 @@ class Following:
                 self.known_in_epoch = self.leader_epoch
             self._apply_effects(turn)
 
-    def pushed(self, push: Push, data: bytes) -> None:
-        """Append the data that the leader has pushed."""
+    def pushed(self, push: Push, data: bytes) -> bool:
+        """Append the data that the leader has pushed. Return False if they have to wait for `push_again`."""
         log = self._partition.log
         if log is None:
-            return  # the log is being truncated, so the session is over
+            return True  # the log is being truncated, so the session is over
         if push.log_start > log.log_start:
             push = self._limit_deletion(push, log)
         if not data:
             self._again_seconds = AGAIN_SECONDS_MIN
             self._apply_effects(self._machine.pushed(push, None))
-            return
+            return True
         if (push.leader_epoch, push.session) != (self._machine.leader_epoch, self._machine.session):
-            return  # the push belongs to an earlier session and is not parsed (rule 37)
+            return True  # the push belongs to an earlier session and is not parsed (rule 37)
         self.settled_below = push.settled_below
         try:
             parsed = parse_push(data)
@@ -163,11 +172,11 @@ class Following:
             # Damaged by the leader's disk or on the way, or written by a newer version. Ask for it again.
             self._log_trouble("push_refused", error)
             self._interrupt_and_retry()
-            return
+            return True
         turn = self._machine.pushed(push, parsed.bounds)
         if not turn.append:
             self._apply_effects(turn)
-            return
+            return True
         if log.last_epoch is None or push.cleaned_to < log.copied_cleaned_to:
             log.copied_cleaned_to = push.cleaned_to
         try:
@@ -176,15 +185,20 @@ class Following:
                 log.adopt_compacted(push.compacted_to)
             elif push.compacted_to is None and log.options.compaction is not None:
                 log.adopt_compacted(push.high_watermark)  # no leader compacts beyond it
+            if not log.prepare_replica(parsed):
+                self._is_holding = True
+                self._host.bookkeeper.request(self._partition, is_awaited=True)
+                return False
             log.append_replica(parsed)
         except (StorageFull, StorageFailed, CorruptBatch, UnsupportedFormat) as error:
             if push.roll_call and log.failure is None:  # it still follows, although it has no room (rule 49)
                 self._send_to_leader(self._machine.synced(log.position()))
             self._handle_log_failure(log, error)
-            return
+            return True
         self._again_seconds, self._write_error = AGAIN_SECONDS_MIN, ""
         self._host.request_sync(self._partition)
         self._apply_effects(self._machine.appended(log.position()))
+        return True
 
     def _limit_deletion(self, message: FromLeader, log: Log) -> FromLeader:
         """Return the leader's message, with a lower log start if the local clock says that the records have
@@ -202,6 +216,17 @@ class Following:
         log = self._partition.log
         if log is not None and self._machine.position != (position := log.position()):
             self._apply_effects(self._machine.synced(position))
+
+    def written(self, log: Log, error: MillpondError | None) -> None:
+        """Go on after the log has done postponed writes, or has failed to."""
+        if self._owes_start and error is None:
+            self._owes_start = False
+            self._apply_effects(self._machine.start_stored(log.position()))
+        if self._is_holding:
+            self._is_holding = False
+            if error is not None:
+                self._handle_log_failure(log, error)
+            self._push_again()
 
     def log_ready(self) -> None:
         """Resume after the log was durably truncated or emptied, or reopened after a failure."""
@@ -308,9 +333,22 @@ class Following:
         if turn.state is not None:
             cleaned_to = 0 if (log := self._partition.log) is None else log.copied_cleaned_to
             stated = replace(turn.state, write_error=self._write_error, cleaned_to=cleaned_to)
-            send(Stated(topic_id, number, stated))
+            send(Stated(topic_id, number, self._with_stored_start(stated)))
         if turn.acknowledge is not None:
-            send(Acknowledged(topic_id, number, turn.acknowledge))
+            send(Acknowledged(topic_id, number, self._with_stored_start(turn.acknowledge)))
+
+    def _with_stored_start(self, message: ToLeader) -> ToLeader:
+        """Return the message with a log start that no crash can undo (rule 7)."""
+        if (
+            not message.log_start
+            or (log := self._partition.log) is None
+            or message.log_start <= log.stored_start
+        ):
+            return message
+        if not self._owes_start:
+            self._owes_start = True
+            self._host.bookkeeper.request(self._partition, is_awaited=True)
+        return replace(message, log_start=log.stored_start)
 
     def _handle_fault(self, trouble: FollowerFault) -> None:
         self._log_trouble("follower_stopped", trouble.value)

@@ -83,6 +83,8 @@ class StreamToLeader:
         # The partitions that follow this leader; at most those of this broker.
         self._followings: dict[Key, Following] = {}
         self._stream: PeerStream | None = None
+        # Pushes that wait for the disk of their partition. They keep their credit, which bounds them.
+        self._held: dict[Key, list[Pushed]] = {}
         # Bytes that were received on this stream and not yet returned as credit.
         self._taken: dict[Key, int] = {}
         self._taken_bytes = 0
@@ -125,7 +127,21 @@ class StreamToLeader:
 
     def remove(self, key: Key) -> Following | None:
         """Remove a partition that no longer follows this leader, and return its `Following`."""
-        return self._followings.pop(key, None)
+        following = self._followings.pop(key, None)
+        self.push_again(key)
+        return following
+
+    def push_again(self, key: Key) -> None:
+        """Offer a partition the pushes that it has not taken."""
+        for message in self._held.pop(key, ()):
+            self._push(key, message)
+
+    def _push(self, key: Key, message: Pushed) -> None:
+        following = self._followings.get(key)
+        if key in self._held or (following is not None and not following.pushed(message.push, message.data)):
+            self._held.setdefault(key, []).append(message)
+        elif message.data:
+            self._count_received(key, len(message.data))
 
     async def run(self) -> None:
         """Keep a stream to the leader open until cancelled."""
@@ -172,6 +188,7 @@ class StreamToLeader:
             self._failing_since = self._now()  # it is tried again even if it has lost its partitions by now
         finally:
             self._stream = None
+            self._held.clear()
             self._reset_credit()
             stream.close()
             for following in list(self._followings.values()):
@@ -183,11 +200,7 @@ class StreamToLeader:
         for message in messages:
             match message:
                 case Pushed():
-                    key = (message.topic_id, message.partition)
-                    if message.data:
-                        self._count_received(key, len(message.data))
-                    if (following := self._followings.get(key)) is not None:
-                        following.pushed(message.push, message.data)
+                    self._push((message.topic_id, message.partition), message)
                 case Answered(topic_id, number, answer):
                     if (following := self._followings.get((topic_id, number))) is not None:
                         following.answered(answer)

@@ -30,9 +30,6 @@ QUICK_SECONDS: Final = 0.001
 """The event loop waits for a sync only if the one before took no longer than this."""
 BLOCK_SECONDS_MAX: Final = 0.002
 """How long the event loop waits for a sync before it goes on."""
-POSTPONED_MAX: Final = 64
-"""How many logs write their small files in one round. After a fail-over thousands have some, and a round with
-all of them would hold up the other partitions, and look like a disk that hangs."""
 FEW_RECORDS: Final = 4
 """With more unsynced records, the next ones are probably arriving, and are better read during the sync."""
 
@@ -77,7 +74,7 @@ class Syncer:
         if partition in self._due:
             return
         log = partition.log
-        if partition.options.waits_for_sync or log is None or log.failure is not None:
+        if partition.options.waits_for_sync or log is None or log.failure is not None or log.is_sealing:
             self._make_due(partition)
         elif partition not in self._timers:
             delay = partition.options.flush_interval_ms / 1000
@@ -105,8 +102,12 @@ class Syncer:
             timer.cancel()
         self._due.pop(partition, None)
         while partition in self._syncing:
-            self._synced = self._synced or asyncio.Event()
-            await self._synced.wait()
+            await self.next_sync()
+
+    async def next_sync(self) -> None:
+        """Wait until a sync has ended."""
+        self._synced = self._synced or asyncio.Event()
+        await self._synced.wait()
 
     async def run(self) -> None:
         """Sync until cancelled. A running sync is finished and its results are applied before this
@@ -135,7 +136,7 @@ class Syncer:
 
     def _begin_due_syncs(self) -> int:
         """Move the partitions that are due to `_syncing`. Return the number of their unsynced records."""
-        due, records, left = self._due, 0, POSTPONED_MAX
+        due, records = self._due, 0
         self._due = {}
         for partition in due:
             log = partition.log
@@ -143,8 +144,6 @@ class Syncer:
                 continue
             if log.failure is not None:
                 self._failed(partition)
-            elif log.has_postponed and (left := left - 1) < 0:
-                self._due[partition] = None
             elif (part := log.begin_sync()) is not None:
                 self._syncing[partition] = part
                 records += part.next_offset - log.durable_end

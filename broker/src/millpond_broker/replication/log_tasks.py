@@ -10,11 +10,13 @@ import logging
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from millpond.wire.errors import MillpondError
 from millpond_broker.observe.logs import event
+from millpond_broker.replication.bookkeeper import Bookkeeper
 from millpond_broker.replication.cleaner import Cleaner
 from millpond_broker.replication.group_sync import Syncer
 from millpond_broker.replication.partition import Partition
@@ -96,6 +98,7 @@ class LogWork:
         done: Callable[[Partition, Work], None],
         *,
         cleaner: Cleaner,
+        bookkeeper: Bookkeeper,
         at_once: int = 1,
     ) -> None:
         """`at_once` is the number of concurrent operations; `disk` must support as many."""
@@ -104,6 +107,7 @@ class LogWork:
         self._disk = disk
         self._syncer = syncer
         self._cleaner = cleaner
+        self.bookkeeper: Final = bookkeeper
         self._done = done
         # The next operation for each partition, in the order of the requests.
         self._due: dict[Partition, Work] = {}
@@ -135,6 +139,7 @@ class LogWork:
         async with asyncio.TaskGroup() as tasks:
             for number in range(self._at_once):
                 tasks.create_task(self._run_worker(), name=f"log work {number}")
+            tasks.create_task(self.bookkeeper.run(), name="bookkeeper")
 
     async def _run_worker(self) -> None:
         while True:
@@ -232,6 +237,10 @@ class LogWork:
             # Requests for a sync were dropped meanwhile; without a new one, the rest might never become
             # durable.
             self._syncer.request(partition)
+        if log is not None:
+            log.postponed.on_added = partial(self.bookkeeper.request, partition)
+            if log.postponed.added or partition.following is not None:
+                self.bookkeeper.request(partition)
         self._done(partition, work)
 
     async def _is_gone(self, partition: Partition, log: Log) -> bool:
@@ -257,9 +266,9 @@ class LogWork:
         log = partition.log
         if isinstance(work, Open):
             if log is not None and work.is_anew:
-                log.abandon()
-                log = partition.log = None
-            if log is None:
+                partition.log = None
+                await self._disk.run(log.leave)
+            if partition.log is None:
                 await self._open(partition, work.options)
             return
         if isinstance(work, Delete):
@@ -337,7 +346,7 @@ class LogWork:
             )
 
     async def _mend(self, partition: Partition, log: Log, mending: Mending) -> None:
-        log.abandon()
+        await self._disk.run(log.leave)
         try:
             await self._disk.run(mending.put_in_place)
         except OSError as error:  # opening the log completes the repair, or finds the damage again
@@ -380,7 +389,7 @@ class LogWork:
 
     async def _delete(self, partition: Partition, log: Log | None) -> None:
         if log is not None:
-            log.abandon()
+            await self._disk.run(log.abandon)  # it waits for a postponed write that is under way
         await self._remove_log_directory(self.directory_of(partition))
 
     async def close_all(self, partitions: Mapping[Partition, int | None]) -> None:

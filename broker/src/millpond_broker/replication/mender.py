@@ -162,6 +162,7 @@ class Mender:
             partition.log is log
             and log.corruption is not None
             and log.failure is None
+            and not (log.is_replacing or log.is_sealing)
             and partition.state in (State.OPENING, State.OFFLINE)
             and not self._work.is_due(partition)
         )

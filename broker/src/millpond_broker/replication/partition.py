@@ -68,6 +68,7 @@ _log: Final = logging.getLogger(__name__)
 _FRAMED: Final = attrgetter("framed")
 
 if TYPE_CHECKING:
+    from millpond_broker.replication.bookkeeper import Bookkeeper
     from millpond_broker.replication.follower import Following
 
 Key = tuple[bytes, int]
@@ -150,6 +151,7 @@ class PartitionHost(Protocol):
     """What a partition needs from its broker. None of these methods block."""
 
     broker_id: int
+    bookkeeper: Bookkeeper
 
     def has_lease(self) -> bool:
         """Whether this broker may act as a leader now (rule 39)."""
@@ -799,8 +801,9 @@ class Partition:
     async def wait_until_isr_trimmed(self, log_start: int) -> None:
         """Wait until all in-sync replicas have trimmed their logs; before that, a fail-over could bring back
         deleted records (rule 7). The caller sets the time-out. Raises the errors of `leading` if the
-        leadership ends.
+        leadership ends, and StorageFailed and StorageFull.
         """
+        await self._host.bookkeeper.written(self)
         _, leader = self.leading()
         answer = WaitingCaller(asyncio.get_running_loop().create_future())
         if not leader.wait_for_log_start(log_start, answer):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import starmap
 from pathlib import Path
@@ -53,6 +53,7 @@ from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.peers.control_messages import Borrow, Coordinated
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.peers.port import PeerStream, PeerStreams
+from millpond_broker.replication.bookkeeper import Bookkeeper
 from millpond_broker.replication.cleaner import BlockingCleaning, Cleaner, Cleaning
 from millpond_broker.replication.cold_reads import ColdReads
 from millpond_broker.replication.disk_stalls import DiskStalls
@@ -143,8 +144,8 @@ class ReplicaManager:
         self._metrics = metrics
         self._streams = streams
         self.cleaner = self._make_cleaner(cleaning or BlockingCleaning(files, disk))
-        at_once, done = options.logs_at_once, self._log_task_done
-        self._work = LogWork(files, directory, disk, self.syncer, done, cleaner=self.cleaner, at_once=at_once)
+        self.bookkeeper = Bookkeeper(disk, self.syncer, self._log_failed)
+        self._work = self._make_log_work()
         self._requests = Requests(metadata, self._me, self._state_of)
         resign = partial(self.give_up, leaves=False)
         self._stalls = DiskStalls(self.syncer, lambda: list(self), resign)
@@ -182,7 +183,25 @@ class ReplicaManager:
     def _make_cleaner(self, cleaning: Cleaning) -> Cleaner:
         name, failed = self._options.incarnation.hex(), self._log_failed
         return Cleaner(
-            self._files, cleaning, disk=self._disk, clock=self._clock, name=name, log_failed=failed
+            self._files,
+            cleaning,
+            disk=self._disk,
+            syncer=self.syncer,
+            clock=self._clock,
+            name=name,
+            log_failed=failed,
+        )
+
+    def _make_log_work(self) -> LogWork:
+        return LogWork(
+            self._files,
+            self._directory,
+            self._disk,
+            self.syncer,
+            self._log_task_done,
+            cleaner=self.cleaner,
+            bookkeeper=self.bookkeeper,
+            at_once=self._options.logs_at_once,
         )
 
     def _make_upkeep(self) -> Upkeep:
@@ -402,6 +421,7 @@ class ReplicaManager:
                 self._note_loss_reported(partition, partition.log)
 
     def _note_loss_reported(self, partition: Partition, log: Log, *, is_copied: bool = False) -> None:
+        log.options = replace(log.options, postpones_files=self._image.feature_level >= COMPARISON_LEVEL)
         try:
             log.note_loss_reported(is_copied=is_copied)
         except MillpondError as error:  # reported again at the next start, which does no harm
@@ -563,7 +583,12 @@ class ReplicaManager:
         )
         link = self._stream_to_leader(state.leader)
         following = Following(
-            partition, machine, self, known_in=known_in, on_end=lambda: self._unfollow(link, partition)
+            partition,
+            machine,
+            self,
+            known_in=known_in,
+            on_end=lambda: self._unfollow(link, partition),
+            push_again=lambda: link.push_again(partition.key),
         )
         partition.follow(following, error)
         self._stalls.withdraw_if_stalled(partition)

@@ -106,11 +106,12 @@ class Scrubber:
             info = next((at for at in log.segments() if at.next_offset > offset and at.size_bytes), None)
             if info is None or log.corruption is not None:
                 break
-            generation = log.generation
+            generation, was_replacing = log.generation, log.is_replacing
             step = await self._scrub_segment(log.directory, info)
             offset = info.next_offset
             if (
                 step.damage is None
+                or was_replacing
                 or partition.log is not log
                 or not _is_only_appended_to(log, generation, info)
             ):

@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 from millpond.wire.errors import MillpondError
@@ -69,9 +70,14 @@ class Upkeep:
                 partition.log.note_high_watermark(partition.high_watermark)
                 if self._clock.monotonic() < checkpoints_until:
                     self._checkpoint(partition, partition.log)
-                if partition.log.has_asides:
-                    self._drop_asides(partition, partition.log)
+                if partition.log.has_asides and not partition.log.postponed.is_due:
+                    is_in_sync = self._is_in_sync(partition)
+                    partition.log.postponed.add(
+                        partial(self._drop_asides, partition.log, is_in_sync=is_in_sync)
+                    )
                 self._release_idle_space(partition, partition.log)
+            if partition.log is not None and partition.log.postponed.is_due:
+                self._work.bookkeeper.request(partition)
             if partition.state is State.LEADING:
                 self._apply_retention(partition, is_needed)
             elif not self._work.is_due(partition) and partition.state is not State.CLOSED:
@@ -104,11 +110,11 @@ class Upkeep:
             if partition.log is not None and partition.log.failure is not None:
                 self._log_failed(partition)
 
-    def _drop_asides(self, partition: Partition, log: Log) -> None:
+    def _drop_asides(self, log: Log, *, is_in_sync: bool) -> None:
         try:
-            log.drop_asides(is_in_sync=self._is_in_sync(partition))
+            log.drop_asides(is_in_sync=is_in_sync)
         except OSError as error:  # the next round tries again
-            event(_log, logging.WARNING, "asides_not_removed", log=str(partition.name), error=str(error))
+            event(_log, logging.WARNING, "asides_not_removed", log=str(log.partition), error=str(error))
 
     def _release_idle_space(self, partition: Partition, log: Log) -> None:
         try:

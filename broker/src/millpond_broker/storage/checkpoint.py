@@ -136,13 +136,13 @@ class Checkpoint:
 
 
 class CheckpointFile:
-    """The checkpoint of an open log. `current` is the stored one, or the one that recovery has assumed."""
+    """The checkpoint of an open log. `current` is ahead of `stored` while its write is postponed."""
 
-    def __init__(self, files: Files, directory: Path, current: Checkpoint) -> None:
+    def __init__(self, files: Files, directory: Path, current: Checkpoint, postponed: Postponed) -> None:
         self._files = files
         self._directory = directory
-        self.current = current
-        self.writes: Final = Postponed()
+        self._postponed = postponed
+        self.current = self.stored = current
 
     def save(
         self,
@@ -160,9 +160,9 @@ class CheckpointFile:
         compacted_to: int | None = None,
         is_cut: bool = False,
     ) -> None:
-        """Change the given fields durably. The other fields stay the same, except that any change removes the
-        clean close. `is_cut` means that the log is about to be truncated. After an OSError, the old
-        checkpoint is valid.
+        """Change the given fields. The others stay the same, except that any change removes the clean close.
+        `is_cut` means that the log is about to be truncated. With that or `clean`, the write is never
+        postponed. After an OSError, the old checkpoint is valid.
         """
         old = self.current
         new = replace(
@@ -180,7 +180,7 @@ class CheckpointFile:
             compacted=old.compacted if compacted is None else compacted,
             compacted_to=old.compacted_to if compacted_to is None else compacted_to,
         )
-        self._replace(new)
+        self._replace(new, may_wait=not is_cut and clean is None)
 
     def assume_compacted_to(self, offset: int) -> None:
         """Narrow a bound of compaction that is unknown or too high. The next change stores it."""
@@ -193,16 +193,17 @@ class CheckpointFile:
             Checkpoint(log_start=offset, durable_end=offset, high_watermark=offset, cuts=cuts, compacted_to=0)
         )
 
-    def _replace(self, new: Checkpoint) -> None:
-        self.writes.now(partial(new.write, self._files, self._directory))
+    def _replace(self, new: Checkpoint, *, may_wait: bool = False) -> None:
+        (self._postponed.add if may_wait else self._postponed.now)(partial(self._write, new), _CHECKPOINT)
         self.current = new
 
-    def mark_in_use(self, *, may_wait: bool = False) -> None:
-        """Remove the clean close before the log is changed. Before an append that `may_wait` for the sync,
-        since a start sees that the last segment has grown. Raises OSError.
+    def _write(self, new: Checkpoint) -> None:
+        new.write(self._files, self._directory)
+        self.stored = new
+
+    def mark_in_use(self) -> None:
+        """Remove the clean close before the log is changed. That may be postponed, since a start sees that
+        the last segment has changed. Raises OSError.
         """
-        if may_wait:
-            self.current = replace(self.current, clean=None)
-            self.writes.later(partial(self.current.write, self._files, self._directory))
-        elif self.current.clean is not None:
+        if self.current.clean is not None:
             self.save()

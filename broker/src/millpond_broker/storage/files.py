@@ -288,6 +288,13 @@ def _drop_locks_in_child() -> None:
 os.register_at_fork(after_in_child=_drop_locks_in_child)
 
 
+def _size_of(entry: os.DirEntry[str]) -> int | None:
+    try:
+        return entry.stat().st_size if entry.is_file() else 0
+    except FileNotFoundError:  # another thread has just renamed or removed it
+        return None
+
+
 class OsFiles:
     """The real file layer, which calls the operating system."""
 
@@ -297,7 +304,7 @@ class OsFiles:
 
     def list(self, directory: Path) -> dict[str, int]:
         with os.scandir(directory) as entries:
-            return {entry.name: entry.stat().st_size if entry.is_file() else 0 for entry in entries}
+            return {entry.name: size for entry in entries if (size := _size_of(entry)) is not None}
 
     def exists(self, path: Path) -> bool:
         return path.exists()

@@ -29,7 +29,7 @@ time."""
 
 
 class PendingSync(NamedTuple):
-    """One log's part in a group commit: `file.sync()` makes it durable. Pass it back to the log exactly
+    """One log's part in a group commit: `sync` makes it durable. Pass it back to the log exactly
     once.
     """
 
@@ -38,6 +38,14 @@ class PendingSync(NamedTuple):
     path: Path
     generation: int
     next_offset: int
+    seal: Callable[[], None] | None = None
+    """Syncs earlier segments, and the name of this one (rule 70)."""
+
+    def sync(self) -> None:
+        """Make the log durable up to `next_offset`, in any thread. Raises OSError."""
+        if self.seal is not None:
+            self.seal()
+        self.file.sync()
 
 
 class Synced(NamedTuple):
@@ -87,8 +95,6 @@ class GroupCommit:
         """Make the files durable. Return the results in the same order, for the owners of the logs to settle.
         Never raises OSError.
         """
-        if logs := [part.log for part in pending if part.log.has_postponed]:
-            self._map(lambda log: log.write_postponed(), logs)
         is_alone = len(pending) <= self._one_by_one_max
         if is_alone or (self._threads is not None and self._threads.is_cheaper_than_syncfs(len(pending))):
             return self._map(lambda part: _sync_result(part, _sync_one(part), is_alone=is_alone), pending)
@@ -132,7 +138,7 @@ def _sync_result(part: PendingSync, error: OSError | None, *, is_alone: bool) ->
 
 
 def _sync_one(part: PendingSync) -> OSError | None:
-    return _error_of(part.file.sync)
+    return _error_of(part.sync)
 
 
 def _error_of(sync: Callable[[], None]) -> OSError | None:

@@ -1,10 +1,10 @@
 """One partition's log: append, read, truncate, trim, and keep track of what is durable.
 
 A log has one owner at a time (an event loop, or the holder of its lock). Only the blocking sync of a
-`PendingSync`, `write_postponed` and a `ColdRead` may run elsewhere. The invariants are:
+`PendingSync`, the `postponed` writes and a `ColdRead` may run elsewhere. The invariants are:
 
     log_start <= durable_end <= log_end
-    every segment but the last is sealed: it was synced before its successor was created
+    a segment is sealed by a sync before anything in its successor is reported as durable
     what was reported as durable was confirmed by a sync that returned without an error
 
 Two problems make a log refuse appends, while intact records can still be read: a failed sync (`failure`,
@@ -14,8 +14,8 @@ until `reopen`: rule 40) and proven corruption (`corruption`, until the log is m
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, Self
 
@@ -38,10 +38,11 @@ from millpond_broker.core.storage.retention import IsNeeded, nothing_needed
 from millpond_broker.storage.checkpoint import CheckpointFile, CleanClose, Compacted
 from millpond_broker.storage.cleaning import CleanedSegment, CleaningJob, CleaningReport
 from millpond_broker.storage.cold import PROBE_BYTES, ColdRead
-from millpond_broker.storage.files import DISK_FULL, Buffer, Files, removed
+from millpond_broker.storage.epoch_file import EpochFile
+from millpond_broker.storage.files import BUFFERS_PER_WRITE_MAX, DISK_FULL, Buffer, Files, removed
 from millpond_broker.storage.group_commit import PendingSync
 from millpond_broker.storage.health import Health
-from millpond_broker.storage.options import LogOptions
+from millpond_broker.storage.options import CompactionOptions, LogOptions
 from millpond_broker.storage.postponed import Postponed
 from millpond_broker.storage.prepared import PAGE_BYTES, Demand
 from millpond_broker.storage.reading import Framed, LogReader, Readable
@@ -50,15 +51,13 @@ from millpond_broker.storage.replacing import output_directory
 from millpond_broker.storage.replica import PushedBatches
 from millpond_broker.storage.salvage import IndexEntry, aside_paths, drop_asides, has_asides
 from millpond_broker.storage.scan import UNCOUNTED_BYTES, BadBatch, LogDamaged, StoredBatch
+from millpond_broker.storage.sealing import Sealing
 from millpond_broker.storage.segment import APPEND_BYTES_MAX, RELATIVE_OFFSET_MAX, Segment, segment_path
 from millpond_broker.storage.segments import Appended, SegmentInfo, Segments
 from millpond_broker.storage.sidecars import (
-    can_wait_for_room,
-    forget_all,
     load_producers,
-    save_epochs,
     save_producers,
-    with_epochs,
+    saving_producers,
 )
 
 __all__ = ["Appended", "Log", "LogOptions", "PendingSync"]
@@ -81,13 +80,17 @@ class Log(Health):
     """When that offset was set."""
     _idle_at: int | None = None
     """The log end at the last `release_idle_space`."""
+    _append_after = _copy_after = 0
+    """The numbers of the postponed writes that must be done before any append, and before `append_replica`.
+    """
 
     def __init__(self, files: Files, directory: Path, partition: TopicPartition, options: LogOptions) -> None:
         """Open the log in an existing directory. Use `open`, which creates it and translates errors."""
         # Whether segments of a damaged copy wait until this one has passed them (rule 48).
         self.has_asides = has_asides(files, directory)
         found = recover(files, directory, options.index_interval_bytes)
-        checkpoint = CheckpointFile(files, directory, found.checkpoint)
+        self.postponed: Final = Postponed(lambda: self.options.postpones_files)
+        checkpoint = CheckpointFile(files, directory, found.checkpoint, self.postponed)
         super().__init__(partition, directory, checkpoint, found.durable_end)
         self.corruption = found.report.corruption
         self.options = options
@@ -106,20 +109,19 @@ class Log(Health):
         self.generation_start = 0
         if found.checkpoint.compacted_to is None:
             checkpoint.assume_compacted_to(max(self.log_end, found.checkpoint.durable_end))
-        self.epochs = found.epochs
-        self._epoch_writes = Postponed()
+        self._epochs = EpochFile(files, directory, self.postponed, found.epochs, is_due=found.are_epochs_due)
         self.producers = found.producers
         self._files = files
-        if found.are_epochs_due:
-            self._epoch_writes.later(self._saving(self.epochs))
         self._segments = Segments(
             files,
             directory,
             found.segments,
+            postponed=self.postponed,
             index_interval_bytes=options.index_interval_bytes,
             open_max=options.sealed_segments_open_max,
             may_have_gaps=found.checkpoint.may_have_gaps,
         )
+        self._sealing = Sealing(files, directory, self._segments, self.postponed)
         self._reader = LogReader(self._segments, self, self._readable_range)
         # The latest `note_high_watermark`, limited to the durable end at that time and lowered by
         # truncations.
@@ -189,8 +191,28 @@ class Log(Health):
 
     @property
     def is_dirty(self) -> bool:
-        """Whether the log has unsynced records, and has not failed."""
-        return self.durable_end < self.log_end and self.failure is None
+        """Whether the log needs a sync, and has not failed."""
+        return (self.durable_end < self.log_end or self._sealing.waiting != []) and self.failure is None
+
+    @property
+    def is_sealing(self) -> bool:
+        """Whether a segment waits for the sync that seals it."""
+        return bool(self._sealing.waiting)
+
+    @property
+    def is_replacing(self) -> bool:
+        """Whether the directory may still have segments that compaction has replaced."""
+        return bool(self._segments.replacing)
+
+    @property
+    def stored_start(self) -> int:
+        """The log start that would hold after a crash."""
+        return self._checkpoint.stored.log_start
+
+    @property
+    def epochs(self) -> LeaderEpochs:
+        """Where each leader epoch began."""
+        return self._epochs.current
 
     def is_gone(self) -> bool:
         """Whether the file that takes appends was removed, moved or replaced. Raises OSError."""
@@ -221,7 +243,11 @@ class Log(Health):
 
     def checkpoint(self) -> None:
         """Store the high watermark if it has moved. Takes two syncs. Raises StorageFailed, StorageFull."""
-        if self.failure is not None or self.corruption is not None:
+        if (
+            self.failure is not None
+            or self.corruption is not None
+            or self.postponed.done < self.postponed.added
+        ):
             return
         if self.high_watermark != self._checkpoint.current.high_watermark:
             with self.safely():
@@ -250,26 +276,49 @@ class Log(Health):
 
     def _sync(self, segment: Segment) -> None:
         """Sync as the owner of the log: everything appended is durable when this returns."""
-        self.write_postponed()
         try:
+            if self.is_sealing:
+                self._sealing.sync()()
             segment.sync()
+            self._note_synced(self.log_end, segment.base_offset)
         except OSError as error:  # of any kind: even a full disk has lost pages if a sync reports it
             raise self.fail(error) from error
-        self.durable_end = self.log_end
+
+    def _note_synced(self, end: int, base_offset: int) -> None:
+        """The log is durable up to `end`, in the segment that begins at `base_offset`. Raises OSError."""
+        has_sealed = self._sealing.note_sealed(base_offset)
+        self.durable_end = max(self.durable_end, end)
+        self._sealing.note_durable(end)
+        if has_sealed:
+            self._save_checkpoint(last_base=base_offset)
 
     def _roll(self) -> None:
         """Seal the last segment and start the next. After an OSError, the log continues in the old one."""
-        sealed = self._segments.last
-        sealed.release_prepared()
-        self._sync(sealed)
-        sealed.flush_indexes()
-        latest = sealed.max_timestamp()
-        if latest is not None:
+        full = self._segments.last
+        full.release_prepared()
+        if (latest := full.max_timestamp()) is not None:
             self.producers.expire(latest)
         self.producers.transactions.forget_before(self.log_start)
-        save_producers(self._files, self.directory, self.producers, self.log_end)
-        self._save_checkpoint(last_base=self.log_end)
-        self._segments.add()
+        save = saving_producers(self._files, self.directory, self.producers, self.log_end)
+        if self.options.postpones_files:
+            self._sealing.roll(save)
+            self._sealing.note_durable(self.durable_end)
+        else:
+            self._sync(full)
+            full.flush_indexes()
+            save()
+            self._save_checkpoint(last_base=self.log_end)
+            self._segments.add()
+
+    def _catch_up(self) -> None:
+        self.postponed.catch_up()
+        self.note_written()
+
+    def note_written(self, error: OSError | None = None) -> None:
+        """Take the result of `postponed.catch_up`. Raises StorageFailed or StorageFull for an error."""
+        self._segments.unpin_written()
+        if error is not None:
+            self.raise_translated(error)
 
     # --- append ---------------------------------------------------------------------------------------
 
@@ -309,6 +358,17 @@ class Log(Health):
             self._checkpoint.assume_compacted_to(base_offset)
         return Appended(base_offset, offset)
 
+    def prepare_replica(self, pushed: PushedBatches) -> bool:
+        """Begin the writes that must precede these batches. Return whether `append_replica` would not wait
+        for any. Raises as that.
+        """
+        has_gaps = pushed.has_gaps or pushed.bounds.base_offset > self.log_end
+        if has_gaps or pushed.headers[-1].leader_epoch != self.last_epoch:
+            self.check_writable()
+            with self.safely():
+                self._announce(pushed.headers, has_gaps=has_gaps)
+        return self._append_after <= self.postponed.done >= self._copy_after
+
     def append_replica(self, pushed: PushedBatches) -> Appended:
         """Append a leader's batches unchanged in one write, with their offsets, their leader epochs, and the
         gaps before them that compaction left. `core.follower` has checked that they begin at or after the log
@@ -325,6 +385,7 @@ class Log(Health):
         if next_offset - self.log_end > RELATIVE_OFFSET_MAX:
             raise UnsupportedFormat(what=f"offsets from {self.log_end} to {next_offset} in one segment")
         has_gaps = pushed.has_gaps or base_offset > self.log_end
+        self._append_after = max(self._append_after, self._copy_after)
         self._before_append(pushed.headers, next_offset, pushed.size_bytes, has_gaps=has_gaps)
         self._write_batches(pushed.headers, pushed.framed(self.durable_end), pushed.size_bytes)
         return Appended(base_offset, next_offset)
@@ -340,14 +401,16 @@ class Log(Health):
                 if self._segments.last.open_file is None:
                     self._segments.last.open()
                 if self._checkpoint.current.clean is not None:
-                    self._checkpoint.mark_in_use(may_wait=self.options.postpones_files)
-                if self._segments.last.is_full(headers, next_offset, added_bytes, self.options):
+                    self._checkpoint.mark_in_use()
+                is_full = self._segments.last.is_full(headers, next_offset, added_bytes, self.options)
+                if is_full and not (
+                    self._segments.is_far_behind and self._segments.last.can_grow(next_offset)
+                ):
                     self._roll()
-                if not headers[-1].leader_epoch == self.last_epoch == self.epochs.latest:
-                    self._begin_epochs(headers)
-                if has_gaps and not self._segments.may_have_gaps:
-                    self._checkpoint.save(may_have_gaps=True)
-                    self._segments.may_have_gaps = True
+                if has_gaps or not headers[-1].leader_epoch == self.last_epoch == self._epochs.current.latest:
+                    self._announce(headers, has_gaps=has_gaps)
+                if self.postponed.done < self._append_after:
+                    self.postponed.catch_up()
                 self._demand.appended_bytes += added_bytes
                 last = self._segments.last
                 if last.size_bytes + added_bytes > last.prepared_to:
@@ -376,44 +439,18 @@ class Log(Health):
                 self._segments.last.release_prepared()
         self._idle_at = self.log_end
 
-    def _begin_epochs(self, headers: Sequence[BatchHeader]) -> None:
-        """Record a new leader epoch before its first batch is durable (rule 1). If the batch is not written
-        after all, the next start or the next append of another epoch removes the entry.
+    def _announce(self, headers: Sequence[BatchHeader], *, has_gaps: bool) -> None:
+        """Record what a start must know if it finds these batches (rules 1 and 41). If they are not written
+        after all, the next start or the next append of another epoch removes their epoch. Raises OSError.
         """
-        epochs = with_epochs(self.epochs, self.log_end, headers)
-        if epochs.entries() != self.epochs.entries():
-            # A start can add what the file lacks, but would believe an entry that has become wrong.
-            only_adds = epochs.entries()[: len(self.epochs.entries())] == self.epochs.entries()
-            if only_adds and self.options.postpones_files:
-                self._epoch_writes.later(self._saving(epochs))
-            else:
-                self._epoch_writes.now(self._saving(epochs))
-            self.epochs = epochs
-
-    def _save_fewer_epochs(self) -> None:
-        """Store the epochs after a truncation or a trim. Raises OSError."""
-        write = self._saving(self.epochs)
-        try:
-            self._epoch_writes.now(write)
-        except OSError as error:
-            if not self._epoch_writes.is_due:
-                raise
-            self._epoch_writes.later(write)
-            if not can_wait_for_room(self._files, self.directory, self.epochs, error):
-                raise
-
-    def _saving(self, epochs: LeaderEpochs) -> Callable[[], None]:
-        return partial(save_epochs, self._files, self.directory, LeaderEpochs(epochs.entries()))
-
-    @property
-    def has_postponed(self) -> bool:
-        """Whether `write_postponed` has something to do."""
-        return self._epoch_writes.is_due or self._checkpoint.writes.is_due
-
-    def write_postponed(self) -> None:
-        """Write the small files that appends have left for the sync. It may run in any thread."""
-        self._epoch_writes.catch_up()
-        self._checkpoint.writes.catch_up()
+        before = self.postponed.added
+        if not self.options.postpones_files or self._epochs.is_wrong_for(self.log_end, headers):
+            self._epochs.begin(self.log_end, headers, is_optional=False)
+        if has_gaps and not self._checkpoint.stored.may_have_gaps:
+            self._checkpoint.save(may_have_gaps=True)
+            self._segments.may_have_gaps = True
+        if self.postponed.added > before:
+            self._append_after = self.postponed.added
 
     def _write_batches(
         self, headers: Sequence[BatchHeader], buffers: Sequence[Buffer], added_bytes: int
@@ -427,13 +464,16 @@ class Log(Health):
                 raise self.fail(error) from error
             written = 0
         if written < added_bytes:
-            self._undo_partial_write()
+            if written or len(buffers) > BUFFERS_PER_WRITE_MAX or not self.options.postpones_files:
+                self._undo_partial_write()
             raise StorageFull(path=str(self.directory))
         try:
             for header in headers:
                 last.note(header)
                 self.producers.observe(header)
             self.last_epoch = headers[-1].leader_epoch
+            if self.last_epoch != self._epochs.current.latest:
+                self._epochs.begin(self.log_end, headers, is_optional=True)
         except BaseException as error:  # inconsistent until `reopen` truncates the log; re-raised
             self.fail(OSError(errno.EINTR, f"interrupted in an append: {error!r}"))
             raise
@@ -456,10 +496,11 @@ class Log(Health):
         """Return the pending sync for the unsynced records, or None if there are none or the log has failed.
         Answer each by `confirm` or `sync_failed`, in order.
         """
-        if self.durable_end == self.log_end or self.failure is not None:
+        seal = self._sealing.sync() if self._sealing.waiting else None
+        if (self.durable_end == self.log_end and seal is None) or self.failure is not None:
             return None
         path = self._segments.last.path
-        return PendingSync(self, self._segments.lend_last(), path, self.generation, self.log_end)
+        return PendingSync(self, self._segments.lend_last(), path, self.generation, self.log_end, seal)
 
     def confirm(self, pending: PendingSync, *, is_gone: bool = False, is_alone: bool = True) -> None:
         """Advance the durable end after a successful sync, unless the log was truncated since. `is_gone`: the
@@ -471,13 +512,18 @@ class Log(Health):
         if pending.generation == self.generation and self.failure is None:
             if is_removed:
                 self.fail(removed(pending.path))
+            elif self._sealing.waiting:
+                try:
+                    self._note_synced(pending.next_offset, int(pending.path.stem))
+                except OSError as error:
+                    self.fail(error)
             elif pending.next_offset > self.durable_end:
                 self.durable_end = pending.next_offset
                 self._demand.syncs += is_alone
         assert self.durable_end <= self.log_end, "only appended records are durable"
 
     def sync_failed(self, pending: PendingSync, error: OSError) -> None:
-        """`pending.file.sync()` has raised: nothing that it covered may ever be reported as durable (rule
+        """`pending.sync()` has raised: nothing that it covered may ever be reported as durable (rule
         40). This includes syncs of earlier generations, since the lost pages may lie below a later
         truncation.
         """
@@ -531,7 +577,9 @@ class Log(Health):
             return None
         segment = self._segments.at(offsets.start)
         try:
-            if self._segments.is_cached(offsets, bytes_max + PROBE_BYTES, PROBE_BYTES):
+            if segment in self._segments.replacing or self._segments.is_cached(
+                offsets, bytes_max + PROBE_BYTES, PROBE_BYTES
+            ):
                 return None
             entry = self._segments.entry_before(offsets.start)
         except (BadBatch, OSError):
@@ -609,13 +657,14 @@ class Log(Health):
 
     def _cut_or_fail(self, end: int) -> None:
         with self.safely():
-            self._segments.complete()
+            self._catch_up()
             self.generation += 1
             # Nothing is kept if the end is at the log start, not even a batch that spans both.
             keep_none = end <= self.log_start
             end = max(end, self.log_start)
             self.durable_end = min(self.durable_end, end)
             self.generation_start = end
+            self._sealing.cut(0 if keep_none else end)
             self._noted_high_watermark = min(self._noted_high_watermark, end)
             stored = self._checkpoint.current
             durable_end, committed = min(stored.durable_end, end), min(stored.high_watermark, end)
@@ -627,8 +676,7 @@ class Log(Health):
                 self._segments.cut(end, keep_none=keep_none)
             finally:
                 self.log_end = self._segments.last.next_offset
-            self.epochs.cut_from(self.log_end)
-            self._save_fewer_epochs()
+            self._epochs.cut_from(self.log_end)
             self.producers = load_producers(
                 self._files, self.directory, self._segments.as_list(), self.log_start
             )
@@ -660,8 +708,9 @@ class Log(Health):
 
     def _restart_or_fail(self, offset: int) -> None:
         with self.safely():
-            self._segments.complete()
+            self._catch_up()
             self.generation += 1
+            self._sealing.cut(0)
             start, asides = self.log_start, {}
             if self.corruption is not None:
                 asides = aside_paths(self._files, self.directory, self._checkpoint.current, self.log_end)
@@ -671,8 +720,8 @@ class Log(Health):
             # Recorded corruption stays on record until the damaged bytes are deleted.
             self._checkpoint.save(durable_end=start, high_watermark=start, is_cut=True)
             self._segments.empty(start, asides)
-            self.epochs, self.producers, self.last_epoch = LeaderEpochs(), Producers(), None
-            self._epoch_writes.now(partial(forget_all, self._files, self.directory))
+            self.producers, self.last_epoch = Producers(), None
+            self._epochs.forget_all()
             self._checkpoint.begin_anew(offset)
             self.durable_end = self._noted_high_watermark = offset
             self._segments.begin(offset)
@@ -708,8 +757,7 @@ class Log(Health):
                 self._drop_last_segment()
             if not self.size_bytes:
                 self.last_epoch = None  # the last batch was deleted, and a restart would find none either
-            if self.epochs.cut_before(log_start):
-                self._save_fewer_epochs()
+            self._epochs.cut_before(log_start)
 
     def _drop_last_segment(self) -> None:
         """Replace the last segment, which has no records left. On a full disk, the next `retain` does it."""
@@ -765,12 +813,13 @@ class Log(Health):
                     last = self._segments.last
                     last.release_prepared()
                     self._sync(last)
+                    self._catch_up()
                     last.flush_indexes()
                     save_producers(self._files, self.directory, self.producers, self.log_end)
                     clean = CleanClose(broker_epoch, last.base_offset, last.size_bytes, self.last_epoch)
                     self._save_checkpoint(clean=clean)
         finally:
-            self.abandon()
+            self.leave()
 
     def rest(self) -> None:
         """Close the files that are not needed now, to free their descriptors. A file with unsynced bytes
@@ -779,8 +828,17 @@ class Log(Health):
         if self.failure is None and self.corruption is None:
             self._segments.rest(keeps_last=self.is_dirty)
 
+    def leave(self) -> None:
+        """Do the postponed writes as far as the disk allows, and `abandon` the log."""
+        try:
+            with suppress(OSError):  # the next start finds what a crash would have left
+                self.postponed.catch_up()
+        finally:
+            self.abandon()
+
     def abandon(self) -> None:
         """Close the files without any mark, as a crash would."""
+        self.postponed.drop()
         self._segments.close()
 
     # --- compaction (rules 34 and 43) -----------------------------------------------------------------
@@ -813,7 +871,8 @@ class Log(Health):
 
         `below` is the last stable offset, and all replicas have everything below `settled_below`. `unique`
         is a name for the pass. With `is_forced`, everything is cleaned that may be. Seals the last segment
-        then, if `lag_ms_max` asks for it, or if much of the log is in it.
+        then, if `lag_ms_max` asks for it, or if much of the log is in it. The job may begin once
+        its segments are durable.
 
         Raises StorageFailed, StorageFull, CorruptBatch.
         """
@@ -821,15 +880,14 @@ class Log(Health):
         if options is None:
             return None
         self.check_writable()
-        is_swept = is_forced or is_full_compaction_due(
-            self._swept_ms, now_ms, options.lag_ms_min, options.lag_ms_max
-        )
-        if is_swept and not is_dry:
-            if self._segments.last.size_bytes:
-                self._seal_last_segment()
-            self._owed_to, self._swept_ms = self.log_end, now_ms
+        self.note_written()
+        if self.is_replacing:
+            return None
+        if not is_dry:
+            self._sweep_if_due(options, now_ms, is_forced=is_forced)
         compacted, last, sealed = self.compacted, self._segments.last, self._segments.sealed
-        end = self._end_of_old_segments(min(below, self.durable_end), now_ms - options.lag_ms_min)
+        below = min(below, max(self.durable_end, last.base_offset))
+        end = self._end_of_old_segments(below, now_ms - options.lag_ms_min)
         clean_bytes = sum(at.size_bytes for at in sealed if at.next_offset <= compacted.cleaned_to)
         # What cannot be cleaned yet does not count, or the next pass would begin where this one ends.
         dirty_bytes = sum(at.size_bytes for at in sealed if compacted.cleaned_to < at.next_offset <= end)
@@ -869,6 +927,14 @@ class Log(Health):
             is_dry=is_dry,
             generation=self.generation,
         )
+
+    def _sweep_if_due(self, options: CompactionOptions, now_ms: int, *, is_forced: bool) -> None:
+        if is_forced or is_full_compaction_due(
+            self._swept_ms, now_ms, options.lag_ms_min, options.lag_ms_max
+        ):
+            if self._segments.last.size_bytes:
+                self._seal_last_segment()
+            self._owed_to, self._swept_ms = self.log_end, now_ms
 
     def _end_of_old_segments(self, end: int, latest_ms: int) -> int:
         """Return the base offset of the first segment with a record or a write after `latest_ms`, at most
@@ -910,7 +976,6 @@ class Log(Health):
 
     def put_cleaned(self, job: CleaningJob, cleaned: CleanedSegment) -> bool:
         """Replace old segments by their compacted copy. Return False if the old ones are not there any more.
-        Durable when it returns.
 
         Raises StorageFailed, StorageFull; if it was interrupted, `reopen` completes it.
         """
@@ -957,17 +1022,19 @@ class Log(Health):
         self.producers.transactions.forget_before(report.cleaned_to)
 
     def adopt_compacted(self, compacted_to: int) -> None:
-        """Take over the leader's `compacted_to` before copying batches from below it. Durable when it
-        returns. Raises StorageFailed, StorageFull.
+        """Take over the leader's `compacted_to` before copying batches from below it. Durable before the next
+        `append_replica`. Raises StorageFailed, StorageFull.
         """
         if self.log_end < compacted_to > (self._checkpoint.current.compacted_to or 0):
             with self.safely():
                 self._checkpoint.save(compacted_to=compacted_to)
+            self._copy_after = self.postponed.added
 
     def adopt_settled(self, settled_below: int) -> None:
         """Record that tombstones may be missing below this offset, if this log ends before it and so copies
-        that range from the leader (rule 43). Durable when it returns. Raises StorageFailed, StorageFull.
+        that range from the leader (rule 43). It is durable, and raises, as `adopt_compacted`.
         """
         if self.log_end < settled_below > self.compacted.settled_below:
             with self.safely():
                 self._checkpoint.save(compacted=self.compacted._replace(settled_below=settled_below))
+            self._copy_after = self.postponed.added

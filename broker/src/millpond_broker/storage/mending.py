@@ -54,7 +54,7 @@ class Mending:
         assert log.corruption is not None, "only a damaged log is mended"
         self._files = files
         self._directory = log.directory
-        self._write_postponed = log.write_postponed
+        self._write_postponed = log.postponed.catch_up
         self._output = replacing.output_directory(log.directory, unique)
         self._durable_end = log.durable_end
         self._damaged_at = offset = log.corruption.offset

@@ -162,7 +162,7 @@ def go_on(files: Files, inventory: Inventory, log: Log, missing: Missing | None)
     directory = log.directory
 
     def opened_again() -> Log:
-        log.abandon()
+        log.leave()
         return Log.open(files, directory, log.partition, log.options)
 
     with _as_storage_errors(directory):
@@ -181,7 +181,8 @@ def go_on(files: Files, inventory: Inventory, log: Log, missing: Missing | None)
                     _note_lost(inventory, log, missing.lost)
                 if log.size_bytes:
                     stored = Checkpoint.read(files, directory) or Checkpoint()
-                    replace(stored, clean=None, next_offset_min=resumes_at).write(files, directory)
+                    stored = replace(stored, clean=None, next_offset_min=resumes_at, may_have_gaps=True)
+                    stored.write(files, directory)
                     log = opened_again()
                 else:
                     log.restart_at(resumes_at)

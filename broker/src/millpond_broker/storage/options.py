@@ -55,8 +55,8 @@ class LogOptions:
     """After how many syncs of small appends space is prepared (`prepared`). None means never. The owner of
     such a log calls `release_idle_space` now and then."""
     postpones_files: bool = False
-    """Whether the first append of an epoch, or after a start, leaves its small files to the sync (rule 1).
-    Versions below feature level 11 cannot recover such a log after a crash."""
+    """Whether the owner of the log has another thread do its `postponed` writes, and so waits for no sync
+    (rule 70). Versions below feature level 11 cannot recover such a log after a crash."""
 
 
 def log_options_of(

@@ -1,41 +1,113 @@
-"""Lets the owner of a log leave the writing of a small file to the thread that syncs the log next."""
+"""Changes to a log's files that another thread makes, so that its owner waits for no sync (rule 70)."""
 
 from __future__ import annotations
 
 import threading
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from typing import NamedTuple
+
+from millpond_broker.storage.files import DISK_FULL, NO_DESCRIPTORS
 
 Write = Callable[[], None]
-"""Replaces the whole file durably. Raises OSError."""
+"""Changes files durably. Raises OSError, and can then be repeated."""
+
+
+class _Entry(NamedTuple):
+    number: int
+    write: Write
+    file: str | None
+    is_optional: bool
 
 
 class Postponed:
-    """The writes of one file. They never overlap, and an older one never follows a newer one."""
+    """Writes that are done in their order. Only the owner of the log adds any; any thread may `catch_up`.
 
-    def __init__(self) -> None:
+    Their number is bounded: a log stops rolling while many segments wait, and each epoch adds one.
+    """
+
+    def __init__(self, is_on: Callable[[], bool]) -> None:
+        """Unless it `is_on`, every write is done at once, and its OSError is raised."""
+        self._is_on = is_on
         self._turn = threading.Lock()
-        self._latest: Write | None = None  # only the owner sets it
-        self._done: Write | None = None
+        self._entries: deque[_Entry] = deque()
+        self._passed: dict[str | None, Write] = {}
+        self.added = self.done = 0  # the numbers of the latest write that was added, and that was done
+        self.on_added: Callable[[], None] = lambda: None
 
     @property
     def is_due(self) -> bool:
-        """Whether a write waits."""
-        return self._latest is not self._done
+        """Whether `catch_up` has something to do."""
+        return bool(self._entries or self._passed)
 
-    def later(self, write: Write) -> None:
-        """Leave this write to `catch_up`, in place of any earlier one. It never blocks."""
-        self._latest = write
+    def has_passed(self, file: str) -> bool:
+        """Whether an optional write of this file waits for room."""
+        return file in self._passed
 
-    def now(self, write: Write) -> None:
-        """Write at once, in place of what waits. Raises OSError."""
+    def add(self, write: Write, file: str | None = None, *, is_optional: bool = False) -> None:
+        """Postpone a write. One that names a `file` makes earlier ones of that file needless. If it
+        `is_optional` and finds no room, later writes pass it, since they may make room.
+        """
+        if self._is_on():
+            self._append(write, file, is_optional=is_optional)
+        else:
+            self.now(write, file)
+
+    def insist(self, write: Write) -> None:
+        """As `add`, for a change that the log has already made in memory: it stays due after an error."""
+        self._append(write, None, is_optional=False)
+        if not self._is_on():
+            self.catch_up()
+
+    def _append(self, write: Write, file: str | None, *, is_optional: bool) -> None:
+        self.added += 1
+        self._entries.append(_Entry(self.added, write, file, is_optional))
+        self.on_added()
+
+    def now(self, write: Write, file: str | None = None) -> None:
+        """Write at once, after all that waits. Raises OSError."""
+        self.catch_up()
         with self._turn:
             write()
-            self._done = self._latest
+            self._passed.pop(file, None)
+
+    def when_there_is_room(self, write: Write | None, file: str) -> None:
+        """Set or remove the optional write of a file that every `catch_up` tries."""
+        with self._turn:
+            self._passed.pop(file, None)
+            if write is not None:
+                self._passed[file] = write
 
     def catch_up(self) -> None:
-        """Do the write that waits, in any thread. After an error it waits on; a start can do without."""
-        with self._turn, suppress(OSError):
-            if (write := self._latest) is not None and write is not self._done:
-                write()
-                self._done = write
+        """Do the writes that wait now. Raises OSError; the next call begins with the one that has failed."""
+        with self._turn:
+            entries = self._entries
+            for behind in reversed(range(len(entries))):
+                first = entries[0]
+                if not (
+                    behind and first.file and first.file == entries[1].file and not entries[1].is_optional
+                ):
+                    self._write(first)
+                    self.done = first.number
+                entries.popleft()
+            for file, write in list(self._passed.items()):
+                with suppress(OSError):
+                    write()
+                    del self._passed[file]
+
+    def _write(self, entry: _Entry) -> None:
+        try:
+            entry.write()
+        except OSError as error:
+            if not entry.is_optional or error.errno not in DISK_FULL | NO_DESCRIPTORS:
+                raise
+            self._passed[entry.file] = entry.write
+        else:
+            self._passed.pop(entry.file, None)
+
+    def drop(self) -> None:
+        """Forget all writes, as a crash would."""
+        with self._turn:
+            self._entries.clear()
+            self._passed.clear()

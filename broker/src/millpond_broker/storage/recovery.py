@@ -7,6 +7,8 @@ A log that was closed cleanly is not verified. Any other is verified from its ch
   a sealed segment, or below a durable end that is recorded in a later valid frame. Its bytes are kept; the
   log serves the batches before it and accepts no appends (rule 15 decides what happens then).
 - Otherwise it is *torn*: a crash interrupted the append, which was never acknowledged. It is removed.
+- A segment whose sealing was interrupted is judged like the last one. If it is torn, those after it are
+  removed too (rule 70).
 - Filler at the end of the last segment is prepared space. It is removed too, and is no loss.
 - Valid batches may exist only in the page cache after a failed sync. They are rewritten in place, which
   marks the pages as dirty again, and synced (rule 40). This is not needed for what a valid frame records as
@@ -17,9 +19,9 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
-from itertools import zip_longest
+from itertools import pairwise, zip_longest
 from pathlib import Path
 from typing import NamedTuple
 
@@ -31,13 +33,14 @@ from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.prepared import filler_start
 from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch, LogDamaged, behind, is_recorded_as_durable
-from millpond_broker.storage.segment import Segment, follows, segment_bases
+from millpond_broker.storage.segment import Segment, follows, segment_bases, segment_path
 from millpond_broker.storage.sidecars import (
     can_wait_for_room,
     completed_epochs,
     load_epochs,
     load_producers,
     save_epochs,
+    save_producers,
 )
 
 
@@ -96,9 +99,13 @@ def recover(files: Files, directory: Path, index_interval_bytes: int) -> Recover
     replacing.complete(files, directory)
     replacing.remove_outputs(files, directory)
     checkpoint = Checkpoint.read(files, directory)
+    bases = segment_bases(files, directory)
+    was_sealing = checkpoint is not None and len(bases) > 1 and _may_follow_unsealed(max(bases), checkpoint)
+    if checkpoint is not None and was_sealing:
+        checkpoint = _finish_sealing(files, directory, index_interval_bytes, checkpoint)
     while True:
         try:
-            return _recover_once(files, directory, index_interval_bytes, checkpoint)
+            log = _recover_once(files, directory, index_interval_bytes, checkpoint)
         except LogDamaged as found:
             # A batch that was not verified turned out to be invalid: verify from there on. Each round goes
             # further back, so there are only a few.
@@ -106,6 +113,11 @@ def recover(files: Files, directory: Path, index_interval_bytes: int) -> Recover
             if checkpoint.corrupt_at is not None and found.offset >= checkpoint.corrupt_at:
                 raise CorruptBatch(reason=f"{directory}: {found.reason}", offset=found.offset) from None
             checkpoint = replace(checkpoint, clean=None, corrupt_at=found.offset)
+        else:
+            if was_sealing and log.report.corruption is None:
+                with suppress(OSError):  # a log must open on a full disk
+                    save_producers(files, directory, log.producers, log.durable_end)
+            return log
 
 
 def corruptions(files: Files, directory: Path) -> Iterator[Corruption]:
@@ -116,6 +128,11 @@ def corruptions(files: Files, directory: Path) -> Iterator[Corruption]:
     segments = _list_segments(files, directory, CHUNK_BYTES, () if stored is None else stored.holes)
     segments = _segments_after_replacement(files, directory, segments)
     checkpoint = stored or _default_checkpoint(segments)
+    for unsealed, is_whole in () if stored is None else _unsealed(files, directory, CHUNK_BYTES, stored):
+        later = [each for each in segments if each.base_offset > unsealed.base_offset and is_whole]
+        segments = [*(each for each in segments if each.base_offset < unsealed.base_offset), unsealed, *later]
+        if not is_whole:
+            yield Corruption(unsealed.next_offset, f"{unsealed.path}: it was not sealed", is_torn=True)
     if (found := _missing_start(segments, checkpoint)) is not None:
         yield found
     if len(segments) > 1 and not segments[-1].size_bytes:  # as in `_drop_empty_last_segment`
@@ -217,6 +234,74 @@ def _load_indexes(segment: Segment) -> None:
         segment.load_indexes()
     except BadBatch as bad:
         raise LogDamaged(segment.base_offset, str(bad)) from None
+
+
+# --- interrupted sealing -------------------------------------------------------------------------------
+
+
+def _may_follow_unsealed(base_offset: int, checkpoint: Checkpoint) -> bool:
+    return base_offset > checkpoint.last_base and base_offset >= checkpoint.durable_end
+
+
+def _unsealed(
+    files: Files, directory: Path, index_interval_bytes: int, checkpoint: Checkpoint
+) -> Iterator[tuple[Segment, bool]]:
+    """Yield the segments that may not have been sealed, verified, and whether each is whole. End after a torn
+    one, and before a corrupt one.
+    """
+    sizes = segment_bases(files, directory)
+    # The segment at the log start may have lost all its bytes. Other empty files do not count.
+    first = checkpoint.log_start if checkpoint.log_start in sizes else None
+    bases = [base for base, size in sizes.items() if size or base == first]
+    if bases and not sizes[bases[-1]] and bases[-1] < max(sizes):
+        bases.append(max(sizes))
+    for base, following in pairwise(bases):
+        if following <= checkpoint.log_start or not _may_follow_unsealed(following, checkpoint):
+            continue
+        with closing(Segment.planned(files, directory, base, index_interval_bytes)) as segment:
+            segment.size_bytes = sizes[base]
+            walk = _verify_segment(segment, checkpoint.durable_end, may_have_gaps=checkpoint.may_have_gaps)
+            end = segment.next_offset
+            if end == following:
+                yield segment, True
+            elif (end, following) not in checkpoint.holes:
+                is_known = end > following or (
+                    checkpoint.corrupt_at is not None and end <= checkpoint.corrupt_at
+                )
+                later = (segment_path(directory, each) for each in bases if each > base)
+                if not (
+                    is_known
+                    or _corruption_in_last(segment, walk, checkpoint.durable_end)
+                    or any(_records_as_durable(files, path, end) for path in later)
+                ):
+                    yield segment, False
+                return
+
+
+def _records_as_durable(files: Files, path: Path, offset: int) -> bool:
+    with closing(files.open(path)) as file:
+        return is_recorded_as_durable(file, 0, file.size(), offset)
+
+
+def _finish_sealing(
+    files: Files, directory: Path, index_interval_bytes: int, checkpoint: Checkpoint
+) -> Checkpoint:
+    """Seal the segments that are whole, and remove those behind a torn one. Return the checkpoint."""
+    files.sync_directory(directory)
+    for segment, is_whole in _unsealed(files, directory, index_interval_bytes, checkpoint):
+        if is_whole:
+            segment.truncate(segment.size_bytes)
+            _make_durable(segment, checkpoint.durable_end)
+            with suppress(OSError):  # an index is a cache and can be rebuilt later
+                segment.flush_indexes()
+            continue
+        checkpoint = replace(checkpoint, clean=None, has_lost=True)
+        checkpoint.write(files, directory)
+        for base in reversed(segment_bases(files, directory)):
+            if base > segment.base_offset:
+                Segment.planned(files, directory, base, index_interval_bytes).remove()
+                files.sync_directory(directory)
+    return checkpoint
 
 
 # --- finding the segments ------------------------------------------------------------------------------

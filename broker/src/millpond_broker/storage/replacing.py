@@ -33,14 +33,11 @@ def output_directory(log_directory: Path, unique: str) -> Path:
     return log_directory / (_OUTPUT + unique)
 
 
-def begin(files: Files, new: Path, log_directory: Path, next_offset: int) -> Path:
-    """Begin a replacement: rename the new segment so that it supersedes all offsets up to `next_offset`, and
-    return its new path. The change is durable once `finish` has returned. Raises OSError; nothing has changed
-    then.
+def begin(files: Files, new: Path, log_directory: Path, next_offset: int) -> None:
+    """Begin a replacement: rename the new segment so that it supersedes all offsets up to `next_offset`. The
+    change is durable once `complete` has returned. Raises OSError; nothing has changed then.
     """
-    moved = log_directory / f"{new.stem}-{segment_name(next_offset)}{_SUFFIX}"
-    files.rename(new, moved)
-    return moved
+    files.rename(new, log_directory / f"{new.stem}-{segment_name(next_offset)}{_SUFFIX}")
 
 
 def begun(files: Files, log_directory: Path) -> list[tuple[Path, int, int]]:
@@ -49,13 +46,15 @@ def begun(files: Files, log_directory: Path) -> list[tuple[Path, int, int]]:
     return [(log_directory / match[0], int(match[1]), int(match[2])) for match in matches]
 
 
-def complete(files: Files, log_directory: Path) -> None:
-    """Finish all replacements that have begun. Durable when it returns. Raises OSError; call it again then
-    before anything else happens to the log.
+def complete(files: Files, log_directory: Path) -> bool:
+    """Finish all replacements that have begun, and return whether there were any. Durable when it returns.
+    Raises OSError; call it again then before anything else happens to the log.
     """
-    for moved, base_offset, next_offset in begun(files, log_directory):
+    found = begun(files, log_directory)
+    for moved, base_offset, next_offset in found:
         old = [base for base in segment_bases(files, log_directory) if base_offset < base < next_offset]
         finish(files, moved, base_offset, old)
+    return bool(found)
 
 
 def finish(files: Files, moved: Path, base_offset: int, old: Sequence[int]) -> None:

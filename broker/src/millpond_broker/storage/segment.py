@@ -1,7 +1,7 @@
 """One segment of a log: a file of batches with frames, and its two sparse indexes.
 
-Only the last segment of a log takes appends. A segment is sealed by a sync before the next one is created, so
-all batches in a sealed segment were durable: an invalid one there is corrupt, never torn.
+Only the last segment of a log takes appends. A segment is sealed by a sync before anything in the next one
+counts as durable, so an invalid batch in a sealed segment is corrupt, never torn.
 """
 
 from __future__ import annotations
@@ -126,12 +126,18 @@ class Segment:
             index_interval_bytes=index_interval_bytes,
         )
 
-    def make(self) -> Segment:
-        """Create the file of an empty segment. Its name is durable before anything is appended (rule 41)."""
+    def create(self) -> Segment:
+        """Create the file of an empty segment. Its name is not durable yet."""
         self.remove_indexes()
         if self._files.exists(self.path):  # left by a failed attempt
             self._files.unlink(self.path)
         self.open_file = FailStopFile(self._files.open(self.path, create=True))
+        self._indexed = True
+        return self
+
+    def make(self) -> Segment:
+        """Create the file of an empty segment durably (rule 41)."""
+        self.create()
         try:
             self._files.sync_directory(self.path.parent)
         except OSError:
@@ -139,7 +145,6 @@ class Segment:
             with suppress(OSError):  # an empty segment that is left does no harm; the next start handles it
                 self._files.unlink(self.path)
             raise
-        self._indexed = True
         return self
 
     def _reset_indexes(self) -> None:
@@ -223,6 +228,10 @@ class Segment:
                     return True
         return False
 
+    def can_grow(self, next_offset: int) -> bool:
+        """Whether the indexes can take one more append, which ends at this offset."""
+        return self.size_bytes <= APPEND_BYTES_MAX and next_offset - self.base_offset <= RELATIVE_OFFSET_MAX
+
     def release(self) -> None:
         """Close the file and drop the indexes until the next use. Only for sealed segments, which are on
         disk.
@@ -294,17 +303,20 @@ class Segment:
         self.file.truncate(position)
         self.prepared_to = 0
 
-    def flush_indexes(self) -> None:
-        """Write and sync the missing entries of the index files, which saves the next start a scan. Raises
-        OSError.
-        """
+    def end_time_index(self) -> None:
+        """Index the greatest timestamp. After this, `flush_indexes` changes nothing that a reader uses."""
         if self._max_timestamp is not None:
             self._times.add(self._max_timestamp, self.next_offset - self.base_offset)
+
+    def flush_indexes(self, *, syncs: bool = True) -> None:
+        """Write the missing entries of the index files, which saves the next start a scan. Raises OSError."""
+        self.end_time_index()
         for index, path in self._index_files():
             file = self._files.open(path, create=not self._files.exists(path))
             try:
                 index.flush(file)
-                file.sync()
+                if syncs:
+                    file.sync()
             finally:
                 file.close()
 
@@ -414,7 +426,7 @@ class Segment:
         finally:
             self.size_bytes, self.next_offset = size_bytes, next_offset
         with suppress(OSError):  # an index is a cache and can be rebuilt later
-            self.flush_indexes()
+            self.flush_indexes(syncs=False)
 
     def restart(self) -> None:
         """Reset the size, the next offset and the indexes in memory to those of an empty segment. The caller

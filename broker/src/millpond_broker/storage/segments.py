@@ -8,18 +8,24 @@ syncs it.
 from __future__ import annotations
 
 import errno
+import math
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from millpond_broker.core.storage.retention import IsNeeded, RetentionSegment, log_start_after_retention
 from millpond_broker.storage import replacing
 from millpond_broker.storage.files import File, Files
 from millpond_broker.storage.options import LogOptions
+from millpond_broker.storage.postponed import Postponed
 from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch, LogDamaged, StoredBatch, Wants
 from millpond_broker.storage.segment import Segment, follows, segment_bases
+
+PINNED_MAX: Final = 64
+"""While so many segments wait for the disk, each with a descriptor, the last one grows past its size."""
 
 
 class Appended(NamedTuple):
@@ -44,7 +50,9 @@ class Segments:
 
     `_recently_read` has the sealed segments whose file and indexes are open, the latest last; at most
     `open_max`. `_lent` is the number of syncs in other threads that may use a descriptor. `_retired` has
-    descriptors to close once there are none.
+    descriptors to close once there are none. `_pinned` has the segments that must stay open because their
+    files are behind, each with the number of the postponed write that ends this. `replacing` has those of
+    them whose path may still lead to the segment that they replace.
     """
 
     def __init__(
@@ -53,6 +61,7 @@ class Segments:
         directory: Path,
         segments: Sequence[Segment],
         *,
+        postponed: Postponed,
         index_interval_bytes: int,
         open_max: int,
         may_have_gaps: bool,
@@ -67,8 +76,9 @@ class Segments:
         self._recently_read: list[Segment] = []
         self._lent = 0
         self._retired: list[File] = []
-        # A replacement that has begun, but was interrupted by an error: the old segments and the new one.
-        self._unfinished: tuple[list[Segment], Segment] | None = None
+        self._postponed = postponed
+        self._pinned: dict[Segment, float] = {}
+        self.replacing: set[Segment] = set()
 
     def _set_list(self, segments: list[Segment]) -> None:
         self._list = segments
@@ -108,8 +118,6 @@ class Segments:
         first = bisect_right(self._list, offset, key=lambda segment: segment.base_offset) - 1
         for segment in self._list[max(0, first) :]:
             sound_end, position = segment.base_offset, 0
-            if self._unfinished is not None and segment in self._unfinished[0]:
-                raise OSError(errno.EIO, f"{segment.path.name} is half replaced")  # that is not damage
             try:
                 with suppress(BadBatch):  # if the index cannot be rebuilt, read from the start of the segment
                     sound_end, position = segment.entry_before(offset)
@@ -152,6 +160,10 @@ class Segments:
     def at(self, offset: int) -> Segment:
         """Return the last segment that begins at or before `offset`, or else the first."""
         return self._list[max(0, bisect_right(self._list, offset, key=lambda each: each.base_offset) - 1)]
+
+    def has(self, segment: Segment) -> bool:
+        """Whether a segment was neither deleted nor replaced."""
+        return self.at(segment.base_offset) is segment
 
     def entry_before(self, offset: int) -> tuple[int, int]:
         """Return the (offset, position) of the index entry before `offset`. Raises BadBatch, OSError."""
@@ -235,13 +247,15 @@ class Segments:
 
     # --- changes --------------------------------------------------------------------------------------
 
-    def add(self) -> None:
-        """Add a new last segment durably. The caller has synced the previous one, which is now sealed. If
-        this raises OSError, nothing has changed.
+    def add(self, *, is_sealed: bool = True) -> None:
+        """Add a new last segment. If the caller has synced the previous one, so that it `is_sealed`, that is
+        durable. If this raises OSError, nothing has changed.
         """
-        sealed = self.last
-        self._set_list([*self._list, self._plan_segment(sealed.next_offset).make()])
-        self._note_read(sealed)
+        full, new = self.last, self._plan_segment(self.last.next_offset)
+        self._set_list([*self._list, new.make() if is_sealed else new.create()])
+        if not is_sealed:
+            self._pinned[full] = math.inf
+        self._note_read(full)
 
     def cut(self, end: int, *, keep_none: bool) -> None:
         """Remove everything at or after offset `end`, a batch boundary; with `keep_none` all batches, to
@@ -276,10 +290,11 @@ class Segments:
             if not kept or base > kept[-1].base_offset
         ]
         self._set_list(kept or [self._plan_segment(end)])
-        for segment in doomed:
-            self._retire(segment)
+        self._pinned.pop(self.last, None)
+        for segment in (*doomed, *list(held.values())[len(kept) :]):
+            self._forget(segment)
         for segment in reversed(doomed):
-            self._drop(segment, asides.get(segment.base_offset))
+            segment.remove(asides.get(segment.base_offset))
             # One by one from the end, so that no gap appears that could be mistaken for compaction.
             self._files.sync_directory(self._directory)
         if self.last in self._recently_read:
@@ -290,64 +305,88 @@ class Segments:
         return len(self._list) > 1 and self._list[0].next_offset <= log_start
 
     def drop_segments_below(self, log_start: int) -> None:
-        """Delete the segments completely below `log_start`, which must be durable. After a crash, the next
-        start deletes those that are left. Raises OSError.
+        """Delete the segments completely below `log_start`, which the checkpoint must have. After a crash,
+        the next start deletes those that are left. Raises OSError.
         """
-        while self.has_segments_below(log_start):
-            dead = self._list[0]
-            self._set_list(self._list[1:])
-            self._drop(dead)
+        if dead := [segment for segment in self.sealed if segment.next_offset <= log_start]:
+            if dead[-1] in self._pinned:  # the name of its successor may not be durable
+                self._postponed.add(partial(self._files.sync_directory, self._directory))
+            self._set_list(self._list[len(dead) :])
+            for segment in dead:
+                self._forget(segment)
+            self._postponed.insist(partial(self._remove, dead))
+
+    def _remove(self, dead: Sequence[Segment]) -> None:
+        for segment in dead:
+            with suppress(FileNotFoundError):  # an earlier attempt got further
+                segment.remove()
         self._files.sync_directory(self._directory)
 
     def replace(self, new: Path, next_offset: int, size_bytes: int) -> bool:
         """Replace the sealed segments up to `next_offset` by a cleaned one, the file `new`, whose name tells
-        where they begin. Durable when it returns. Return False if they are not there any more.
-
-        After an OSError, `complete` must succeed before anything else changes.
+        where they begin. Return False if they are not there any more. Raises OSError.
         """
         base_offset = int(new.stem)
         old = [at for at in self._list[:-1] if base_offset <= at.base_offset < next_offset]
         if not old or (old[0].base_offset, old[-1].next_offset) != (base_offset, next_offset):
             return False
-        for segment in old:
-            self._retire(segment)
-            segment.remove_indexes()
-            if segment in self._recently_read:
-                self._recently_read.remove(segment)
-        moved = replacing.begin(self._files, new, self._directory, next_offset)
-        cleaned = self._plan_segment(base_offset)
+        cleaned = Segment.planned(self._files, new.parent, base_offset, self._index_interval_bytes)
         cleaned.size_bytes, cleaned.next_offset = size_bytes, next_offset
-        self._unfinished = old, cleaned
-        replacing.finish(self._files, moved, base_offset, [segment.base_offset for segment in old[1:]])
-        self._list_cleaned_segment()
-        with suppress(OSError):
-            replacing.keep_indexes(self._files, new, self._directory)
+        try:
+            cleaned.open()
+            cleaned.load_indexes()
+            self._postponed.add(partial(replacing.begin, self._files, new, self._directory, next_offset))
+        except (BadBatch, OSError) as error:
+            cleaned.close()
+            raise error if isinstance(error, OSError) else OSError(errno.EIO, f"{new}: {error}") from None
+        cleaned.path, first = old[0].path, self._list.index(old[0])
+        self._set_list([*self._list[:first], cleaned, *self._list[first + len(old) :]])
+        for segment in old:
+            self._forget(segment)
+        self.replacing.add(cleaned)
+        try:
+            self._postponed.insist(partial(self._finish_replacing, new))
+        finally:
+            self.pin_until_written(cleaned)
         return True
 
-    def complete(self) -> None:
-        """Finish a replacement that an error has interrupted. Raises OSError."""
-        if self._unfinished is not None:
-            replacing.complete(self._files, self._directory)
+    def _finish_replacing(self, new: Path) -> None:
+        if not replacing.complete(self._files, self._directory):  # only the last sync had failed
             self._files.sync_directory(self._directory)
-            self._list_cleaned_segment()
-
-    def _list_cleaned_segment(self) -> None:
-        assert self._unfinished is not None, "a replacement was finished"
-        old, cleaned = self._unfinished
-        first = self._list.index(old[0])
-        self._set_list([*self._list[:first], cleaned, *self._list[first + len(old) :]])
-        self._unfinished = None
+        with suppress(OSError):
+            replacing.keep_indexes(self._files, new, self._directory)
 
     def _plan_segment(self, base_offset: int) -> Segment:
         return Segment.planned(self._files, self._directory, base_offset, self._index_interval_bytes)
 
-    def _drop(self, segment: Segment, aside: Path | None = None) -> None:
+    def _forget(self, segment: Segment) -> None:
         if segment in self._recently_read:
             self._recently_read.remove(segment)
+        self._pinned.pop(segment, None)
+        self.replacing.discard(segment)
         self._retire(segment)
-        segment.remove(aside)
 
     # --- descriptors ----------------------------------------------------------------------------------
+
+    @property
+    def is_far_behind(self) -> bool:
+        """Whether so many segments wait for the disk that no further one should begin."""
+        return len(self._pinned) >= PINNED_MAX
+
+    def pin_until_written(self, segment: Segment) -> None:
+        """Keep a segment open until the writes are done that were postponed so far."""
+        self._pinned[segment] = self._postponed.added
+        self.unpin_written()
+
+    def unpin_written(self) -> None:
+        """Let go of the segments whose files have caught up."""
+        for segment in [each for each, number in self._pinned.items() if number <= self._postponed.done]:
+            del self._pinned[segment]
+            if segment in self.replacing:
+                self._forget(segment)
+                segment.release()
+            else:
+                self._note_read(segment)
 
     def has_retired(self, file: File) -> bool:
         """Whether a file that is being synced waits to be closed, for instance because its records were
@@ -385,7 +424,8 @@ class Segments:
         or success for lost pages.
         """
         for segment in self._list:
-            self._retire(segment)
+            if segment not in self.replacing:
+                self._retire(segment)
 
     def rest(self, *, keeps_last: bool) -> None:
         """Close files until their next use. With `keeps_last`, the one that takes appends stays open."""
@@ -401,7 +441,7 @@ class Segments:
 
     def _note_read(self, segment: Segment) -> None:
         """Keep the most recently read sealed segments open, up to the limit."""
-        if segment is self.last:
+        if segment is self.last or segment in self._pinned:
             return
         if segment in self._recently_read:
             self._recently_read.remove(segment)

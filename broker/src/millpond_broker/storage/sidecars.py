@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,6 +17,7 @@ from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.storage.document import DocumentDamaged, read_document, write_document
 from millpond_broker.storage.files import DISK_FULL, Files
+from millpond_broker.storage.postponed import Write
 from millpond_broker.storage.scan import BadBatch, LogDamaged
 from millpond_broker.storage.segment import Segment, segment_name
 
@@ -102,13 +104,21 @@ def can_wait_for_room(files: Files, directory: Path, epochs: LeaderEpochs, error
 
 def save_producers(files: Files, directory: Path, producers: Producers, log_end: int) -> None:
     """Store the producer state at `log_end`. Keep the previous snapshot as well, and delete older ones."""
-    path = directory / (segment_name(log_end) + _PRODUCERS_SUFFIX)
+    saving_producers(files, directory, producers, log_end)()
+
+
+def saving_producers(files: Files, directory: Path, producers: Producers, log_end: int) -> Write:
+    """Return a call for any thread that does `save_producers` with the present state."""
     content: dict[str, Any] = {"producers": producers.snapshot()}
     if producers.transactions:
         content["transactions"] = producers.transactions.snapshot()
     if sequences := producers.sequences_snapshot():
         content["sequences"] = sequences
-    write_document(files, path, _PRODUCERS, content)
+    return partial(_write_producers, files, directory, content, log_end)
+
+
+def _write_producers(files: Files, directory: Path, content: dict[str, Any], log_end: int) -> None:
+    write_document(files, directory / (segment_name(log_end) + _PRODUCERS_SUFFIX), _PRODUCERS, content)
     for offset in _producer_snapshots(files, directory)[:-2]:
         files.unlink(directory / (segment_name(offset) + _PRODUCERS_SUFFIX))
 

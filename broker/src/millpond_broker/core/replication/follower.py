@@ -340,6 +340,11 @@ class Follower:
         """Note that the log start has advanced, after a `trim_to` effect."""
         return self._report_progress(position)
 
+    def start_stored(self, position: Position) -> FollowerEffects:
+        """Report the log start again: the host has sent a lower one while this was not durable (rule 70)."""
+        self._acknowledged_start = -1
+        return self.synced(position)
+
     def cut(self, position: Position) -> FollowerEffects:
         """Note that the log was durably truncated or emptied. `begin` follows if there is a stream.
 
