@@ -53,6 +53,9 @@ class Owner:
         self.name = name
         self.is_paused = False
         self.is_dead = False
+        self.is_in_thread = False
+        self.blocked_until = 0.0
+        """Its event loop stands still until then, because it has waited for the disk; 0 if it runs."""
         self.context: Context = contextvars.copy_context()
         """What its callbacks run in."""
         self.context.run(OWNER.set, self)
@@ -260,9 +263,21 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def resume(self, owner: Owner) -> None:
         """Let a paused owner go on: what came due meanwhile is ready now."""
-        owner.is_paused = False
+        owner.is_paused, owner.blocked_until = False, 0.0
         self._soon.extend(owner.held)
         owner.held.clear()
+
+    def block(self, owner: Owner, seconds: float) -> None:
+        """Let the event loop of an owner stand still for so much longer."""
+        owner.blocked_until = until = max(self._now, owner.blocked_until) + seconds
+
+        def unblock() -> None:
+            if owner.blocked_until == until and not owner.is_paused:
+                owner.blocked_until = 0.0
+                self._soon.extendleft(reversed(owner.held))
+                owner.held.clear()
+
+        self.call_at(until, unblock, context=Context())
 
     def waiting(self) -> list[str]:
         """The names of all tasks that are not done."""
@@ -304,7 +319,7 @@ class SimLoop(asyncio.BaseEventLoop):
             if handle.callback is None:
                 continue
             owner: Owner | None = handle.context.get(OWNER)
-            if owner is not None and owner.is_paused:
+            if owner is not None and (owner.is_paused or owner.blocked_until):
                 owner.held.append(handle)
                 continue
             self._running_owner = owner

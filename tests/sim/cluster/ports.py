@@ -115,6 +115,7 @@ class SimBlocking:
             raise
 
     def _act(self, call: Callable[[], T], future: asyncio.Future[T], ends_at: float) -> None:
+        self._owner.is_in_thread = True
         try:
             if self._owner.is_dead:
                 raise SimulatedCrash
@@ -123,6 +124,7 @@ class SimBlocking:
             self._loop.call_at(ends_at, self._fail, future, error, context=self._owner.context)
         else:
             self._loop.call_at(ends_at, self._succeed, future, result, context=self._owner.context)
+        self._owner.is_in_thread = False
 
     def _succeed(self, future: asyncio.Future[T], result: T) -> None:
         if not future.done():

@@ -7,6 +7,7 @@ nor network. What is on the disk after that is the disk's business (`SimFiles.ki
 from __future__ import annotations
 
 import asyncio
+import traceback
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import cache
@@ -18,6 +19,7 @@ from millpond.v1 import produce_pb2
 from millpond_broker.app import assemble
 from millpond_broker.broker import LOGS_AT_ONCE, ROLE, Broker
 from millpond_broker.config import Config, load
+from millpond_broker.core.metadata.commands import COMPARISON_LEVEL
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.metadata.log import MetadataLog
 from millpond_broker.metadata.member_log import MemberLog, MemberOptions, VoterLog
@@ -30,7 +32,7 @@ from tests.sim.cluster.peers import SimPeerStreams, address_of
 from tests.sim.cluster.ports import DiskSpeed, ProcessFiles, SimBlocking, SimClock
 from tests.sim.cluster.serving import serve_clients
 from tests.sim.disk import SimFiles
-from tests.sim.loop import Owner
+from tests.sim.loop import OWNER, Owner
 
 if TYPE_CHECKING:
     from tests.sim.cluster.world import World
@@ -92,6 +94,19 @@ class BrokerHost:
         directory = DataDirectory.open(self.disk, DATA_DIR, role=ROLE, new_id=self.random.randbytes(16).hex())
         self.directory_id = directory.directory_id
         directory.close()
+        self.disk.on_sync = self._on_sync
+
+    def _on_sync(self, path: Path) -> None:
+        """A sync outside a thread stops the event loop. A broker that serves must make none (rule 70)."""
+        owner = self.owner
+        if owner is None or owner.is_in_thread or OWNER.get() is not owner:
+            return
+        self.world.loop.block(owner, self.speed.most + self.speed.stall)
+        replicas = None if self.broker is None else self.broker._partitions
+        if self.is_ready and replicas is not None and replicas._image.feature_level >= COMPARISON_LEVEL:
+            calls = [frame.f_code.co_name for frame, _ in traceback.walk_stack(None)]
+            if "_undo_partial_write" not in calls:
+                self.world.synced_on_loop(f"{owner} syncs {path} in {' < '.join(calls[:14])}")
 
     # --- its life ---------------------------------------------------------------------------------------
 
@@ -253,7 +268,6 @@ class BrokerHost:
         self.world.broker_gone(self)
 
     def _reap(self, owner: Owner) -> None:
-        if owner.is_paused:
-            self.world.loop.resume(owner)
+        self.world.loop.resume(owner)
         for task in owner.tasks():
             task.cancel()

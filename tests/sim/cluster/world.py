@@ -183,6 +183,10 @@ class World:
         else:
             self._failed(owner, f"ended by itself: {_flat(error)}")
 
+    def synced_on_loop(self, told: str) -> None:
+        """A broker has let its event loop wait for a sync."""
+        self.failure = self.failure or Anomaly("sync-on-loop", told)
+
     def _failed(self, owner: Owner | None, told: str) -> None:
         self.note(f"failed {owner}: {told}")
         if self.failure is None:
