@@ -15,7 +15,7 @@ from unittest.mock import patch
 from millpond._transport import at_exit
 from millpond_broker.core.storage import compaction
 from millpond_broker.replication import cleaner
-from millpond_broker.storage import log
+from millpond_broker.storage import compacting
 from millpond_broker.transactions import coordinator as transactions
 from tests.sim.cluster.covered import covering
 from tests.sim.cluster.group import small_coordinators
@@ -233,7 +233,7 @@ def _small() -> Iterator[None]:
     constants = (
         (cleaner, "POLL_SECONDS", 1.0),
         (compaction, "DIRTY_BYTES_MIN", 2048),
-        (log, "DIRTY_BYTES_MIN", 2048),
+        (compacting, "DIRTY_BYTES_MIN", 2048),
         (transactions, "FORGET_SECONDS", 2.0),
     )
     with ExitStack() as stack:

@@ -11,7 +11,7 @@ import pytest
 from millpond.wire.batch import encode_batch
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.storage import compaction
-from millpond_broker.storage import log
+from millpond_broker.storage import compacting
 from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.cleaning import CleanedSegment, CleaningJob, CleaningReport, clean
 from millpond_broker.storage.log import Log, LogOptions
@@ -67,7 +67,7 @@ class Cleaned:
 
 @pytest.fixture(autouse=True)
 def _small(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (compaction, log):
+    for module in (compaction, compacting):
         monkeypatch.setattr(module, "DIRTY_BYTES_MIN", 2000)
 
 
