@@ -159,3 +159,17 @@ def test_a_bad_batch_before_the_last_segment_is_torn_unless_a_later_one_says_tha
     log = open_log(files, ROLLING)
     assert (log.corruption is not None, 2 in segment_bases(files, DIRECTORY)) == (was_synced, was_synced)
     assert log.recovery.may_have_lost != was_synced
+
+
+@pytest.mark.parametrize("operations", range(11))
+def test_a_new_log_skips_to_an_offset_or_stays_wherever_that_is_interrupted(operations):
+    log = open_log(files := disk(operations), OPTIONS)
+    files.crash_after(0)
+    log.skip_to(40)
+    files.crash_after(operations)
+    with suppress(SimulatedCrash):
+        log.postponed.catch_up()
+    files.crash()
+    again = open_log(files, OPTIONS)
+    assert again.corruption is None
+    assert again.log_start == again.log_end in {log.stored_start, 40}

@@ -46,11 +46,13 @@ class Restoring:
         CorruptBatch, and as an append of a producer.
         """
         partition = self._find_restoring_partition(topic_id, number)
-        if batches and partition.bounds().log_end == log_end:
-            self._append(partition, batches)
+        while batches and partition.bounds().log_end == log_end and not self._append(partition, batches):
+            await self._partitions.bookkeeper.written(partition)
+            partition = self._find_restoring_partition(topic_id, number)
         return await _wait_until_committed(partition)
 
-    def _append(self, partition: Partition, data: bytes) -> None:
+    def _append(self, partition: Partition, data: bytes) -> bool:
+        """Return False if the log has to write something first."""
         log, leader = partition.leading()
         batches = parse_restored(data, leader.term.leader_epoch)
         if len(batches.headers) > BATCHES_MAX:
@@ -61,6 +63,8 @@ class Restoring:
             raise InvalidRequest(reason=f"the log ends at {log.log_end}, after {batches.bounds.base_offset}")
         leader.check_in_sync(has_lease=self._partitions.has_lease())
         try:
+            if not log.prepare_replica(batches):
+                return False
             log.append_replica(batches)
         except (StorageFailed, CorruptBatch) as error:
             self._handle_log_failure(partition, error)
@@ -68,6 +72,7 @@ class Restoring:
         partition.note_restored(log.log_end)
         self._partitions.request_sync(partition)
         partition.advance()
+        return True
 
     async def begin(self, topic_id: bytes, number: int, offset: int) -> Bounds:
         """Make an empty log start at `offset`; leave any other as it is. Otherwise like `append`."""
@@ -76,12 +81,13 @@ class Restoring:
         if log.log_start == log.log_end < offset:
             leader.check_in_sync(has_lease=self._partitions.has_lease())
             try:
-                log.restart_at(offset)
+                log.skip_to(offset)
             except (StorageFailed, StorageFull) as error:
                 self._handle_log_failure(partition, error)
                 raise
             leader.begin_at(offset)
             partition.advance()
+        await self._partitions.bookkeeper.written(partition)
         return await _wait_until_committed(partition)
 
     def _find_restoring_partition(self, topic_id: bytes, number: int) -> Partition:

@@ -186,11 +186,14 @@ class CheckpointFile:
         """Narrow a bound of compaction that is unknown or too high. The next change stores it."""
         self.current = replace(self.current, compacted_to=offset)
 
-    def begin_anew(self, offset: int) -> None:
+    def begin_anew(self, offset: int, *, may_wait: bool = False) -> None:
         """Replace the checkpoint durably by that of an empty log which starts at `offset`. Raises OSError."""
         cuts = (self.current.cuts or 0) + 1
         self._replace(
-            Checkpoint(log_start=offset, durable_end=offset, high_watermark=offset, cuts=cuts, compacted_to=0)
+            Checkpoint(
+                log_start=offset, durable_end=offset, high_watermark=offset, cuts=cuts, compacted_to=0
+            ),
+            may_wait=may_wait,
         )
 
     def _replace(self, new: Checkpoint, *, may_wait: bool = False) -> None:

@@ -233,6 +233,23 @@ class Log(CompactingLog):
             self._segments.begin(offset)
             self._segments.may_have_gaps = False
 
+    def skip_to(self, offset: int) -> None:
+        """As `restart_at` for an empty log. If it never had a batch, the writes are postponed."""
+        if (
+            not self.options.postpones_files
+            or self.epochs.latest is not None
+            or self.failure
+            or self.corruption
+        ):
+            self.restart_at(offset)
+            return
+        self.generation, self.generation_start = self.generation + 1, self.log_start
+        self._checkpoint.mark_in_use()
+        self._segments.move_to(offset, lambda: self._checkpoint.begin_anew(offset, may_wait=True))
+        self._segments.may_have_gaps = False
+        self.log_start = self.log_end = self.durable_end = self._noted_high_watermark = offset
+        self._append_after = self.postponed.added
+
     def drop_asides(self, *, is_in_sync: bool) -> None:
         """Delete the segments that were set aside after damage, once this log has grown past them. Raises
         OSError.

@@ -54,7 +54,7 @@ class Mending:
         assert log.corruption is not None, "only a damaged log is mended"
         self._files = files
         self._directory = log.directory
-        self._write_postponed = log.postponed.catch_up
+        self._postponed = log.postponed
         self._output = replacing.output_directory(log.directory, unique)
         self._durable_end = log.durable_end
         self._damaged_at = offset = log.corruption.offset
@@ -84,7 +84,9 @@ class Mending:
     def begin(self) -> None:
         """Open both files. Raises Unmendable."""
         files, directory = self._files, self._directory
-        self._write_postponed()
+        self._postponed.catch_up()
+        if self._postponed.is_due:
+            raise Unmendable("its small files are not written yet")
         checkpoint, epochs = Checkpoint.read(files, directory), stored_epochs(files, directory)
         if checkpoint is None or epochs is None:
             raise Unmendable("its checkpoint or its leader epochs are damaged, too")

@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import math
 from bisect import bisect_right
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -280,6 +280,16 @@ class Segments:
         assert not self.size_bytes, "all batches were deleted"
         self._set_list([self._plan_segment(offset)])
         self.last.make()
+
+    def move_to(self, offset: int, record: Callable[[], None]) -> None:
+        """Postpone `empty`, `record` and `begin` for a log without batches."""
+        old, made = self._list, self._plan_segment(offset)
+        self._forget(self.last)
+        self._set_list([self._plan_segment(offset)])
+        self.last.restart()
+        self._postponed.add(partial(self._remove, old))
+        record()
+        self._postponed.add(lambda: made.make().close())
 
     def _drop_segments_after(self, kept: list[Segment], end: int, asides: Mapping[int, Path]) -> None:
         # List the files, because a failed truncation or roll may have left segments that are not in the list.
