@@ -1,4 +1,7 @@
-"""One run: two callers, two workers and three brokers, of which some get SIGKILL again and again."""
+"""One run: two callers, two workers and three brokers, of which some get SIGKILL again and again.
+
+The brokers have the cloud profile. Also, a machine vanishes, and a disk becomes 100 times slower.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +19,11 @@ from typing import Final
 from unittest.mock import patch
 
 from millpond.errors import MillpondError
-from millpond.testing import LocalCluster
 from tests.chaos.tasks import caller, journal
 from tests.chaos.tasks.app import app
 from tests.chaos.tasks.judge import Judge
 from tests.support.awake import awake
+from tests.support.cloud import SYNC_MS, CloudCluster
 from tests.support.waiting import block_until
 
 ROOT: Final = Path(__file__).parents[3]
@@ -34,12 +37,14 @@ NEEDED: Final = (
 )
 """A run goes on until each of these has happened."""
 ENDED_BETWEEN_STRIKES: Final = 20
+SLOW_SECONDS: Final = 6.0
+"""Long enough for a slow disk to be avoided (rule 54)."""
 
 
 class Run:
     """The processes of one run. Its journal and their logs are in `directory`."""
 
-    def __init__(self, cluster: LocalCluster, directory: Path, seed: int) -> None:
+    def __init__(self, cluster: CloudCluster, directory: Path, seed: int) -> None:
         self._cluster = cluster
         self._directory = directory
         self._random = Random(seed)
@@ -61,6 +66,7 @@ class Run:
                 for victims in self._random.sample(STRIKES, len(STRIKES)):
                     self._until_jobs_end()
                     self._strike(victims)
+                self._slow_down_a_disk()
             self._kill("caller", 0)
             self._kill("caller", 1)
             self._finish()
@@ -106,7 +112,8 @@ class Run:
     def _strike(self, victims: tuple[str, ...]) -> None:
         self._kills.update(f"kills of {kind}s" for kind in victims)
         if "broker" in victims:
-            self._cluster.kill(broker := self._random.randrange(3))
+            lose = self._cluster.kill if self._kills["kills of brokers"] % 2 else self._cluster.vanish
+            lose(broker := self._random.randrange(3))
             journal.note("killed", kind="broker", number=broker)
         for kind in [kind for kind in victims if kind != "broker"]:
             self._kill(kind, number := self._random.randrange(2))
@@ -114,6 +121,14 @@ class Run:
         if "broker" in victims:
             self._until_jobs_end()
             self._cluster.restart(broker)
+
+    def _slow_down_a_disk(self) -> None:
+        self._kills["slow disks"] += 1
+        disk = self._random.choice(self._cluster.disks)
+        disk.sync_ms_min, disk.sync_ms_max = (100 * each for each in SYNC_MS)
+        time.sleep(SLOW_SECONDS)
+        self._until_jobs_end()
+        disk.sync_ms_min, disk.sync_ms_max = SYNC_MS
 
     def _until_jobs_end(self) -> None:
         """A kill has to hit processes at work."""
@@ -166,7 +181,7 @@ def _is_free(key: str) -> bool:
 
 def prove(directory: Path, seconds: float, seed: int) -> tuple[list[str], Counter[str]]:
     """What is wrong after a run, and what has happened in it."""
-    with LocalCluster(3) as cluster:
+    with CloudCluster(3) as cluster:
         variables = {"MILLPOND_BOOTSTRAP": cluster.bootstrap, journal.VARIABLE: str(directory / "journal")}
         with patch.dict(os.environ, variables):
             try:
