@@ -58,7 +58,7 @@ GRPCIO_NEWEST := grpcio<2
 STUBS := client/src/millpond/v1 broker/src/millpond_broker/v1
 
 .DELETE_ON_ERROR:
-.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank task-kills soak stalled bench bench-kafka bench-queues bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems console-check console-picture console-libraries chromium wine-check clean
+.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank task-kills soak stalled bench bench-kafka bench-queues bench-cloud bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems console-check console-picture console-libraries chromium wine-check clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "%-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -226,6 +226,9 @@ bench-kafka: $(VENV)/.installed-dev .kafka/.installed ## what a consumer group r
 
 bench-queues: ## only the work queues of `make compare`, on three nodes
 	@$(MAKE) --no-print-directory compare COMPARE_ARGS='--setting "3 nodes" --works jobs handle-200 --systems millpond NATS Redis RabbitMQ'
+
+bench-cloud: $(VENV)/.installed-dev ## sends under the cloud profile, with a slow disk, a kill, replays and a neighbour: BENCH_ARGS=--help
+	$(BIN)/python -m bench.cloud $(BENCH_ARGS)
 
 bench-tasks: $(VENV)/.installed-dev ## millpond.tasks beside Celery and Dramatiq, and the memory for a million results: 6 minutes; BENCH_ARGS=--help
 	-@$(MAKE) --no-print-directory .peers/.servers
