@@ -11,8 +11,9 @@ import pytest
 
 import millpond
 import millpond.sync
+from millpond.admin import Admin
 from millpond.backup import back_up, opened, restore
-from millpond.errors import Forbidden
+from millpond.errors import Forbidden, InvalidRequest
 from millpond.tasks import App, Fail, JobFailed, current
 from millpond.tasks.backends.cluster import ClusterPort
 from millpond.testing import LocalCluster
@@ -169,3 +170,26 @@ def test_of_many_first_jobs_at_once_one_creates_the_topics(millpond_cluster, mon
         jobs = app.send_many([echo.using().prepare(number) for number in range(200)])
     assert sum(job.is_new for job in jobs) == 200
     assert len(lanes) == len(set(lanes))
+
+
+def test_a_queue_whose_creation_has_failed_is_created_with_the_next_job(millpond_cluster, monkeypatch):
+    alter, tried = Admin.alter_queue, []
+
+    async def fails_once(admin, *names):
+        tried.append(names)
+        if len(tried) == 1:
+            raise InvalidRequest(reason="not now")
+        return await alter(admin, *names)
+
+    monkeypatch.setattr(Admin, "alter_queue", fails_once)
+    with closing(App(f"half{uuid4().hex}", bootstrap=millpond_cluster.bootstrap, timeout=WAIT)) as app:
+
+        @app.task
+        def echo(number: int) -> int:
+            return number
+
+        with pytest.raises(InvalidRequest, match="not now"):
+            echo.enqueue(1)
+        echo.enqueue(2)
+        echo.enqueue(3)
+    assert len(tried) == 2

@@ -61,6 +61,7 @@ class ClusterPort(RealPort):
         self._owns_producer = producer is None
         self._creation = asyncio.Lock()
         self._creations = Counter[str | None]()
+        self._half_made: set[str] = set()  # lanes whose topic exists, but perhaps not its queue
 
     def _topic(self, lane: str) -> str:
         return self._prefix + LANE + lane
@@ -85,22 +86,22 @@ class ClusterPort(RealPort):
         await admin.create_topic(self._state, partitions=STATE_PARTITIONS, config=STATE_CONFIG, exist_ok=True)
         if lane is not None:
             await admin.create_topic(topic := self._topic(lane), exist_ok=True)
-            with suppress(
-                Forbidden
-            ):  # retention spares the messages of a queue; its first worker makes it too
+            self._half_made.add(lane)
+            with suppress(Forbidden):  # retention spares a queue's messages; its first worker makes it too
                 await admin.alter_queue(topic, topic)
+            self._half_made.discard(lane)
 
     async def _creating(self, lane: str | None, work: Callable[[], Awaitable[T]]) -> T:
         """Do the work, and again after creating its topics. Of many calls at once, one creates them."""
         before = self._creations[lane]
-        try:
-            return await work()
-        except UnknownTopic:
-            async with self._creation:
-                if self._creations[lane] == before:
-                    await self._create(lane)
-                    self._creations[lane] += 1
-            return await work()
+        if lane not in self._half_made:
+            with suppress(UnknownTopic):
+                return await work()
+        async with self._creation:
+            if self._creations[lane] == before:
+                await self._create(lane)
+                self._creations[lane] += 1
+        return await work()
 
     # --- queues -----------------------------------------------------------------------------------------
 
