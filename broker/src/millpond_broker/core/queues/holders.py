@@ -37,20 +37,31 @@ class Holders:
         self.unlisted: Final[set[str]] = set()
         """The workers that get nothing until the list is stored."""
         self._numbers: dict[str, int] = {}
+        self._is_planned = False
+        """Whether `_storing` is known to be the wanted list, which is costly to find out."""
 
     def join(self, worker: str) -> None:
         """A worker has named what it holds."""
         self._numbers[worker] = _number_of(worker)
         self.awaited.discard(self._numbers[worker])
         self._find_unlisted([worker])
+        self._is_planned = False
+
+    def stop_waiting(self) -> None:
+        """The workers that have not come are gone."""
+        self.awaited.clear()
+        self._is_planned = False
 
     def plan(self, workers: Collection[str], *, may_store: bool) -> bool:
         """Take the current workers, and return whether a step is needed. `may_store`: by the level."""
         if len(workers) != len(self._numbers):
             self._numbers = {worker: self._numbers[worker] for worker in workers}
             self.unlisted.intersection_update(workers)
-        self._may_store = self._may_store or may_store
-        return self._wanted() != self._storing
+            self._is_planned = False
+        if may_store and not self._may_store:
+            self._may_store, self._is_planned = True, False
+        self._is_planned = self._is_planned or self._wanted() == self._storing
+        return not self._is_planned
 
     def _wanted(self) -> frozenset[int]:
         if (
@@ -63,7 +74,7 @@ class Holders:
 
     def next_change(self) -> HoldersChange | None:
         """Return the change for the step that is about to be stored, or None if the list stays."""
-        if (wanted := self._wanted()) == self._stored:
+        if (self._is_planned and self._storing is self._stored) or (wanted := self._wanted()) == self._stored:
             return None
         self._storing = wanted
         return HoldersChange(tuple(sorted(wanted - self._stored)), tuple(sorted(self._stored - wanted)))

@@ -531,8 +531,8 @@ class LeaseTable:
                     entry = before._replace(ticket=self.changes.new_ticket(), is_fresh=False)
                     self.changes.set_redelivery(Range(offset, offset + 1), entry)
             self.doubtful = OffsetSet()
-        if not self.doubtful:
-            self.holders.awaited.clear()
+        if not self.doubtful and self.holders.awaited:
+            self.holders.stop_waiting()
         if self.parked.count or self._progress.slots:
             self.parked.tick(now, has_workers=bool(self.workers))
         if self._progress.reopened and self.workers:
