@@ -18,6 +18,8 @@ SLOW_SECONDS: Final = 0.0005
 """Quicker calls are not worth waking a thread."""
 DIRTY_BYTES_PER_FILE: Final = 256 << 10
 """Writing so much takes about as long as one more file in a round of separate syncs."""
+DIRTY_KNOWN_SECONDS: Final = 0.002
+"""How long a count of dirty bytes is used. A neighbour adds a few megabytes in that time."""
 
 
 class SideBySide:
@@ -26,10 +28,13 @@ class SideBySide:
     def __init__(self) -> None:
         self._pool = ThreadPoolExecutor(THREADS - 1, "syncs")
         self._is_slow = False
+        self._dirty_bytes, self._dirty_known_until = 0, 0.0
 
     def is_cheaper_than_syncfs(self, files: int) -> bool:
         """Whether a sync of the whole file system may have to write much more than these files."""
-        return dirty_bytes() > files * DIRTY_BYTES_PER_FILE
+        if (now := time.monotonic()) >= self._dirty_known_until:
+            self._dirty_bytes, self._dirty_known_until = dirty_bytes(), now + DIRTY_KNOWN_SECONDS
+        return self._dirty_bytes > files * DIRTY_BYTES_PER_FILE
 
     def map(self, call: Callable[[T], R], items: Sequence[T]) -> list[R]:
         """Return the result of `call` for each item."""
