@@ -16,6 +16,7 @@ from millpond._transport import channel, stream_pump
 from millpond.errors import Forbidden, InvalidConfig
 from millpond.testing import LocalCluster
 from millpond_broker.rpc.streams import OFFER_AFTER_MESSAGES
+from millpond_broker.serving.produce import ProduceSession
 from tests.support.served_broker import serving
 from tests.support.waiting import until
 
@@ -88,6 +89,45 @@ async def test_a_direct_connection_that_breaks_loses_and_doubles_nothing(served,
         assert offsets == list(range(len(offsets)))
 
 
+async def directly(producer):
+    """Send until both directions have moved. Returns the stream, and the last offset."""
+    while True:
+        offset = (await send_some(producer))[-1]
+        for each in gc.get_objects():
+            if type(each) is stream_pump.StreamPump and each.can_probe and not each._socket.is_closed:
+                return each, offset
+
+
+async def test_a_silent_direct_connection_is_left_without_waiting_for_the_stall(served, monkeypatch):
+    monkeypatch.setattr("millpond._core.producer.sender.SenderOptions.stall_s", 1000.0)
+    monkeypatch.setattr("millpond._transport.producer.stream.PROBE_SECONDS", 0.02)
+    async with millpond.connect(served.address) as client, client.producer() as producer:
+        pump, offset = await directly(producer)
+        pump._socket.pause()
+        assert (await producer.send("t", b"x")).offset == offset + 1
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+async def test_a_broker_that_waits_for_its_disk_keeps_the_direct_connection(served, monkeypatch, is_full):
+    monkeypatch.setattr("millpond._transport.producer.stream.PROBE_SECONDS", 0.02)
+    monkeypatch.setattr("millpond_broker.rpc.streams.SIGN_SECONDS", 0.02)
+    async with millpond.connect(served.address) as client, client.producer() as producer:
+        pump, _ = await directly(producer)
+        probe, results, room = pump.probe, [], asyncio.Event()
+        pump.probe = lambda: results.append(probe()) or True
+        if is_full:
+            monkeypatch.setattr(ProduceSession, "has_room", lambda _: room.is_set())
+            monkeypatch.setattr(ProduceSession, "room", lambda _: room.wait())
+        served.syncs.hold()
+        delivery = producer.send_nowait("t", b"x")
+        await until(lambda: len(results) > 2 * stream_pump.PROBES_MAX)
+        served.syncs.release()
+        room.set()
+        await delivery
+        del pump.probe
+        assert all(results)
+
+
 async def test_a_stream_does_not_wait_for_a_port_that_never_answers(served, monkeypatch):
     tried = asyncio.Event()
 
@@ -105,13 +145,14 @@ async def test_a_stream_does_not_wait_for_a_port_that_never_answers(served, monk
 
 async def test_a_stream_that_has_moved_is_freed_without_the_garbage_collector(served):
     gc.collect()
+    earlier = {each for each in gc.get_objects() if type(each) is stream_pump.StreamPump}
     gc.disable()
     try:
         async with millpond.connect(served.address) as client, client.producer() as producer:
             await send_some(producer)
             await until(lambda: moved(served) == 1)
             await send_some(producer)
-        assert not [each for each in gc.get_objects() if type(each) is stream_pump.StreamPump]
+        assert {each for each in gc.get_objects() if type(each) is stream_pump.StreamPump} <= earlier
     finally:
         gc.enable()
 

@@ -49,6 +49,7 @@ class KeyService:
                 take,
                 responses,
                 direct=self._direct,
+                greets=True,
                 bytes_max=MESSAGE_BYTES_MAX,
             ).serve()
 

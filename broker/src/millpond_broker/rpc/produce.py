@@ -85,6 +85,7 @@ class ProduceService:
                 _responses(session, its_gate),
                 direct=self._direct,
                 bytes_max=MESSAGE_BYTES_MAX,
+                greets=True,
             )
             session.flush = stream.flush
             await stream.serve()

@@ -12,8 +12,22 @@ from typing import Final, Generic, Protocol
 import grpc
 
 from millpond._streams.frame_socket import FrameSocket
-from millpond._streams.notices import END_FRAME, MOVED, WISH_KEY, Offer
+from millpond._streams.notices import (
+    ALIVE,
+    END_FRAME,
+    FAST,
+    LAST_PIECE,
+    MOVED,
+    NOTICE,
+    PIECE,
+    PROBE,
+    RECEIVING,
+    SIGNS_KEY,
+    WISH_KEY,
+    Offer,
+)
 from millpond._streams.outbox import Messages, Outbox
+from millpond._streams.pieces import Pieces
 from millpond.wire.errors import BrokerNotReady, MillpondError, Outcome
 from millpond_broker.access.identity import open_call
 from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX, Context, M, parse, unexpected
@@ -22,6 +36,8 @@ from millpond_broker.rpc.gate import watched
 
 OFFER_AFTER_MESSAGES: Final = 16
 """A stream with fewer messages, in both directions together, is not worth another connection."""
+SIGN_SECONDS: Final = 0.5
+"""How often a client hears that its request is still arriving, or has to wait for room."""
 CLOSE_SECONDS_MAX: Final = 1.0
 """How long the end of a call waits for the client to read the last responses on a direct connection."""
 
@@ -52,7 +68,7 @@ class Stream(Generic[M]):
     """Passes each request to `take`, and writes the `responses`. Invalid requests end the stream.
 
     `take` may return how many seconds to wait before the next request. Without `direct`, the stream stays on
-    gRPC.
+    gRPC. With `greets`, the client learns at once that it may send pieces and probes.
     """
 
     def __init__(
@@ -65,6 +81,7 @@ class Stream(Generic[M]):
         *,
         direct: DirectPort | None,
         bytes_max: int = REQUEST_BYTES_MAX,
+        greets: bool = False,
     ) -> None:
         self._context = context
         self._session = session
@@ -83,6 +100,14 @@ class Stream(Generic[M]):
         self._paused = asyncio.Event()
         self._closed = asyncio.Event()
         session.wake = self._outbox.wake
+        self._loop = asyncio.get_running_loop()
+        self._knows_signs = SIGNS_KEY in dict(context.invocation_metadata() or ())
+        self._pieces = Pieces(bytes_max)
+        self._pieces.is_wanted = self._knows_signs
+        self._signed_at = self._loop.time()
+        self._pulse: asyncio.TimerHandle | None = None
+        if greets and self._knows_signs:
+            self._outbox.tell(ALIVE)
 
     async def serve(self) -> None:
         """Run the stream until its responses end. Raises the error that ended the session."""
@@ -101,6 +126,8 @@ class Stream(Generic[M]):
                     async with asyncio.timeout(CLOSE_SECONDS_MAX):
                         await self._closed.wait()
         finally:
+            if self._pulse is not None:
+                self._pulse.cancel()
             if self._direct is not None and self._offer is not None:
                 self._direct.withdraw(self._offer)
             if self._socket is not None:
@@ -121,8 +148,9 @@ class Stream(Generic[M]):
         return failure
 
     async def _write(self, message: bytes) -> None:
-        self._count_message()
-        await self._context.write(message)
+        if not message.startswith(NOTICE):
+            self._count_message()
+        await self._pieces.write(message, self._context.write)
 
     async def _read(self) -> None:
         """Read requests from gRPC. After the move, only resume the socket whenever there is room again."""
@@ -144,14 +172,42 @@ class Stream(Generic[M]):
                 assert isinstance(data, bytes), "no deserializer is set"
                 if self._socket is not None and data == MOVED:
                     self._move(self._socket)
-                else:
+                elif (request := self._request_in(data)) is not None:
                     self._count_message()
-                    self._pause_seconds = self._take(parse(self._request, data, self._bytes_max))
+                    self._pause_seconds = self._take(parse(self._request, request, self._bytes_max))
         except Exception as error:  # the top level of a task: passed to the responses, which end the stream
             self._fail(error)
 
     def _fail(self, error: Exception) -> None:
         self._session.fail(error if isinstance(error, MillpondError) else unexpected(self._request, error))
+
+    # --- signs of life ----------------------------------------------------------------------------------
+
+    def _request_in(self, data: bytes) -> bytes | None:
+        if data == FAST:
+            self._pieces.is_wanted = False
+            return None
+        if data.startswith((PIECE, LAST_PIECE)):
+            self._tell_receiving()
+            return self._pieces.join(data, self._loop.time(), self._outbox.tell)
+        return data
+
+    def _tell_receiving(self) -> None:
+        if self._knows_signs and (now := self._loop.time()) >= self._signed_at + SIGN_SECONDS:
+            self._signed_at = now
+            self._outbox.tell(RECEIVING)
+
+    def _pause(self) -> None:
+        """Note that the socket is not read. No probe is seen meanwhile, so they are answered unasked."""
+        self._paused.set()
+        if self._knows_signs and self._pulse is None:
+            self._pulse = self._loop.call_later(SIGN_SECONDS, self._tell_alive)
+
+    def _tell_alive(self) -> None:
+        self._pulse = None
+        self._outbox.tell(ALIVE)
+        if self._paused.is_set():
+            self._pause()
 
     # --- the direct connection --------------------------------------------------------------------------
 
@@ -167,10 +223,12 @@ class Stream(Generic[M]):
         self._socket = socket
         socket.buffer.frame_bytes_max = MESSAGE_BYTES_MAX
         socket.on_frame, socket.on_closed = self._receive, self._lost
+        socket.on_part = self._tell_receiving
 
     def _move(self, socket: FrameSocket) -> None:
         self._has_moved = True
         self._outbox.move(socket)
+        self._pause()
         if socket.is_closed:
             self._lost()
 
@@ -181,10 +239,13 @@ class Stream(Generic[M]):
                 self._socket.on_frame = lambda _frame: None
                 self._session.end_of_input()
                 return
+            if frame and not frame[0] and bytes(frame) in (PROBE, FAST):  # the latter may be late
+                self._outbox.tell(ALIVE)
+                return
             self._pause_seconds = self._take(parse(self._request, frame, self._bytes_max))
             if self._pause_seconds or not self._session.has_room():
                 self._socket.pause()
-                self._paused.set()
+                self._pause()
         except Exception as error:  # a callback of the event loop: as in `_read`
             self._socket.on_frame = lambda _frame: None
             self._fail(error)

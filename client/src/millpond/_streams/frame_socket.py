@@ -42,6 +42,8 @@ class FrameSocket:
         self.buffer = FrameBuffer(frame_bytes_max)
         self.on_frame: Callable[[memoryview], None] = _ignore
         """Receives each frame, which is valid until the call returns."""
+        self.on_part: Callable[[], None] = _ignore
+        """Called when bytes have arrived that complete no frame."""
         self.on_writable: Callable[[], None] = _ignore
         """Called when `is_writable` has become true again."""
         self.on_closed: Callable[[], None] = _ignore
@@ -156,6 +158,8 @@ class FrameSocket:
                 if not count:
                     self.close()
                     return
+                if not frames:
+                    self.on_part()
                 for frame in frames:
                     if self._is_paused:
                         unread.append(bytes(frame))
@@ -186,7 +190,7 @@ class FrameSocket:
         self.connection.close()
         # The callbacks refer to the owner. That cycle would keep its gRPC call, and the buffer, alive.
         on_closed, self.buffer = self.on_closed, FrameBuffer(0)
-        self.on_frame = self.on_writable = self.on_closed = _ignore
+        self.on_frame = self.on_part = self.on_writable = self.on_closed = _ignore
         if is_ours:
             on_closed()
 

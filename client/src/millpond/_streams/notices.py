@@ -1,4 +1,4 @@
-"""The messages by which a stream moves. They begin with a zero byte, as no protobuf message does."""
+"""What the ends of a stream say about it. Notices begin with a zero byte, as no protobuf message does."""
 
 from __future__ import annotations
 
@@ -12,6 +12,19 @@ MOVED: Final = b"\0moved"
 END: Final = b"\0end"
 END_FRAME: Final = memoryview(END)
 TICKET_BYTES: Final = 16
+
+SIGNS_KEY: Final = "millpond-signs"
+"""In the metadata of a call: the client knows the notices below. It sends none before it has got one."""
+PIECE: Final = b"\0part"
+LAST_PIECE: Final = b"\0last"
+"""Each is followed by bytes of a message."""
+FAST: Final = b"\0fast"
+"""The link is fast enough for whole messages."""
+RECEIVING: Final = b"\0receiving"
+"""More bytes of a request have reached the broker."""
+PROBE: Final = b"\0probe"
+"""Asks for ALIVE on a direct connection."""
+ALIVE: Final = b"\0alive"
 
 _OFFER: Final = struct.Struct(f">6sH{TICKET_BYTES}s{TICKET_BYTES}s")
 

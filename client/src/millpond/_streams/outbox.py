@@ -41,7 +41,7 @@ class Outbox:
         """Wakes `run`."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
-        self._notice: bytes | None = None
+        self._notices: list[bytes] = []
         self._moving_to: FrameSocket | None = None
         self._socket: FrameSocket | None = None
         self._is_flush_due = False
@@ -87,9 +87,14 @@ class Outbox:
             raise
 
     def tell(self, notice: bytes) -> None:
-        """Write a notice before the next message, while the stream is on gRPC."""
-        self._notice = notice
-        self._changed.set()
+        """Write a notice before the next message. A direct connection that is full gets none."""
+        if self._has_ended or notice in self._notices:
+            return
+        if self._socket is None:
+            self._notices.append(notice)
+            self._changed.set()
+        elif self._socket.is_writable:
+            self._socket.send(notice)
 
     def move(self, socket: FrameSocket) -> None:
         """Write MOVED on gRPC, and all later messages to this socket."""
@@ -114,11 +119,11 @@ class Outbox:
                 self._changed.clear()
                 if self._socket is not None:
                     await self._changed.wait()
-                elif self._notice is not None:
-                    notice, self._notice = self._notice, None
-                    await write(notice)
+                elif self._notices:
+                    await write(self._notices.pop(0))
                 elif self._moving_to is not None:
                     await write(MOVED)
+                    self._notices.clear()
                     self._socket, self._moving_to.on_writable = self._moving_to, self.flush
                     self.flush()
                 elif (message := next(self._messages, END)) is END:

@@ -15,7 +15,7 @@ from google.protobuf.message_factory import GetMessageClass
 from millpond import _system
 from millpond._core.cluster_view import NotTrusted, Unreached
 from millpond._streams.frame_socket import FrameSocket, connect, framed
-from millpond._streams.notices import TICKET_BYTES, WISH_KEY, Offer, wish
+from millpond._streams.notices import SIGNS_KEY, TICKET_BYTES, WISH_KEY, Offer, wish
 from millpond._transport import process
 from millpond._transport.authorization import Authorization, TokenFile
 from millpond._transport.convert import call_metadata, error_in
@@ -97,6 +97,10 @@ class Link:
         self._is_direct = is_direct
         self.direct_again_at = 0.0
         """No stream moves before this time of the loop's clock, because a direct connection has failed."""
+        self.progress_at = 0.0
+        """When a piece of a message last crossed the channel, on the loop's clock."""
+        self.greeting: set[str] = set()
+        """The methods on whose streams the broker has said that it takes pieces."""
         self._tls = tls
         self._credentials = None if tls is None else tls.credentials
         self._is_lost = False
@@ -189,9 +193,9 @@ class Link:
         self._check()
         multicallable = self._callable(service, method, "stream_stream", is_raw=True)
         if not (may_move and self._is_direct and _system.can_use_own_sockets(asyncio.get_running_loop())):
-            return self._start_call(multicallable)
+            return self._start_call(multicallable, more=((SIGNS_KEY, "1"),))
         wished = wish(self.address.rpartition(":")[2], is_encrypted=self._tls is not None)
-        return self._start_call(multicallable, more=((WISH_KEY, wished),))
+        return self._start_call(multicallable, more=((SIGNS_KEY, "1"), (WISH_KEY, wished)))
 
     async def connect_directly(self, offer: Offer) -> FrameSocket:
         """Return the connection that the broker has offered for a stream. Raises OSError."""

@@ -183,8 +183,9 @@ class KeyStreams:
                 stream.outbox = Outbox(self._requests(broker, stream))
                 pump.start_writer(stream.outbox)
             while stream.outbox is not None and pump.is_running:
-                stream.has_heard = False
+                stream.has_heard, progress_at = False, pump.progress_at
                 await pump.wait(timeout=PING_SECONDS)
+                stream.has_heard |= pump.progress_at > progress_at
                 stream.pings = 0 if stream.has_heard or not self._router.awaits(broker) else stream.pings + 1
                 if stream.pings > PINGS_MAX:
                     return silence

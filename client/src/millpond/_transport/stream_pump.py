@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Callable, Sized
 from contextlib import suppress
@@ -20,9 +21,21 @@ from google.protobuf.descriptor import ServiceDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
 from millpond._streams.frame_socket import FrameSocket
-from millpond._streams.notices import END_FRAME, MOVED, NOTICE, Offer
+from millpond._streams.notices import (
+    ALIVE,
+    END_FRAME,
+    FAST,
+    LAST_PIECE,
+    MOVED,
+    NOTICE,
+    PIECE,
+    PROBE,
+    RECEIVING,
+    Offer,
+)
 from millpond._streams.outbox import Outbox
-from millpond._transport.channel import WRITE_ERRORS, Link, read_within
+from millpond._streams.pieces import PIECE_BYTES, Pieces
+from millpond._transport.channel import MESSAGE_BYTES_MAX, WRITE_ERRORS, Link, read_within
 from millpond._transport.proxies import BROKEN
 from millpond._transport.runner import forks
 from millpond._transport.tasks import Tasks, end
@@ -34,6 +47,13 @@ CONNECT_SECONDS: Final = 5.0
 """How long a direct connection may take. The stream does not wait for it."""
 DIRECT_AGAIN_SECONDS: Final = 30.0
 """How long no stream to a broker moves after a direct connection has failed."""
+GREETING_SECONDS: Final = 2.0
+"""How long a large first request waits to learn that it may go in pieces, if earlier ones could."""
+PROBE_SECONDS: Final = 0.5
+PROBES_MAX: Final = 6
+"""A direct connection is given up after this many probes without any sign of life. They are counted, not
+timed, so a process that stood still has missed only one.
+"""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -68,6 +88,10 @@ class StreamPump:
         self._moving: list[asyncio.Task[None]] = []
         self._direct_ended: asyncio.Event | None = None
         """Set after the last response on the direct connection. None until the responses have moved there."""
+        self._pieces = Pieces(MESSAGE_BYTES_MAX)
+        self._greeted = asyncio.Event()
+        self._probes = 0
+        self._progress_at = -math.inf
         self._running: list[asyncio.Task[Any]] = [tasks.start(self._read(), f"{method.lower()}-read")]
 
     async def __aenter__(self) -> Self:
@@ -96,8 +120,57 @@ class StreamPump:
 
     async def _write(self, outbox: Outbox) -> None:
         with suppress(*WRITE_ERRORS):  # the reader says why
-            await outbox.run(self.call.write)
+            await outbox.run(self._write_message)
             await self.call.done_writing()
+
+    async def _write_message(self, message: bytes) -> None:
+        if len(message) > PIECE_BYTES and self._method in self._link.greeting:
+            try:
+                async with asyncio.timeout(GREETING_SECONDS):
+                    await self._greeted.wait()
+            except TimeoutError:  # an older broker may have taken its place
+                self._link.greeting.discard(self._method)
+        await self._pieces.write(message, self.call.write)
+
+    @property
+    def progress_at(self) -> float:
+        """When a part of a message last crossed the link: one of this stream, or one that it waits behind."""
+        return self._progress_at if self._direct_ended else max(self._progress_at, self._link.progress_at)
+
+    @property
+    def can_probe(self) -> bool:
+        """Whether the stream is on a direct connection to a broker that answers probes."""
+        return self._direct_ended is not None and self._greeted.is_set()
+
+    def probe(self) -> bool:
+        """Ask for a sign of life, every PROBE_SECONDS while answers are due. False: too many had none."""
+        self._tell(PROBE)
+        self._probes += 1
+        return self._probes <= PROBES_MAX
+
+    def _tell(self, notice: bytes) -> None:
+        if self._outbox is not None:
+            self._outbox.tell(notice)
+
+    def _note_progress(self) -> None:
+        self._progress_at, self._probes = self._loop.time(), 0
+
+    def _take_notice(self, notice: bytes) -> None:
+        if notice == MOVED:
+            self._read_directly()
+        elif notice == ALIVE:
+            if self._socket is None:  # later ones are no greetings
+                self._pieces.is_wanted = True
+                self._greeted.set()
+                self._link.greeting.add(self._method)
+        elif notice == FAST:
+            self._pieces.is_wanted = False
+        elif notice.startswith((PIECE, LAST_PIECE, RECEIVING)):
+            now = self._link.progress_at = self._progress_at = self._loop.time()
+            if notice != RECEIVING and (whole := self._pieces.join(notice, now, self._tell)) is not None:
+                self._receive(self._parse(whole))
+        else:
+            self._moving.append(self._tasks.start(self._move(Offer.unpack(notice)), "direct"))
 
     @property
     def is_running(self) -> bool:
@@ -121,13 +194,11 @@ class StreamPump:
         call, link, error, has_worked = self.call, self._link, None, False
         try:
             while (message := await call.read()) is not grpc.aio.EOF:
-                has_worked = True
+                has_worked = has_worked or message != ALIVE
                 if not message.startswith(NOTICE):
                     self._receive(self._parse(message))
-                elif message == MOVED:
-                    self._read_directly()
                 else:
-                    self._moving.append(self._tasks.start(self._move(Offer.unpack(message)), "direct"))
+                    self._take_notice(message)
             if await call.code() is not grpc.StatusCode.OK:
                 error = await _status_of(call, link, self._method)
         except grpc.aio.AioRpcError as failed:
@@ -156,6 +227,7 @@ class StreamPump:
             return
         assert self._outbox is not None, "the broker offers it only after requests"
         self._socket, socket.on_frame, socket.on_closed = socket, self._receive_frame, self._direct_closed
+        socket.on_part = self._note_progress
         self._outbox.move(socket)
         try:
             with forks.private(socket.connection):
@@ -171,9 +243,12 @@ class StreamPump:
             self._direct_ended.set()
 
     def _receive_frame(self, frame: memoryview) -> None:
-        if frame != END_FRAME:
+        self._probes = 0
+        if not frame or frame[0]:
             self._receive(self._parse(frame))
-        elif self._socket is not None:
+        elif bytes(frame) == RECEIVING:
+            self._note_progress()
+        elif frame == END_FRAME and self._socket is not None:
             self._socket.close()
 
     def _direct_closed(self) -> None:

@@ -145,3 +145,11 @@ def test_a_job_does_not_go_to_a_partition_without_a_leader(world):
         world.topic.view._replace(partitions=(first._replace(leader=None), *others)), world.view
     )
     assert world.topic.partition_of(b"job", b"id", FIRST) != 0
+
+
+def test_a_waiting_job_leaves_a_partition_that_has_lost_its_leader(world):
+    job, topic = send(world, b"job", b"id", FIRST), world.topic.view
+    first, *others = topic.partitions
+    topics = {topic.name: topic._replace(partitions=(first._replace(leader=None), *others))}
+    world.sender.avoid_stuck_brokers(world.view._replace(topics=topics), world.now)
+    assert job.queue.partition == 1

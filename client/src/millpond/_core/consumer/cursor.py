@@ -179,6 +179,11 @@ class Session:
             return self.pinged_at + PONG_WITHIN_SECONDS
         return self.heard_at + PING_AFTER_SECONDS
 
+    def excuse(self, until: float) -> None:
+        """The answer to a ping could not arrive before this time, so the wait for it begins only then."""
+        if self.pinged_at is not None:
+            self.pinged_at = max(self.pinged_at, until)
+
     def stalled(self, now: float) -> bool:
         """Whether a ping was not answered in time."""
         return self.pinged_at is not None and now >= self.wake_at

@@ -210,6 +210,8 @@ class Member:
         self._draw_id = draw_id
         self._jitter = jitter
         self._session_s = session_s
+        self.held_up_at = 0.0
+        """When data last crossed the link that requests or answers may be waiting behind."""
         self._to = to
         self._joined_to: Subscribed | None = None
         """The last subscription that the group accepted under this id. None: the member has not joined."""
@@ -270,9 +272,10 @@ class Member:
         return any(now >= self._overdue_at(sent) for sent in self._sent.values())
 
     def _overdue_at(self, sent: _SentRequest) -> float:
+        since = max(sent.at, self.held_up_at)
         if isinstance(sent.request, Heartbeat):
-            return sent.at + min(HEARTBEAT_ANSWER_SECONDS, self._session_s / 2)
-        return sent.at + ANSWER_SECONDS
+            return since + min(HEARTBEAT_ANSWER_SECONDS, self._session_s / 2)
+        return since + ANSWER_SECONDS
 
     # --- what is sent ----------------------------------------------------------------------------------
 

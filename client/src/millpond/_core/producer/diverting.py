@@ -1,7 +1,8 @@
 """Moves batches from brokers that take no records to other partitions (rule 19).
 
 A batch moves only if it was never sent, and any partition will do for each of its records. It goes behind
-records that the program sent later only when its patience has run out.
+records that the program sent later only when its patience has run out. One without patience, as of
+jobs, also leaves a partition that has no leader.
 """
 
 from __future__ import annotations
@@ -21,11 +22,14 @@ def divert(accumulator: Accumulator, view: ClusterView, now: float) -> list[Part
     relieved: dict[PartitionQueue, None] = {}
     for batch in list(accumulator.unsettled.values()):
         source = batch.queue
-        if source.broker is None or source.broker not in accumulator.avoided or not _may_move(batch):
+        since = None if source.broker is None else accumulator.avoided.get(source.broker)
+        if since is None and not batch.patience_s and view.leader(source.topic, source.partition) is None:
+            since = now
+        if since is None or not _may_move(batch):
             continue
         if source not in targets:
             targets[source] = _target(accumulator, view.topics.get(source.topic), source)
-        target, waited_s = targets[source], now - accumulator.avoided[source.broker]
+        target, waited_s = targets[source], now - since
         if target is not None and (target.filled_at < batch.number or waited_s >= batch.patience_s):
             accumulator.active[target] = relieved[source] = None
             _move(batch, target)

@@ -244,7 +244,10 @@ class Sender:
         """Find the brokers that take no records, and move batches away from them. Call `place_new` next."""
         self._judge_brokers(now)
         # A commit may have told the coordinator already how many records each partition gets.
-        if self.accumulator.avoided and not self.options.is_transactional:
+        if self.options.is_transactional or not self.accumulator.has_choice:
+            return
+        leaders = (view.leader(queue.topic, queue.partition) for queue in self.accumulator.active)
+        if self.accumulator.avoided or None in leaders:
             for queue in divert(self.accumulator, view, now):
                 self._retire_if_idle(queue)
 

@@ -195,6 +195,14 @@ class Stream:
         """Whether the worker has messages from this broker whose outcomes are not durable."""
         return any(partition.leases for partition in self.partitions.values())
 
+    def is_deserted(self, view: ClusterView) -> bool:
+        """Whether the cluster has given the broker up, and another one leads in its place."""
+        broker = view.brokers.get(self.broker)
+        if broker is not None and broker.state != "fenced":
+            return False
+        leaders = (view.leader(*partition.key) for partition in self.partitions.values())
+        return any(leader is not None and leader.id != self.broker for leader in leaders)
+
     def is_silent(self, now: float) -> bool:
         """Whether the broker has not answered in time."""
         return now - self.heard_at >= SILENT_SECONDS

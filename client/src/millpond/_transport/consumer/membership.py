@@ -213,6 +213,7 @@ class Membership:
                         async with asyncio.timeout(core.HEARTBEAT_ANSWER_SECONDS):
                             await call.write(self._encode_request(request_id, request).SerializeToString())
                     await self._sleep_until_request_due()
+                    self._member.held_up_at = pump.progress_at
                 await call.done_writing()
             error = await pump.result()
             return self._member.is_joined, error

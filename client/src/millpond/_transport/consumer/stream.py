@@ -25,6 +25,8 @@ from millpond.wire.allocator import keep_freed_memory
 from millpond.wire.errors import ClusterUnavailable, InternalError, MillpondError
 
 FETCH: Final = fetch_pb2.DESCRIPTOR.services_by_name["FetchService"]
+STOOD_STILL_SECONDS: Final = 0.5
+"""A timer that is this late shows that the process stood still, so an answer may be waiting unread."""
 
 
 class FetchStreams:
@@ -150,12 +152,18 @@ class FetchStreams:
     async def _stream(self, link: Link, session: Session) -> MillpondError | None:
         async with StreamPump(self._tasks, link, FETCH, "Fetch", partial(self._receive, session)) as pump:
             pump.start_writer(self._streams[session.id])
+            excused = 0
             while pump.is_running:
                 now = self._loop.time()
+                session.excuse(pump.progress_at)
                 if session.stalled(now):
                     return ClusterUnavailable(tried={link.address: "the stream stalled: no answer to a ping"})
                 self._streams[session.id].flush()  # a ping may be due
-                await pump.wait(timeout=max(0.01, session.wake_at - now))
+                seconds = max(0.01, session.wake_at - now)
+                await pump.wait(timeout=seconds)
+                if self._loop.time() > now + seconds + STOOD_STILL_SECONDS and excused != session.last_ping:
+                    excused = session.last_ping  # once, or a loop that is always late would wait for ever
+                    session.excuse(self._loop.time())
             return await pump.result()
 
     def _receive(self, session: Session, response: fetch_pb2.FetchResponse) -> None:

@@ -22,7 +22,7 @@ from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
 from millpond._transport.own_loop import clock_of
-from millpond._transport.stream_pump import StreamPump, until_ended
+from millpond._transport.stream_pump import PROBE_SECONDS, StreamPump, until_ended
 from millpond._transport.tasks import Tasks
 from millpond.v1 import produce_pb2
 from millpond.wire.allocator import keep_freed_memory
@@ -58,6 +58,23 @@ class _Stream:
         self.stalled: asyncio.Future[None] = loop.create_future()
         self.connecting: asyncio.Task[Any] | None = None
         """The stream's task, until it has its connection."""
+        self.pump: StreamPump | None = None
+        self._probed_at = 0.0
+
+    def look_for_life(self, now: float) -> float:
+        """Count moving bytes as an answer, and fail a silent direct connection. Returns when to repeat."""
+        session, pump = self.session, self.pump
+        if pump is None or not session.outstanding or session.failed is not None:
+            return math.inf
+        session.heard_at = max(session.heard_at, pump.progress_at)
+        if not pump.can_probe:
+            return math.inf
+        if now >= max(session.heard_at, self._probed_at) + PROBE_SECONDS:
+            self._probed_at = now
+            if not pump.probe():
+                tried = {f"broker {session.broker}": "no answer on the direct connection"}
+                session.failed = ClusterUnavailable(tried=tried)
+        return max(session.heard_at, self._probed_at) + PROBE_SECONDS
 
 
 class ProduceStreams:
@@ -170,13 +187,14 @@ class ProduceStreams:
                 if now >= repair_at:
                     self._sender.repair(self._streams, now)
                     repair_at = now + REPAIR_SECONDS
+                looks = [stream.look_for_life(now) for stream in self._streams.values()]
                 self._sender.tick(now)
                 self._sender.avoid_stuck_brokers(view, now)
                 self._sender.place_new(view)
                 sessions = self._sender.plan(view, now)
                 self._wake_at = self._sender.wake_at()
                 if self._sender.accumulator.unsettled:
-                    self._wake_at = min(self._wake_at, repair_at, now + self._look_seconds)
+                    self._wake_at = min(self._wake_at, repair_at, now + self._look_seconds, *looks)
             for session in sessions:
                 self._streams[session.number] = _Stream(
                     session, self._serialized_requests(session), self._loop
@@ -202,7 +220,8 @@ class ProduceStreams:
     def _on_stream_ended(self, session: Session, task: asyncio.Task[MillpondError | None]) -> None:
         # A callback, because the `finally` of a task does not run if the task is cancelled before it starts.
         error = None if task.cancelled() or task.exception() is not None else task.result()
-        self._streams.pop(session.number).connecting = None  # a cycle would keep the call alive
+        stream = self._streams.pop(session.number)
+        stream.connecting = stream.pump = None  # a cycle would keep the call alive
         self._ending.discard(session.number)
         with self._lock:
             self._sender.lost(session, session.failed or error, self._now())
@@ -219,7 +238,7 @@ class ProduceStreams:
         receive, may_move = partial(self._on_response, stream), self._sender.options.answered
         async with StreamPump(self._tasks, link, PRODUCE, "Produce", receive, may_move=may_move) as pump:
             if await self._wait_for_connection(pump.call, stream):
-                stream.connecting = None
+                stream.connecting, stream.pump = None, pump
                 pump.start_writer(stream.outbox)
                 await pump.wait(stream.stalled)
             return await pump.result(stream.stalled, timeout=self._end_seconds)

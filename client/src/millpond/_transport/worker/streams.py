@@ -25,7 +25,14 @@ from millpond._transport.stream_pump import HALF_CLOSE_SECONDS, StreamPump, unti
 from millpond._transport.tasks import Tasks
 from millpond._transport.worker.watchdog import Pulse
 from millpond.v1 import queues_pb2 as pb
-from millpond.wire.errors import Forbidden, InternalError, InvalidRequest, MillpondError, Unauthenticated
+from millpond.wire.errors import (
+    ClusterUnavailable,
+    Forbidden,
+    InternalError,
+    InvalidRequest,
+    MillpondError,
+    Unauthenticated,
+)
 
 QUEUES: Final = pb.DESCRIPTOR.services_by_name["QueueService"]
 
@@ -116,6 +123,7 @@ class WorkerStreams:
         """The streams that pause between two requests, and whether the longer pause applies."""
         self._wake = asyncio.Event()
         self._loop = connection.loop
+        self._view_changed: asyncio.Future[None] = self._loop.create_future()
         self._closing = False
         self._redriven: dict[str, None] = {}
         """Topics with dead letters that are to be tried again."""
@@ -171,6 +179,8 @@ class WorkerStreams:
         """Wake the supervisor whenever the metadata change, so that new partitions are subscribed at once."""
         while not self._closing:
             await self._connection.changed()
+            changed, self._view_changed = self._view_changed, self._loop.create_future()
+            changed.set_result(None)
             self._wake.set()
 
     # --- partitions -----------------------------------------------------------------------------------
@@ -257,10 +267,13 @@ class WorkerStreams:
         async with StreamPump(self._tasks, link, QUEUES, "Work", partial(self._receive, stream)) as pump:
             pump.start_writer(self._outboxes[stream])
             while pump.is_running:
+                if stream.is_deserted(self._connection.view):
+                    return ClusterUnavailable(tried={link.address: "the cluster has lost touch with it"})
+                stream.heard_at = max(stream.heard_at, pump.progress_at)
                 if stream.is_silent(self._loop.time()):
                     return InternalError(reason=f"broker {stream.broker} does not answer pings")
                 due = self._loop.time() + 1.0
-                await pump.wait(timeout=1.0)
+                await pump.wait(self._view_changed, timeout=1.0)
                 # Nothing could be heard while the program blocked the event loop.
                 stream.heard_at += max(0.0, self._loop.time() - due)
                 self._outboxes[stream].flush()  # a ping may be due

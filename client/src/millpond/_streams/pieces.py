@@ -1,0 +1,56 @@
+"""Large messages cross gRPC in pieces, until their receiver has found the link fast (rule N4).
+
+gRPC shows only whole messages. On a slow link, a large one would look like silence, and would hold up the
+pings and heartbeats that share its connection.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from millpond._streams.notices import FAST, LAST_PIECE, PIECE
+from millpond.wire.errors import InvalidRequest
+
+PIECE_BYTES: Final = 32 << 10
+"""Takes 2.6 s at 100 kbit/s, about half of the shortest patience of a stream."""
+SAMPLE_BYTES: Final = 512 << 10
+SAMPLE_SECONDS: Final = 0.125
+"""A link is fast once it has carried SAMPLE_BYTES within this time."""
+
+
+class Pieces:
+    """Splits the messages of one end of a stream, and joins those of the other."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self.is_wanted = False
+        """Whether the other end understands pieces, and has not said FAST."""
+        self._joined = bytearray()
+        self._sample_at = 0.0
+        self._sample_bytes = 0
+
+    async def write(self, message: bytes, write: Callable[[bytes], Awaitable[object]]) -> None:
+        """Write a message, in pieces for as long as they are wanted."""
+        at = 0
+        while self.is_wanted and len(message) - at > PIECE_BYTES:
+            await write(PIECE + message[at : at + PIECE_BYTES])
+            at += PIECE_BYTES
+        await write(LAST_PIECE + message[at:] if at else message)
+
+    def join(self, piece: bytes, now: float, tell: Callable[[bytes], None]) -> bytes | None:
+        """Return the message that this piece completes, if any. Raises InvalidRequest for too large a one."""
+        data = memoryview(piece)[len(PIECE) :]
+        if len(self._joined) + len(data) > self._bytes_max:
+            raise InvalidRequest(reason=f"a message in pieces exceeds the limit of {self._bytes_max} bytes")
+        self._joined += data
+        if now - self._sample_at > SAMPLE_SECONDS:
+            self._sample_at, self._sample_bytes = now, 0
+        elif self._sample_bytes < SAMPLE_BYTES:
+            self._sample_bytes += len(data)
+            if self._sample_bytes >= SAMPLE_BYTES:
+                tell(FAST)
+        if piece.startswith(PIECE):
+            return None
+        message, self._joined = bytes(self._joined), bytearray()
+        return message

@@ -1,0 +1,30 @@
+"""Messages in pieces arrive whole, within a bound, and only slow links keep getting pieces."""
+
+import random
+
+import pytest
+
+from millpond._streams.notices import PIECE
+from millpond._streams.pieces import PIECE_BYTES, Pieces
+from millpond.errors import InvalidRequest
+
+
+@pytest.mark.parametrize(("seconds_each", "count"), [(0.001, 18), (0.1, 40)])
+async def test_the_rest_of_a_message_goes_at_once_when_the_link_proves_fast(seconds_each, count):
+    message, joined = random.Random(0).randbytes(40 * PIECE_BYTES), []
+    writer, reader = Pieces(0), Pieces(len(message))
+    writer.is_wanted = True
+
+    async def carry(piece):
+        now = 100 + seconds_each * len(joined)
+        joined.append(reader.join(piece, now, lambda _: setattr(writer, "is_wanted", False)))
+
+    await writer.write(message, carry)
+    assert joined == [None] * (count - 1) + [message]
+
+
+def test_pieces_beyond_the_limit_of_a_message_are_refused():
+    reader = Pieces(10)
+    reader.join(PIECE + bytes(10), 0.0, print)
+    with pytest.raises(InvalidRequest, match="10 bytes"):
+        reader.join(PIECE + b"x", 0.0, print)
