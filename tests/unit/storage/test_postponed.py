@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
+from millpond.wire.batch import Producer, encode_batch
 from millpond_broker.storage import side_by_side, sidecars
 from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.group_commit import GroupCommit
@@ -173,3 +174,35 @@ def test_a_new_log_skips_to_an_offset_or_stays_wherever_that_is_interrupted(oper
     again = open_log(files, OPTIONS)
     assert again.corruption is None
     assert again.log_start == again.log_end in {log.stored_start, 40}
+
+
+def test_a_start_removes_all_segments_that_a_crash_has_emptied():
+    """One that stayed would later be taken for the end of the segment before it."""
+    fill(open_log(files := disk(), ROLLING), 3)
+    files.kill()
+    for base in (1, 2):
+        files.cut(segment_path(DIRECTORY, base), 0)
+    open_log(files, ROLLING)
+    assert list(segment_bases(files, DIRECTORY)) == [0]
+
+
+def test_a_seal_that_lacks_a_descriptor_confirms_nothing_and_is_repeated():
+    fill(log := open_log(files := disk(), ROLLING), 2)
+    with patch.object(files, "sync_directory", side_effect=OSError(errno.EMFILE, "too many")):
+        GroupCommit(files, DIRECTORY.parent).sync([begun(log)])[0].settle()
+    assert (log.failure, log.durable_end) == (None, 0)
+    commit(files, log)
+    assert log.durable_end == 2
+
+
+@pytest.mark.parametrize("operations", range(16))
+def test_producers_outlive_the_trimming_of_all_their_records_wherever_it_is_interrupted(operations):
+    log = open_log(files := disk(), OPTIONS)
+    log.append([encode_batch([b"paid"], 1, producer=Producer(7, 0, 0))], 1)
+    commit(files, log)
+    log.trim(1)
+    files.crash_after(operations)
+    with suppress(SimulatedCrash):
+        log.postponed.catch_up()
+    files.kill()
+    assert open_log(files, OPTIONS).producers.get(7) is not None

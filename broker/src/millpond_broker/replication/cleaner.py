@@ -201,6 +201,7 @@ class Cleaner:
                 if partition.log is not log or log.generation != job.generation:
                     raise _PassOutdated
                 log.note_cleaned(report)
+                await self._disk.run(log.postponed.catch_up)
             return PassResult(size_bytes, removed_bytes, report.records_removed)
         except (_PassOutdated, FileNotFoundError):  # trimmed or truncated, or the leader has changed
             if partition.log is log and (offset := self._first_missing_segment(log)) is not None:

@@ -30,6 +30,8 @@ QUICK_SECONDS: Final = 0.001
 """The event loop waits for a sync only if the one before took no longer than this."""
 BLOCK_SECONDS_MAX: Final = 0.002
 """How long the event loop waits for a sync before it goes on."""
+AGAIN_SECONDS: Final = 0.05
+"""The pause before a sync is repeated that lacked a descriptor."""
 FEW_RECORDS: Final = 4
 """With more unsynced records, the next ones are probably arriving, and are better read during the sync."""
 
@@ -76,10 +78,14 @@ class Syncer:
         log = partition.log
         if partition.options.waits_for_sync or log is None or log.failure is not None or log.is_sealing:
             self._make_due(partition)
-        elif partition not in self._timers:
-            delay = partition.options.flush_interval_ms / 1000
-            timer = asyncio.get_running_loop().call_later(delay, self._make_due, partition)
-            self._timers[partition] = timer
+        else:
+            self._make_due_in(partition.options.flush_interval_ms / 1000, partition)
+
+    def _make_due_in(self, seconds: float, partition: Partition) -> None:
+        if partition not in self._timers:
+            self._timers[partition] = asyncio.get_running_loop().call_later(
+                seconds, self._make_due, partition
+            )
 
     def _make_due(self, partition: Partition) -> None:
         if partition in self._timers:
@@ -122,6 +128,7 @@ class Syncer:
                 await asyncio.sleep(0)  # the event loop never stands still twice in a row
             records = self._begin_due_syncs()
             if not self._syncing:
+                self._end_round()
                 continue
             block_seconds = BLOCK_SECONDS_MAX if self._was_quick and records <= FEW_RECORDS else 0.0
             self._began = self._clock.monotonic()
@@ -130,9 +137,12 @@ class Syncer:
                 await run_then(self._disk, sync, self._apply_sync_results, block_seconds)
             finally:
                 self._began, self._syncing = None, {}
-                if self._synced is not None:
-                    self._synced.set()
-                    self._synced = None
+                self._end_round()
+
+    def _end_round(self) -> None:
+        if self._synced is not None:
+            self._synced.set()
+            self._synced = None
 
     def _begin_due_syncs(self) -> int:
         """Move the partitions that are due to `_syncing`. Return the number of their unsynced records."""
@@ -168,5 +178,7 @@ class Syncer:
                 self._failed(partition)
                 continue
             partition.advance()
-            if log.is_dirty:
+            if result.error is not None:
+                self._make_due_in(AGAIN_SECONDS, partition)
+            elif log.is_dirty:
                 self.request(partition)

@@ -178,6 +178,7 @@ class LogWork:
                 log is None
                 or log.failure is not None
                 or log.corruption is not None
+                or log.is_skipping
                 or partition.missing is not None
             ):
                 continue

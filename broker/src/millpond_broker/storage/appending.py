@@ -22,7 +22,14 @@ from millpond_broker.core.replication.messages import Position
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 from millpond_broker.storage.checkpoint import CheckpointFile, CleanClose
 from millpond_broker.storage.epoch_file import EpochFile
-from millpond_broker.storage.files import BUFFERS_PER_WRITE_MAX, DISK_FULL, Buffer, Files, removed
+from millpond_broker.storage.files import (
+    BUFFERS_PER_WRITE_MAX,
+    DISK_FULL,
+    NO_DESCRIPTORS,
+    Buffer,
+    Files,
+    removed,
+)
 from millpond_broker.storage.group_commit import PendingSync
 from millpond_broker.storage.health import Health
 from millpond_broker.storage.options import LogOptions
@@ -154,6 +161,11 @@ class AppendingLog(Health):
     def cuts(self) -> int:
         """The number of truncations over all starts, by which the inventory recognizes its entry."""
         return self._checkpoint.current.cuts or 0
+
+    @property
+    def is_skipping(self) -> bool:
+        """Whether the files have yet to follow a `skip_to`."""
+        return self.cuts != (self._checkpoint.stored.cuts or 0)
 
     @property
     def size_bytes(self) -> int:
@@ -496,9 +508,10 @@ class AppendingLog(Health):
     def sync_failed(self, pending: PendingSync, error: OSError) -> None:
         """`pending.sync()` has raised: nothing that it covered may ever be reported as durable (rule
         40). This includes syncs of earlier generations, since the lost pages may lie below a later
-        truncation.
+        truncation. If only a descriptor for the directory was lacking, the log stays dirty.
         """
-        self.fail(error)
+        if error.errno not in NO_DESCRIPTORS:
+            self.fail(error)
         self._segments.give_back()
 
     def abandon_syncs(self, error: OSError) -> None:

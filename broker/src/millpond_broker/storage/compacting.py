@@ -138,7 +138,7 @@ class CompactingLog(AppendingLog):
         return end
 
     def _seal_last_segment(self) -> None:
-        """Seal the last segment, so that it can be cleaned. On a full disk it stays as it is."""
+        """Seal the last segment, so that it can be cleaned or deleted. On a full disk it stays as it is."""
         with self.safely():
             try:
                 self._checkpoint.mark_in_use()

@@ -23,7 +23,6 @@ from millpond_broker.core.storage.retention import IsNeeded, nothing_needed
 from millpond_broker.storage.checkpoint import CleanClose
 from millpond_broker.storage.cold import PROBE_BYTES, ColdRead
 from millpond_broker.storage.compacting import CompactingLog
-from millpond_broker.storage.files import DISK_FULL
 from millpond_broker.storage.group_commit import PendingSync
 from millpond_broker.storage.options import LogOptions
 from millpond_broker.storage.reading import Framed
@@ -272,25 +271,20 @@ class Log(CompactingLog):
         if log_start == self.log_start and not is_all and not self._segments.has_segments_below(log_start):
             return
         self.check_writable()
+        if (
+            is_all and self.options.postpones_files
+        ):  # the producers are stored before a start can drop their batches
+            self._seal_last_segment()
         with self.safely():
             if log_start > self.log_start:
                 self._save_checkpoint(log_start=log_start)
             self._segments.drop_segments_below(log_start)
-            if is_all:
-                self._drop_last_segment()
+            if is_all and not self.options.postpones_files:
+                self._seal_last_segment()  # on a full disk, the next `retain` does it
+                self._segments.drop_segments_below(log_start)
             if not self.size_bytes:
                 self.last_epoch = None  # the last batch was deleted, and a restart would find none either
             self._epochs.cut_before(log_start)
-
-    def _drop_last_segment(self) -> None:
-        """Replace the last segment, which has no records left. On a full disk, the next `retain` does it."""
-        try:
-            self._checkpoint.mark_in_use()
-            self._roll()
-            self._segments.drop_segments_below(self.log_start)
-        except OSError as error:
-            if error.errno not in DISK_FULL:
-                raise
 
     def redate(self, wrong_ms: range, now_ms: int) -> None:
         """Set the modification time to `now_ms` for segment files whose time is in `wrong_ms`. Raises
@@ -333,6 +327,7 @@ class Log(CompactingLog):
                 and not (is_said and stored.high_watermark == self.high_watermark)
             ):
                 with self.safely():
+                    self._catch_up()
                     last = self._segments.last
                     last.release_prepared()
                     self._sync(last)

@@ -369,7 +369,10 @@ def _drop_empty_last_segment(files: Files, directory: Path, segments: list[Segme
     which is then verified as the last; the checkpoint knows how much of it was sealed.
     """
     if len(segments) > 1 and not segments[-1].size_bytes:
-        segments.pop().remove()
+        segments.pop()
+        for base in segment_bases(files, directory):  # a crash may have emptied several
+            if base > segments[-1].base_offset:
+                Segment.planned(files, directory, base, CHUNK_BYTES).remove()
         files.sync_directory(directory)
     return segments
 
