@@ -68,6 +68,9 @@ def test_a_worker_leaves_a_hung_broker_as_soon_as_another_leads():
             await asyncio.sleep(0.5)
             hung = world.network._hosts[state_of(world, "t").leader].owner
             hung.is_paused = True
+            for end in world.network._ends:
+                if end.kind == calls.CALL:
+                    end.gives_up_at = world.loop.time() + 20  # as the keepalive of real clients
             async with asyncio.timeout(5):
                 await producer.send("t", b"after")
                 message = await anext(worker)
