@@ -310,3 +310,14 @@ def test_an_aborted_batch_that_is_borrowed_after_its_abort_was_forgotten_stays_a
         files.flip_bit(segment_path(base_offset), 8 * (FRAME_BYTES + 30))
         log = mended(files, log, disks[1])
     assert table(log) == {b"a": b"new", b"c": b"last"}
+
+
+def test_a_log_is_mended_although_a_crash_came_before_its_epochs_were_stored():
+    log = open_log(files := disk(), replace(OPTIONS, postpones_files=True))
+    for _ in range(3):
+        fill(log, 1)
+        sync(log)
+    files.crash()
+    spoil(files, 0)
+    log = mended(files, open_log(files, OPTIONS), replica()[0])
+    assert (is_damaged(log), log.log_end) == (False, 3)

@@ -171,6 +171,7 @@ def test_a_new_log_skips_to_an_offset_or_stays_wherever_that_is_interrupted(oper
     with suppress(SimulatedCrash):
         log.postponed.catch_up()
     files.crash()
+    assert segment_bases(files, DIRECTORY)
     again = open_log(files, OPTIONS)
     assert again.corruption is None
     assert again.log_start == again.log_end in {log.stored_start, 40}

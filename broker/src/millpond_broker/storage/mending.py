@@ -8,7 +8,7 @@ durable, in the steps of `replacing`. So a crash, or a hole that nobody can fill
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 
 from millpond.wire.batch import Batch
@@ -18,6 +18,7 @@ from millpond.wire.frame import FRAME_BYTES
 from millpond.wire.header import Attributes
 from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.storage.compaction import batch_without_records
+from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 from millpond_broker.core.storage.mending import Borrower, Filling, Hole, Loan
 from millpond_broker.storage import replacing
 from millpond_broker.storage.checkpoint import Checkpoint
@@ -88,6 +89,8 @@ class Mending:
         if self._postponed.is_due:
             raise Unmendable("its small files are not written yet")
         checkpoint, epochs = Checkpoint.read(files, directory), stored_epochs(files, directory)
+        if checkpoint is not None and self._is_cut_short and checkpoint.durable_end <= self._damaged_at:
+            epochs = self._with_late_epochs(epochs or LeaderEpochs(), may_have_gaps=checkpoint.may_have_gaps)
         if checkpoint is None or epochs is None:
             raise Unmendable("its checkpoint or its leader epochs are damaged, too")
         if self._base_offset > self._damaged_at:
@@ -115,6 +118,18 @@ class Mending:
             self._found = walk(
                 self._old, self._base_offset, self._next_offset, may_have_gaps=checkpoint.may_have_gaps
             )
+
+    def _with_late_epochs(self, epochs: LeaderEpochs, *, may_have_gaps: bool) -> LeaderEpochs:
+        """Add the epochs of the intact batches, which a crash may have kept out of their file (rule 70)."""
+        end, path = self._base_offset, segment_path(self._directory, self._base_offset)
+        with suppress(FileNotFoundError), closing(self._files.open(path)) as file:
+            for found in walk(file, end, None, may_have_gaps=may_have_gaps):
+                if not isinstance(found, Hole):
+                    header = found.batch.header
+                    if epochs.latest is None or header.leader_epoch > epochs.latest:
+                        epochs.begin(header.leader_epoch, end)
+                    end = header.next_offset
+        return epochs
 
     def wanted(self) -> int | None:
         """Copy intact batches up to the next hole, and return the offset to borrow from. None means that the

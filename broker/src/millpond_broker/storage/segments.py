@@ -282,14 +282,14 @@ class Segments:
         self.last.make()
 
     def move_to(self, offset: int, record: Callable[[], None]) -> None:
-        """Postpone `empty`, `record` and `begin` for a log without batches."""
+        """Let a log without batches begin at `offset`, which `record` stores. The writes are postponed."""
         old, made = self._list, self._plan_segment(offset)
         self._forget(self.last)
         self._set_list([self._plan_segment(offset)])
         self.last.restart()
-        self._postponed.add(partial(self._remove, old))
+        self._postponed.add(lambda: made.make().close())  # first, since a log without segments counts as lost
         record()
-        self._postponed.add(lambda: made.make().close())
+        self._postponed.add(partial(self._remove, old))
 
     def _drop_segments_after(self, kept: list[Segment], end: int, asides: Mapping[int, Path]) -> None:
         # List the files, because a failed truncation or roll may have left segments that are not in the list.
