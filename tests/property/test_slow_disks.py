@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
+from random import Random
 from statistics import median
 
 import pytest
@@ -139,5 +141,28 @@ def test_a_slow_controller_asks_another_voter_to_lead():
         world.hosts[controller].speed.stall = 0.4
         await send_for(client, 20)
         assert asked == [controller] * 2
+
+    play(story)
+
+
+@pytest.mark.parametrize("fault", ["stops", "is full"])
+def test_a_slow_replica_stands_in_for_a_leader_that(fault):
+    async def story(world: World, client: Client) -> None:
+        await client.admin.create_topic("orders", partitions=3)
+        world.hosts[3].speed.stall = 0.4
+        await send_for(client, 10)
+        assert isrs(world) == {(1, 2)}
+        host = world.hosts[1]
+        if fault == "stops":
+            host.broker.options = replace(host.broker.options, stop_seconds_max=30)
+            host.stop()
+            await within(4, lambda: isrs(world) != {(1, 2)})
+            assert all(len(isr) > 1 for isr in isrs(world))
+        else:
+            host.disk.capacity_bytes = 0
+        async with asyncio.timeout(15), client.producer() as producer:
+            for number in range(3):
+                await producer.send("orders", Random(1).randbytes(8000), partition=number)
+        assert all(3 in isr for isr in isrs(world))
 
     play(story)

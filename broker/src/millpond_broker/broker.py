@@ -277,6 +277,7 @@ class Broker:
                 if not stopping.is_set():
                     ready()
                 await stopping.wait()
+                parts.disks.is_stopping = True
                 if not await member.leave(self.options.stop_seconds_max):
                     partitions.end_waits()
             await self._drain()

@@ -28,6 +28,7 @@ KEPT_MS: Final = 3000
 """How long a report counts. In that time, a new controller has heard from every live broker."""
 HAND_OVER_MS: Final = 10_000
 """Between two attempts of a slow controller to let another voter lead."""
+CANNOT_WRITE: Final = frozenset({TroubleKind.DISK_FULL, TroubleKind.OPEN_FILES})
 
 
 class SlowDisks:
@@ -51,6 +52,7 @@ class SlowDisks:
         self._disk = disk
         self._hand_over = hand_over
         self._pace = DiskPace()
+        self.is_stopping = False
         # The reports of the other brokers by id, with the time of their arrival.
         self._others: dict[int, tuple[DiskReport, int]] = {}
         self._was_sync_slow = False
@@ -69,13 +71,20 @@ class SlowDisks:
         """Return the report for a heartbeat."""
         pending_ms = 0 if self._began_ms is None else self._now_ms() - self._began_ms
         has_cause = self._now_ms() < self._asks_until_ms
-        return self._pace.report(self._host.broker_id, pending_ms, has_cause=has_cause)
+        report = self._pace.report(self._host.broker_id, pending_ms, has_cause=has_cause)
+        if not self._pace.is_slow and any(each.is_slow for each, _ in self._others.values()):
+            kinds = {each.kind for each in self._partitions.troubles.current}
+            if self.is_stopping or kinds & CANNOT_WRITE:
+                return DiskReport(self._host.broker_id, 0, asks=False, is_slow=False, needs_relief=True)
+        return report
 
     def heard(self, reports: Sequence[DiskReport]) -> None:
         """Take the other brokers' reports from the controller's answer."""
         now_ms = self._now_ms()
         self._others = self._recent() | {each.broker_id: (each, now_ms) for each in reports}
-        self._partitions.avoid(frozenset(key for key, (each, _) in self._others.items() if each.is_slow))
+        known = [*(each for each, _ in self._others.values()), *filter(None, [self.report()])]
+        slow = frozenset(each.broker_id for each in known if each.is_slow)
+        self._partitions.avoid(slow, slow.union(each.broker_id for each in known if each.needs_relief))
         if any(each.asks for each in reports):
             self._keep_timing()
 
@@ -85,7 +94,7 @@ class SlowDisks:
             await self._wake.wait()
             while self._pace.is_slow or self._now_ms() < self._times_until_ms:
                 sample = await self._sample()
-                others = [each for each, _ in self._recent().values()]
+                others = [each for each, _ in self._recent().values() if not each.needs_relief]
                 if sample is None:
                     self._pace.forget()
                 else:

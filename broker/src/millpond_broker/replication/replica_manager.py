@@ -108,6 +108,7 @@ class ReplicaManager:
     on_key_index: Callable[..., None] = staticmethod(lambda _partition: None)
     """See `PartitionHost`. Whoever builds the indexes sets it."""
     _slow: frozenset[int] = frozenset()
+    _unfit: frozenset[int] = frozenset()
 
     def __init__(
         self,
@@ -284,13 +285,13 @@ class ReplicaManager:
             at for at, link in self._leaders.items() if link.is_unreached and at in running(self._image)
         )
 
-    def avoid(self, slow: frozenset[int]) -> None:
-        """Tell the leaders here which other brokers have slow disks (rule 54)."""
-        if slow != self._slow:
-            self._slow = slow
+    def avoid(self, slow: frozenset[int], unfit: frozenset[int]) -> None:
+        """Tell the leaders here which brokers have slow disks, and which cannot replace those (rule 54)."""
+        if (slow, unfit) != (self._slow, self._unfit):
+            self._slow, self._unfit = slow, unfit
             for partition in [each for each in self if each.leader is not None]:
                 if (found := self._state_of(partition.key)) is not None:
-                    partition.committed(Committed.of(*found, self._image, slow))
+                    partition.committed(Committed.of(*found, self._image, slow, unfit))
 
     # --- lifecycle ------------------------------------------------------------------------------------
 
@@ -517,7 +518,7 @@ class ReplicaManager:
             partition.stand_by(NotLeader(topic=name.topic, partition=name.partition, leader=state.leader))
 
     def _lead(self, partition: Partition, log: Log, topic: TopicImage, state: PartitionImage) -> None:
-        committed = Committed.of(topic, state, self._image, self._slow)
+        committed = Committed.of(topic, state, self._image, self._slow, self._unfit)
         if partition.leader is not None and partition.last_epoch == state.leader_epoch:
             partition.committed(committed)
             return

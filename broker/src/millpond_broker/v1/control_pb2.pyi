@@ -177,16 +177,18 @@ class ControlBeat(_message.Message):
     def __init__(self, broker_id: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., applied_index: _Optional[int] = ..., feature_level: _Optional[int] = ..., loop_lag_ms: _Optional[int] = ..., digest: _Optional[bytes] = ..., clock: _Optional[_Union[ControlClock, _Mapping]] = ..., logs: _Optional[_Iterable[_Union[ControlLog, _Mapping]]] = ..., unreached: _Optional[_Iterable[int]] = ..., disk: _Optional[_Union[ControlDisk, _Mapping]] = ...) -> None: ...
 
 class ControlDisk(_message.Message):
-    __slots__ = ("broker_id", "sync_ms", "asks", "is_slow")
+    __slots__ = ("broker_id", "sync_ms", "asks", "is_slow", "needs_relief")
     BROKER_ID_FIELD_NUMBER: _ClassVar[int]
     SYNC_MS_FIELD_NUMBER: _ClassVar[int]
     ASKS_FIELD_NUMBER: _ClassVar[int]
     IS_SLOW_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_RELIEF_FIELD_NUMBER: _ClassVar[int]
     broker_id: int
     sync_ms: int
     asks: bool
     is_slow: bool
-    def __init__(self, broker_id: _Optional[int] = ..., sync_ms: _Optional[int] = ..., asks: bool = ..., is_slow: bool = ...) -> None: ...
+    needs_relief: bool
+    def __init__(self, broker_id: _Optional[int] = ..., sync_ms: _Optional[int] = ..., asks: bool = ..., is_slow: bool = ..., needs_relief: bool = ...) -> None: ...
 
 class ControlLog(_message.Message):
     __slots__ = ("topic_id", "partition", "partition_epoch", "log_start", "log_end", "epoch_ends", "high_watermark")

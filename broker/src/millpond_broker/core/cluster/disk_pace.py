@@ -32,6 +32,8 @@ class DiskReport(NamedTuple):
     asks: bool
     """Whether the others should time their disks, too."""
     is_slow: bool
+    needs_relief: bool = False
+    """Whether it is about to stop or cannot write, so that slow replicas have to stand in for it."""
 
 
 class Sample(NamedTuple):

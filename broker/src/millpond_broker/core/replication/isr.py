@@ -49,11 +49,15 @@ class Committed:
     """Whether replicas outside the ISR may be elected, so that nothing may be committed (rule 13)."""
     slow: frozenset[int] = frozenset()
     """The replicas with slow disks, which are in the ISR only while it needs them (rule 54)."""
+    unfit: frozenset[int] = frozenset()
+    """The brokers that do not make a slow replica needless: they are slow too, stopping or unable to write.
+    """
+    adding: int = 0
+    """How many of the replicas a reassignment is adding."""
 
-    @property
-    def needed(self) -> int:
-        """The size of an ISR that can do without slow replicas: a majority, and the minimum."""
-        return max(self.min_insync, len(self.replicas) // 2 + 1)
+    def is_enough(self, members: frozenset[int]) -> bool:
+        """Whether these can do without slow replicas: the fit ones are a majority, and the minimum."""
+        return len(members - self.unfit) >= max(self.min_insync, (len(self.replicas) - self.adding) // 2 + 1)
 
     @classmethod
     def of(
@@ -62,6 +66,7 @@ class Committed:
         state: PartitionImage,
         image: MetadataImage,
         slow: frozenset[int] = frozenset(),
+        unfit: frozenset[int] = frozenset(),
     ) -> Committed:
         """Return the metadata of one partition from an image. `slow`: the brokers with slow disks."""
         if slow:  # a reassignment ends only when its target is in sync
@@ -80,6 +85,8 @@ class Committed:
             brokers=brokers,
             has_elr=bool(state.elr),
             slow=slow,
+            unfit=unfit,
+            adding=len(state.adding) if slow else 0,
         )
 
 
@@ -166,7 +173,7 @@ class InSync:
     def shuns(self, broker_id: int) -> bool:
         """Whether a replica is slow, and the ISR is large enough without it (rule 54)."""
         committed = self.committed
-        return broker_id in committed.slow and len(committed.isr - {broker_id}) >= committed.needed
+        return broker_id in committed.slow and committed.is_enough(committed.isr)
 
     def commit(self, committed: Committed) -> None:
         """Apply newer metadata."""

@@ -471,9 +471,10 @@ class Leader(Generic[W]):
         """
         committed = self.in_sync.committed
         connected = {each.broker_id for each in self._followers.all if each.has_session}
-        staying = committed.isr & (connected | committed.slow | {self.term.broker_id}) - leaving
-        slow = sorted(staying & committed.slow - {self.term.broker_id}, key=lambda at: (at in connected, at))
-        return slow[: max(0, len(staying) - committed.needed)]
+        staying, me = committed.isr - leaving, {self.term.broker_id}
+        return (
+            sorted(staying & committed.slow - me) if committed.is_enough(staying & (connected | me)) else []
+        )
 
     def _committed_end(self) -> int:
         """Return the lowest end of all replicas that are in the ISR, may be in it already, or are about to
