@@ -126,8 +126,8 @@ def test_the_synchronous_producer_schedules_in_its_transaction(three: LocalClust
 async def test_an_older_broker_refuses_it_and_schedules_nothing(tmp_path, monkeypatch) -> None:
     services = server.services
 
-    def older(broker, direct):
-        found = services(broker, direct)
+    def older(broker, direct, tunnels):
+        found = services(broker, direct, tunnels)
         del found[scheduling.SCHEDULES.full_name]["ScheduleInTransaction"]
         return found
 

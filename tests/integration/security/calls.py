@@ -124,6 +124,7 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     ),
     "MetadataService/Describe": lambda _: metadata_pb2.DescribeRequest(),
     "MetadataService/Watch": lambda _: metadata_pb2.WatchRequest(),
+    "MetadataService/Tunnel": lambda _: metadata_pb2.TunnelRequest(broker_id=1),
     "OffsetService/ListOffsets": lambda made: offsets_pb2.ListOffsetsRequest(
         queries=[offsets_pb2.OffsetQuery(topic_id=made.topic_id)]
     ),

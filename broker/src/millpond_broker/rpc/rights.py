@@ -71,6 +71,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "KeyService/Use": MethodRights(each=_READ, note="to write: write to it; with a condition: both"),
         "MetadataService/Describe": MethodRights(note=_FILTERED_NOTE),
         "MetadataService/Watch": MethodRights(note=_FILTERED_NOTE),
+        "MetadataService/Tunnel": MethodRights(note="the broker at its end checks each call inside"),
         "OffsetService/ListOffsets": MethodRights(each=_DESCRIBE),
         "AdminService/CreateTopic": MethodRights(
             (_topic(_ADMINISTER, "name"),),

@@ -32,7 +32,7 @@ from millpond_broker.rpc.access import AccessService
 from millpond_broker.rpc.activity import ActivityService
 from millpond_broker.rpc.admin import AdminService
 from millpond_broker.rpc.backup import BackupService
-from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX
+from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, bidi
 from millpond_broker.rpc.direct_port import DirectPort
 from millpond_broker.rpc.encryption import Encryption
 from millpond_broker.rpc.entrance import require_identity
@@ -51,6 +51,7 @@ from millpond_broker.rpc.schemas import SchemaService
 from millpond_broker.rpc.sign_in import SERVICE as SIGN_IN
 from millpond_broker.rpc.sign_in import SignInService
 from millpond_broker.rpc.transactions import TransactionService
+from millpond_broker.rpc.tunnel import Tunnels
 
 WINDOW_BYTES: Final = 1 << 20
 """The receive window of each stream: enough for the network of a data centre, and bounded."""
@@ -115,14 +116,15 @@ class RpcOptions:
 
 
 def services(
-    broker: Broker, direct: DirectPort | None
+    broker: Broker, direct: DirectPort | None, tunnels: Tunnels
 ) -> dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]]:
     """Return the handlers by the full name of their service and by method."""
+    tunnel = {"Tunnel": bidi(tunnels.serve)}
     known: Mapping[str, tuple[Any, dict[str, grpc.RpcMethodHandler[Any, Any]]]] = {
         "ProduceService": (produce_pb2, ProduceService(broker, direct).handlers()),
         "ProducerService": (produce_pb2, ProducerService(broker).handlers()),
         "FetchService": (fetch_pb2, FetchService(broker, direct).handlers()),
-        "MetadataService": (metadata_pb2, MetadataService(broker).handlers()),
+        "MetadataService": (metadata_pb2, MetadataService(broker).handlers() | tunnel),
         "OffsetService": (offsets_pb2, OffsetService(broker).handlers()),
         "AdminService": (admin_pb2, AdminService(broker).handlers()),
         "AccessService": (access_pb2, AccessService(broker).handlers()),
@@ -157,7 +159,8 @@ class RpcServer:
         self._direct = DirectPort(options.encryption, direct_max, broker.metrics)
         more = () if limit is None else (("grpc.max_allowed_incoming_connections", limit - direct_max),)
         self._server = grpc.aio.server(options=(*_OPTIONS, *more))
-        served = services(broker, self._direct)
+        self._tunnels = Tunnels(broker)
+        served = services(broker, self._direct, self._tunnels)
         self._health = Health(served)
         self._names = (*served, SIGN_IN, HEALTH, reflection.SERVICE_NAME)
         is_open = {HEALTH: self._health.handlers(), SIGN_IN: SignInService(broker.identity).handlers()}
@@ -170,6 +173,7 @@ class RpcServer:
         """
         reflection.enable_server_reflection(self._names, self._server)
         port = bind(self._options.listen, "broker.listen", self._options.encryption.add_port(self._server))
+        self._tunnels.start(self._options.listen, port)
         await self._server.start()
         if self._options.direct_listen is not None and not self._options.encryption.is_optional:
             self._direct.listen(self._options.direct_listen, port)
@@ -182,6 +186,7 @@ class RpcServer:
     async def stop(self, seconds: float) -> None:
         """Refuse new calls, wait up to `seconds` for running ones, and cancel the rest."""
         self._health.set_serving(serving=False)
+        self._tunnels.stop()
         await self._direct.close()
         await self._server.stop(seconds)
         self._options.encryption.close()

@@ -263,8 +263,9 @@ async def framed(
     """
     try:
         connection.setblocking(False)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        _system.keep_alive(connection, KEEPALIVE_SECONDS)
+        if connection.family in (socket.AF_INET, socket.AF_INET6):  # a tunnel has a pair of sockets
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            _system.keep_alive(connection, KEEPALIVE_SECONDS)
         if tls is not None:
             connection = tls.wrap_socket(
                 connection, server_side=host is None, server_hostname=host, do_handshake_on_connect=False

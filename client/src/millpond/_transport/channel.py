@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
-from typing import Any, Final
+from collections.abc import Awaitable, Callable
+from socket import socket as Socket  # noqa: N812 - it is a class
+from typing import Any, Final, TypeAlias
 
 import grpc
 import grpc.aio
@@ -72,6 +73,8 @@ WRITE_ERRORS: Final = (grpc.aio.AioRpcError, grpc.aio.InternalError, asyncio.Inv
 gRPC.
 """
 
+Dial: TypeAlias = Callable[[], Awaitable[Socket]]
+
 
 class Link:
     """The channel to one address. It is kept until the connection closes, and reconnects by itself."""
@@ -115,6 +118,20 @@ class Link:
         )
         self._channel = self._open()
         self._callables: dict[tuple[str, str, bool], Any] = {}
+        self.on_unreached: Callable[[Link], None] = lambda _: None
+        """Called when no connection came about, or one to another cluster."""
+        self.is_tunnelled = False
+        self._tunnel: Any = None
+
+    def go_through(self, dial: Dial | None) -> None:
+        """Make new calls on the connections that `dial` opens. None: directly, and break those."""
+        self.is_tunnelled = dial is not None
+        self._callables.clear()
+        if dial is not None:
+            self._tunnel = self._tunnel or _without_core().Channel(self.address, self._tls, MESSAGE_BYTES_MAX)
+            self._tunnel.dial = dial
+        elif self._tunnel is not None:
+            self._tunnel.disconnect()
 
     def _open(self) -> Any:
         if not process.is_grpc_usable:
@@ -192,6 +209,7 @@ class Link:
         """Open a stream of serialized messages, which the broker may offer a direct connection."""
         self._check()
         multicallable = self._callable(service, method, "stream_stream", is_raw=True)
+        may_move = may_move and not self.is_tunnelled
         if not (may_move and self._is_direct and _system.can_use_own_sockets(asyncio.get_running_loop())):
             return self._start_call(multicallable, more=((SIGNS_KEY, "1"),))
         wished = wish(self.address.rpartition(":")[2], is_encrypted=self._tls is not None)
@@ -247,6 +265,7 @@ class Link:
         """Convert the error of a failed call or stream to a typed one."""
         self.may_be_untrusted = False
         if any(key == OTHER_CLUSTER_KEY for key, _ in error.trailing_metadata() or ()):
+            self.on_unreached(self)
             return ClusterUnavailable(tried={self.address: Unreached.OTHER_CLUSTER})
         if (told := error_in(error.trailing_metadata())) is not None:
             if isinstance(told, Unauthenticated) and self._token_file and self._token_file.is_renewed():
@@ -262,6 +281,8 @@ class Link:
             return of_proxy
         if code is grpc.StatusCode.UNAVAILABLE:
             reason = _shorten_reason(details)
+            if _NEVER_CONNECTED in details.lower() or "errors resolving" in details.lower():
+                self.on_unreached(self)
             is_explained = isinstance(reason, Unreached) or reason == _TIMED_OUT
             self.may_be_untrusted = _NEVER_CONNECTED in details.lower() and not is_explained
             return ClusterUnavailable(tried={self.address: reason})
@@ -287,7 +308,7 @@ class Link:
         key = service.full_name, method, is_raw
         if (found := self._callables.get(key)) is None:
             descriptor = service.methods_by_name[method]
-            found = getattr(self._channel, kind)(
+            found = getattr(self._tunnel if self.is_tunnelled else self._channel, kind)(
                 f"/{service.full_name}/{method}",
                 request_serializer=bytes
                 if is_raw
@@ -300,6 +321,8 @@ class Link:
     async def close(self) -> None:
         """Close the channel and cancel its calls."""
         await self._channel.close()
+        if self._tunnel is not None:
+            await self._tunnel.close()
 
 
 def _on_grpc_clock(timeout: float) -> float:

@@ -26,6 +26,7 @@ from millpond._transport import at_exit, process
 from millpond._transport.authorization import Authorization, with_certificate_hint
 from millpond._transport.channel import Link, may_have_arrived, read_within
 from millpond._transport.convert import update_of
+from millpond._transport.detours import Detours
 from millpond._transport.own_loop import OwnLoop
 from millpond._transport.search import Found, Search
 from millpond._transport.tasks import Tasks
@@ -176,6 +177,7 @@ class Connection:
         self._changed: asyncio.Future[None] = self._loop.create_future()
         """Completed at the next change of the view, and on close."""
         self._search = Search(addresses, self._tasks, self.link, self._new_link, _ask_cluster_id)
+        self._detours = Detours(self._tasks, lambda: self.view, self._entry, self._new_link)
         self._watched: str | None = None
         """The address of the current watch."""
         self._is_warned = False
@@ -498,7 +500,17 @@ class Connection:
         if (link := self.links.get(broker)) is None:
             link = self.links[broker] = self._new_link(broker)
             link.cluster_id = self.view.cluster_id
+            link.on_unreached = self._on_unreached
         return link
+
+    def _on_unreached(self, link: Link) -> None:
+        if not self._closed and _running_loop() is self._loop:
+            self._detours.unreached(link)
+
+    def _entry(self) -> Link | None:
+        """The link on which tunnels begin: the watched one, or else a bootstrap one, and never a tunnel."""
+        addresses = () if self._watched is None else (self._watched, *self._addresses)
+        return next((link for link in map(self.link, addresses) if not link.is_tunnelled), None)
 
     def _new_link(self, address: str) -> Link:
         return Link(

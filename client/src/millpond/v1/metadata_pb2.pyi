@@ -18,6 +18,20 @@ BROKER_STATE_RUNNING: BrokerState
 BROKER_STATE_FENCED: BrokerState
 BROKER_STATE_STOPPING: BrokerState
 
+class TunnelRequest(_message.Message):
+    __slots__ = ("broker_id", "data")
+    BROKER_ID_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    broker_id: int
+    data: bytes
+    def __init__(self, broker_id: _Optional[int] = ..., data: _Optional[bytes] = ...) -> None: ...
+
+class TunnelResponse(_message.Message):
+    __slots__ = ("data",)
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    data: bytes
+    def __init__(self, data: _Optional[bytes] = ...) -> None: ...
+
 class DescribeRequest(_message.Message):
     __slots__ = ("topics",)
     TOPICS_FIELD_NUMBER: _ClassVar[int]

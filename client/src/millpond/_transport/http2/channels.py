@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import socket
+from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import Future
 from threading import Thread
 from typing import Any, Self
@@ -20,6 +21,8 @@ class Channel:
     def __init__(self, address: str, tls: ClientTls | None, message_bytes_max: int) -> None:
         self._address = address
         self._tls = tls
+        self.dial: Callable[[], Awaitable[socket.socket]] | None = None
+        """Opens connections in place of TCP to the address."""
         self._message_bytes_max = message_bytes_max
         self._tasks = Tasks("client")
         self._sessions: list[Session] = []
@@ -29,7 +32,7 @@ class Channel:
         self._sessions = [session for session in self._sessions if not session.is_lost]
         if not self._sessions or self._sessions[-1].is_draining:
             context = None if self._tls is None else self._tls.context
-            self._sessions.append(Session(self._address, context, self._tasks))
+            self._sessions.append(Session(self._address, context, self._tasks, self.dial))
         return self._sessions[-1]
 
     def unary_unary(
@@ -65,6 +68,11 @@ class Channel:
         return begin
 
     unary_stream = stream_stream = unary_unary
+
+    def disconnect(self) -> None:
+        """Break the connections, so that their calls fail and are repeated."""
+        for session in self._sessions:
+            session.close("connection closed")
 
     async def close(self) -> None:
         """Close the connections, and cancel their calls."""

@@ -9,7 +9,7 @@ import asyncio
 import os
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from typing import Any, Final
 
@@ -98,7 +98,14 @@ class _Unframed(FrameBuffer):
 class Session:
     """Connects at once. When the connection fails, all its streams end, and `is_lost` stays true."""
 
-    def __init__(self, address: str, tls: ssl.SSLContext | None, tasks: Tasks) -> None:
+    def __init__(
+        self,
+        address: str,
+        tls: ssl.SSLContext | None,
+        tasks: Tasks,
+        dial: Callable[[], Awaitable[socket.socket]] | None = None,
+    ) -> None:
+        self._dial = dial
         self.is_lost = False
         self.is_draining = False
         """Whether it takes no new streams, and closes after the last."""
@@ -125,7 +132,7 @@ class Session:
         host, _, port = address.rpartition(":")
         host = host.strip("[]")
         try:
-            connection = await connect(host, int(port), may_block=True)
+            connection = await (self._dial() if self._dial else connect(host, int(port), may_block=True))
             self._begin_step()
             self._socket = await framed(connection, 0, tls, host)
             self._begin_step()

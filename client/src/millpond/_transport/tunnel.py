@@ -1,0 +1,67 @@
+"""A socket whose bytes one broker carries to the client port of another."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from typing import Any, Final
+
+import grpc.aio
+
+from millpond._transport.channel import WRITE_ERRORS, Link
+from millpond._transport.runner import forks
+from millpond._transport.tasks import Tasks
+from millpond.v1 import metadata_pb2
+from millpond.wire.errors import MillpondError
+
+METADATA: Final = metadata_pb2.DESCRIPTOR.services_by_name["MetadataService"]
+PIECE_BYTES: Final = 64 << 10
+"""The most data that a broker takes in one message."""
+
+
+async def open_tunnel(entry: Callable[[], Link | None], broker: int, tasks: Tasks) -> socket.socket:
+    """Return a socket that leads to `broker`. The caller limits the wait. Raises OSError."""
+    with ExitStack() as opened:
+        try:
+            if (link := entry()) is None:
+                raise ConnectionRefusedError("connection refused")
+            call = link.stream(METADATA, "Tunnel")
+            opened.callback(call.cancel)
+            await call.write(metadata_pb2.TunnelRequest(broker_id=broker))
+            is_open = await call.read() is not grpc.aio.EOF
+        except (MillpondError, *WRITE_ERRORS):
+            is_open = False
+        if not is_open:
+            raise ConnectionRefusedError("connection refused")
+        near, far = socket.socketpair()
+        opened.enter_context(far)
+        opened.enter_context(forks.private(far))
+        near.settimeout(0)
+        far.settimeout(0)
+        pumps = {tasks.start(pump(far, call), "tunnel") for pump in (_up, _down)}
+        kept = opened.pop_all()
+
+    def end(pump: asyncio.Task[None]) -> None:
+        pumps.remove(pump)
+        for other in pumps:
+            other.cancel()
+        if not pumps:  # only now does the loop no longer watch the socket
+            kept.close()
+
+    for each in pumps:
+        each.add_done_callback(end)
+    return near
+
+
+async def _up(far: socket.socket, call: Any) -> None:
+    with suppress(OSError, *WRITE_ERRORS):
+        while data := await asyncio.get_running_loop().sock_recv(far, PIECE_BYTES):
+            await call.write(metadata_pb2.TunnelRequest(data=data))
+
+
+async def _down(far: socket.socket, call: Any) -> None:
+    with suppress(OSError, *WRITE_ERRORS):
+        while (response := await call.read()) is not grpc.aio.EOF:
+            await asyncio.get_running_loop().sock_sendall(far, response.data)
