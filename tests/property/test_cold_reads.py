@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from millpond_broker.replication.cold_reads import PER_STREAM
+from millpond_broker.replication.warmth import FRESH_SECONDS
 from millpond_broker.storage.cold import ColdRead
 from millpond_broker.storage.reading import LogReader
 from tests.sim.cluster.script import play, values_of, within
@@ -19,6 +20,7 @@ async def archive(world, client, partitions, **config):
     async with client.producer() as producer:
         for number, value in enumerate(VALUES):
             await producer.send("archive", value, key=b"k", partition=number % partitions)
+    await asyncio.sleep(2 * FRESH_SECONDS)
     world.hosts[1].disk.is_cold = True
 
 
@@ -62,5 +64,5 @@ def test_a_read_that_would_run_into_a_cold_segment_ends_before_it():
     log = open_log(disk(), per_segment(3, VALUE_BYTES))
     fill(log, 6)
     log._segments.last.file.is_cached = lambda *_: False
-    assert log.plan_cold_read(range(3), 1 << 20) is None
-    assert len(log.plan_cold_read(range(6), 1 << 20).run()) == 3
+    assert log.plan_cold_read(range(3), 1 << 20, 0.0) is None
+    assert len(log.plan_cold_read(range(6), 1 << 20, 0.0).run()) == 3

@@ -63,7 +63,10 @@ class SimFiles:
         self.lacked_room: set[Path] = set()
         """The files that could not be written, or only in part, for lack of room."""
         self.is_cold = False
-        """Whether its files say that no page is in memory."""
+        """Whether its files say that no page is in memory, whatever was read."""
+        self.evictions = 0
+        """Add one to empty the page cache: all that is stored is then cold, until it is read or written."""
+        self.on_cold_read: Callable[[Path], None] = lambda _path: None
         self.on_sync: Callable[[Path], None] = lambda _path: None
         """Called before each sync of any kind."""
         self.operations = 0
@@ -435,6 +438,10 @@ class SimFiles:
         return node.pages
 
 
+def _page_numbers(position: int, size: int) -> range:
+    return range(position // 4096, -(-(position + size) // 4096))
+
+
 class _SimFile:
     """One handle. It is dead after the boot it was opened in."""
 
@@ -451,12 +458,18 @@ class _SimFile:
         assert position >= 0, "a position counts from the start"
         if len(buffers) > BUFFERS_PER_WRITE_MAX:
             raise _error(errno.EINVAL, self._path)
-        return self._disk._write(self._path, self._pages, position, b"".join(buffers))
+        data = b"".join(buffers)
+        cold = self._cold_pages(position, len(data))
+        self._pages.cold -= cold
+        return self._disk._write(self._path, self._pages, position, data)
 
     def read_at(self, position: int, size: int) -> bytes:
         self._enter(changes=False)
         if position < 0:
             raise _error(errno.EINVAL, self._path)
+        if cold := self._cold_pages(position, size):
+            self._pages.cold -= cold
+            self._disk.on_cold_read(self._path)
         return self._disk._read(self._path, self._pages, position, size)
 
     def size(self) -> int:
@@ -468,7 +481,13 @@ class _SimFile:
         return self._disk._device(self._path)
 
     def is_cached(self, position: int, size: int) -> bool:
-        return not self._disk.is_cold
+        return not (self._disk.is_cold or self._cold_pages(position, size))
+
+    def _cold_pages(self, position: int, size: int) -> set[int]:
+        pages = self._pages
+        if pages.evictions != self._disk.evictions:
+            pages.evictions, pages.cold = self._disk.evictions, set(_page_numbers(0, len(pages.cached)))
+        return pages.cold.intersection(_page_numbers(position, size)) if pages.cold else set()
 
     def is_at(self, path: Path) -> bool:
         self._enter(changes=False)

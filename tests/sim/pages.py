@@ -50,6 +50,9 @@ class Pages:
         self.cached = bytearray()
         self.durable = bytearray()
         self.failed_syncs = 0
+        self.evictions = 0
+        self.cold: set[int] = set()
+        """The pages that nobody has read or written since so many evictions of its disk."""
         self._pending: list[SectorWrite | Resize] = []
 
     def write(self, position: int, data: bytes) -> None:

@@ -177,10 +177,24 @@ def _syncfs_reports_errors() -> bool:
     return name.sysname == "Linux" and match is not None and (int(match[1]), int(match[2])) >= (5, 8)
 
 
+_preadv2: Final = getattr(ctypes.CDLL(None, use_errno=True), "preadv64v2", None)
+_RWF_NOWAIT: Final = 8
+
+
+def _is_cached_by_libc(descriptor: int, position: int, size: int) -> bool:
+    """For a Python that was built against an old C library, as conda's is."""
+    if _preadv2 is None:
+        return True
+    buffer = bytearray(size or 1)
+    vector = struct.pack("PN", ctypes.addressof(ctypes.c_char.from_buffer(buffer)), size)
+    done: int = _preadv2(descriptor, vector, 1, ctypes.c_int64(position), _RWF_NOWAIT)
+    return done == size or (done < 0 and ctypes.get_errno() != errno.EAGAIN)
+
+
 def is_cached(descriptor: int, position: int, size: int) -> bool:
     """Whether these bytes of a file can be read without waiting for the disk; True if that is unknown."""
     if (no_wait := getattr(os, "RWF_NOWAIT", None)) is None:
-        return True
+        return _is_cached_by_libc(descriptor, position, size)
     try:
         return os.preadv(descriptor, [bytearray(size)], position, no_wait) == size
     except (OSError, NotImplementedError) as error:

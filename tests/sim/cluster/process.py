@@ -42,7 +42,7 @@ DATA_DIR: Final = Path("/data")
 REAP_SECONDS: Final = 1.0
 """After a death: what is left of its tasks is cancelled once more."""
 COLD_EVERY: Final = 4
-"""In one run of so many, consumers that are behind are served by other threads."""
+"""In one run of so many, readers that are behind need other threads, and no probe ever finds a page."""
 CROWDED_EVERY: Final = 7
 """In one world of so many, brokers are short of descriptors, so that idle logs close their files."""
 
@@ -95,6 +95,16 @@ class BrokerHost:
         self.directory_id = directory.directory_id
         directory.close()
         self.disk.on_sync = self._on_sync
+        self.disk.on_cold_read = self._on_cold_read
+        self.cold_reads_on_loop: list[str] = []
+
+    def _on_cold_read(self, path: Path) -> None:
+        """A read of evicted pages outside a thread stops the event loop (rule 70)."""
+        owner = self.owner
+        if owner is not None and not owner.is_in_thread and OWNER.get() is owner:
+            self.world.loop.block(owner, self.speed.most + self.speed.stall)
+            calls = [frame.f_code.co_name for frame, _ in traceback.walk_stack(None)]
+            self.cold_reads_on_loop.append(f"{path} in {' < '.join(calls[:14])}")
 
     def _on_sync(self, path: Path) -> None:
         """A sync outside a thread stops the event loop. A broker that serves must make none (rule 70)."""

@@ -62,6 +62,9 @@ class Partition:
     def without_aborted(self, stored):
         return [each.batch.data for each in stored]
 
+    def is_warm(self, *_: object) -> bool:
+        return True
+
     def read(self, offset, bytes_max, end=None):
         self.reads += 1
         header = SimpleNamespace(base_offset=0, max_timestamp=0, next_offset=10, record_count=10)

@@ -21,6 +21,7 @@ from millpond_broker.core.keys.slots import NEVER
 from millpond_broker.core.keys.writes import Round, batch_of, current, decide, tombstones
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.replication.partition import Partition
+from millpond_broker.replication.warmth import Wake
 from millpond_broker.storage.keys import OVERFLOW, catch_up, expiring_keys, is_current, lifetimes
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.scan import StoredBatch
@@ -87,8 +88,11 @@ class PartitionKeys:
     """Serves one index, for as long as its partition has it. Implements `Watcher`."""
 
     def __init__(
-        self, partition: Partition, index: KeyIndex, clock: ClusterClock, arrivals: Arrivals
+        self, partition: Partition, index: KeyIndex, clock: ClusterClock, arrivals: Arrivals, has_work: Wake
     ) -> None:
+        """`has_work`: called when `work` can go on after a wait for the disk."""
+        self._has_work = has_work
+        self._is_cold = False
         self.partition: Final = partition
         self.index: Final = index
         self._clock = clock
@@ -122,6 +126,10 @@ class PartitionKeys:
         log, _ = self.partition.leading()
         return self.partition.read(offset, bytes_max, log.log_end)
 
+    def _is_warm(self, offset: int, bytes_max: int) -> bool:
+        self._is_cold = not self.partition.is_warm(offset, bytes_max, self._has_work)
+        return not self._is_cold
+
     def _leading(self) -> tuple[Log, KeyRules]:
         """Raises NotLeader and the like, and TooManyKeys if the index cannot hold the log."""
         log, _ = self.partition.leading()
@@ -136,7 +144,7 @@ class PartitionKeys:
         """As `_leading`, and raises BrokerNotReady until the index has reached the end of the log."""
         log, rules = self._leading()
         if not is_current(self.index, log):
-            catch_up(self.index, log, self.read_log)  # enough for a short log
+            catch_up(self.index, log, self.read_log, self._is_warm)  # enough for a short log
             if not is_current(self.index, log):
                 name, progress = self.partition.name, f"offset {self.index.end} of {log.log_end}"
                 raise BrokerNotReady(
@@ -308,17 +316,18 @@ class PartitionKeys:
         now. Raises what a request would get.
         """
         expiring, self._expiring = self._expiring, None
+        self._is_cold = False
         log, _ = self._leading()
         if not is_current(self.index, log):
-            catch_up(self.index, log, self.read_log)
+            catch_up(self.index, log, self.read_log, self._is_warm)
             if self.index.changed and is_current(self.index, log):
                 self._look_at_changes()
-            return True
+            return not self._is_cold
         now_ms = self._clock.retention_ms()
         if expiring is None and self.index.slots.next_expiry_ms <= now_ms:
-            expiring = expiring_keys(self.index, self.read_log, now_ms)
+            expiring = expiring_keys(self.index, self.read_log, now_ms, self._is_warm)
         if expiring is None or (keys := next(expiring, None)) is None:
             return False
         self._delete_expired(keys, self._now_ms())
         self._expiring = expiring
-        return True
+        return not self._is_cold

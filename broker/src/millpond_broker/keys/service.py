@@ -38,7 +38,7 @@ class Keys:
         self._led: dict[Partition, PartitionKeys] = {}
         # The code of the last error in the background, so that each is logged once.
         self._troubles: dict[PartitionKeys, str] = {}
-        self._added = asyncio.Event()
+        self._added = asyncio.Event()  # there is a new index, or one can go on
         # Also of followers, which may lead next (rule K5).
         self._arrivals: dict[Partition, Arrivals] = {}
         self._search_at = 0.0
@@ -47,7 +47,9 @@ class Keys:
     def _add(self, partition: Partition) -> None:
         assert partition.keys is not None, "it has just got its index"
         arrivals = self._arrivals.setdefault(partition, Arrivals())
-        self._led[partition] = PartitionKeys(partition, partition.keys, self._clock, arrivals)
+        self._led[partition] = PartitionKeys(
+            partition, partition.keys, self._clock, arrivals, self._added.set
+        )
         self._added.set()
 
     def find(self, topic_id: bytes, number: int) -> PartitionKeys:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from itertools import filterfalse
 from operator import attrgetter
 from typing import Final, NamedTuple
 
@@ -54,6 +55,7 @@ class KeySession:
         # Results by the partition that has their values, or None. They take turns, so that a reader of many
         # keys holds up neither writes nor other partitions.
         self._results: dict[PartitionKeys | None, deque[KeyResult]] = {}
+        self._cold: set[PartitionKeys] = set()  # those of them whose next value is on its way from the disk
         # The reads and writes whose results are not sent yet, including the waiting ones.
         self._unanswered = 0
         self._waiting: dict[int, Read] = {}
@@ -188,7 +190,7 @@ class KeySession:
         """Whether `take` is due. Raises the error that ended the stream."""
         if self._error is not None:
             raise self._error
-        return bool(self._results) or self._is_pinged
+        return len(self._results) > len(self._cold) or self._is_pinged
 
     @property
     def has_ended(self) -> bool:
@@ -199,14 +201,22 @@ class KeySession:
         """Return the results for one response, with their values."""
         taken: list[KeyResult] = []
         left_bytes = _MESSAGE_COST_BYTES
-        while self._results and left_bytes > 0 and len(taken) < _MESSAGE_RESULTS_MAX:
-            keys = next(iter(self._results))
+        while len(self._results) > len(self._cold) and left_bytes > 0 and len(taken) < _MESSAGE_RESULTS_MAX:
+            keys = next(filterfalse(self._cold.__contains__, self._results))
             results, reader = self._results.pop(keys), None if keys is None else RecordReader(keys.read_log)
             while (
                 results
                 and len(taken) < _MESSAGE_RESULTS_MAX
                 and not (reader and reader.cost_bytes >= left_bytes)
             ):
+                version = results[0].version
+                if (
+                    keys
+                    and reader
+                    and not (reader.has(version) or keys.partition.is_warm(version - 1, 1, self._warmed))
+                ):
+                    self._cold.add(keys)
+                    break
                 taken.append(results.popleft() if reader is None else _with_value(results.popleft(), reader))
             left_bytes -= reader.cost_bytes if reader else 0
             if results:
@@ -215,6 +225,10 @@ class KeySession:
         self._is_pinged = False
         self._has_room.set()
         return taken
+
+    def _warmed(self) -> None:
+        self._cold.clear()
+        self.wake()
 
 
 def _weight_of(read: Read) -> int:

@@ -18,6 +18,7 @@ from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Lease
 from millpond_broker.replication.gaps import with_gaps_marked
 from millpond_broker.replication.partition import Partition
+from millpond_broker.replication.warmth import Wake
 from millpond_broker.storage.scan import StoredBatch
 
 DUE_MAX: Final = 1000
@@ -26,6 +27,13 @@ DUE_BYTES: Final = 1 << 20
 """The size limit for the batches of those messages, each of which may need its own batch. The last batch may
 exceed it.
 """
+
+
+def next_read(table: LeaseTable, now: float, bytes_max: int) -> tuple[int, int]:
+    """Return the offset and the size of the read for the next lease."""
+    if table.has_due(now) and (first := table.waiting.first()) is not None:
+        return first[0], 1
+    return table.next_offset, bytes_max
 
 
 class SentBatches:
@@ -42,6 +50,11 @@ class SentBatches:
         self._fresh_ms = 0
         self.sent_ms = 0
         """The timestamp of the first of the batches that were sent last."""
+
+    def is_warm(self, table: LeaseTable, now: float, bytes_max: int, wake: Wake) -> bool:
+        """Whether the next lease needs nothing from the disk. Ask before it is made; see `Warmth.is_warm`."""
+        offset, bytes_max = next_read(table, now, bytes_max)
+        return self._sent.start <= offset < self._sent.end or self._partition.is_warm(offset, bytes_max, wake)
 
     def read(self, table: LeaseTable, now: float, bytes_max: int) -> int:
         """Read messages that were never leased, and return the offset up to which they may be leased now."""

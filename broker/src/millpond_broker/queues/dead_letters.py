@@ -66,6 +66,7 @@ class DeadLetters:
         """Post dead letters. With the same `posting` they are stored once, however often this is called.
         Raises retriable errors, and OutOfOrderSequence if the topic does not know the producer id any more.
         """
+        await source.warmth.wait_for_each(offset for offset, _ in letters)
         messages = _MessageReader(source)
         found = [(messages.find(offset), again) for offset, again in letters]
         if len(found) == 1 and found[0][0] is None:
@@ -80,9 +81,11 @@ class DeadLetters:
         await self._outbox.post(await self._ensure_dead_letter_topic(source), 0, bytes(batch.data))
 
     def count_fitting_in_batch(self, source: Partition, letters: Sequence[Letter]) -> int:
-        """Return how many of these dead letters fit in one batch."""
+        """Return how many of these dead letters fit in one batch, up to the first cold one."""
         messages, size = _MessageReader(source), 0
         for number, (offset, again) in enumerate(letters):
+            if not messages.is_warm(offset):
+                return number
             message = messages.find(offset)
             if message is not None:
                 size += len(message.key or b"") + len(message.value or b"") + len(again.reason)
@@ -128,6 +131,10 @@ class _MessageReader:
         self._source = source
         self._batch: dict[int, Message] = {}
         self.read_bytes = 0
+
+    def is_warm(self, offset: int) -> bool:
+        """Whether `find` would not wait for the disk."""
+        return offset in self._batch or self._source.is_warm(offset)
 
     def find(self, offset: int) -> Message | None:
         """Return the message at this offset; None if it has been removed."""

@@ -16,7 +16,7 @@ from millpond_broker.core.queues.administration import Description, describe
 from millpond_broker.core.queues.settings import is_dead_letter_topic, queue_topic
 from millpond_broker.queues.dispatcher import Dispatchers
 from millpond_broker.queues.metrics import Name, record_time_ms
-from millpond_broker.replication.lag import hidden_offset_counter
+from millpond_broker.replication.lag import hidden_offset_counter, warm_for_lag
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock
@@ -107,6 +107,8 @@ class QueueCensus:
             oldest_at_ms = known.oldest_at_ms
         else:
             offset = description.oldest_offset
+            if offset is not None:
+                await warm_for_lag(partition, offset)
             oldest_at_ms = None if offset is None else record_time_ms(partition, offset, now_ms)
         self._known[place] = described = _Described(stamp, description, oldest_at_ms)
         return described

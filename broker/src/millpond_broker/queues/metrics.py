@@ -102,10 +102,18 @@ class QueueGauges:
                 counts["unattended_days"] = day_of(now_ms) - settings.seen_day
                 if (offset := described.oldest_offset) is not None:
                     since = oldest.get((group, partition))
-                    if since is None or since[0] != offset:
+                    # While the record comes from the disk, the time of the last scrape stands.
+                    if (since is None or since[0] != offset) and partition.is_warm(
+                        offset, 1, _at_next_scrape
+                    ):
                         since = offset, record_time_ms(partition, offset, now_ms)
-                    self._oldest[group, partition] = since
-                    counts["oldest_ms"] = max(counts["oldest_ms"], now_ms - since[1])
+                    if since is not None:
+                        self._oldest[group, partition] = since
+                        counts["oldest_ms"] = max(counts["oldest_ms"], now_ms - since[1])
+
+
+def _at_next_scrape() -> None:
+    """Wake nobody: the next scrape asks again."""
 
 
 def _labels(topic: str, group: str, partition: Partition) -> Mapping[str, str]:

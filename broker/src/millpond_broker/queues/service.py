@@ -43,7 +43,7 @@ from millpond_broker.peers.control_messages import Coordinate, Reply
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.queues.backlog import Backlogs
 from millpond_broker.queues.backup import Restoring
-from millpond_broker.queues.batches import DUE_BYTES, DUE_MAX, SentBatches
+from millpond_broker.queues.batches import DUE_BYTES, DUE_MAX, SentBatches, next_read
 from millpond_broker.queues.coordinator import Queues
 from millpond_broker.queues.dead_letters import DeadLetters
 from millpond_broker.queues.dispatcher import Dispatcher, Dispatchers
@@ -241,6 +241,7 @@ class WorkQueues:
             until = self._clock.monotonic() + wanted.wait_s
             (await call.wait_for_table()).look_ahead(self._clock.monotonic())
             found.look()
+            has_waited = False
             while True:
                 table, now = await call.wait_for_table(), self._clock.monotonic()
                 if table.is_in_order:
@@ -250,6 +251,12 @@ class WorkQueues:
                 if is_admitted and table.available(now) and (room := found.room(call, 0.0, now)):
                     if not wanted.messages_max:
                         return [], True
+                    if not has_waited and await found.partition.warmth.wait(
+                        *next_read(table, now, CHUNK_BYTES)
+                    ):
+                        has_waited = True
+                        continue
+                    has_waited = False
                     if leased := await self._hand_out(found, table, call, room, wanted):
                         return leased, table.available(self._clock.monotonic()) > 0
                 if now >= until:
@@ -291,6 +298,8 @@ class WorkQueues:
                 while len(leased) < min(room, DUE_MAX) and take(1, first):
                     answers += 1
                     if sum(len(each.batches) for each in leased) >= DUE_BYTES:
+                        break
+                    if table.has_due(now) and not sent.is_warm(table, now, 1, found.look):
                         break
             if not leased and take(room, sent.read(table, now, CHUNK_BYTES)):
                 answers = 1

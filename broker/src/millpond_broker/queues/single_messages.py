@@ -64,12 +64,23 @@ class SingleMessages:
         searches[group] = search
         if len(searches) > SEARCHES_MAX:
             del searches[next(iter(searches))]
-        records = Log(partition.name, bounds.log_start, bounds.high_watermark, partial(_read, partition))
+        warmed = asyncio.Event()
+
+        def is_warm(offset: int, bytes_max: int) -> bool:
+            if not partition.is_warm(offset, bytes_max, warmed.set):
+                warmed.clear()
+            return warmed.is_set()
+
+        warmed.set()
+        records = Log(
+            partition.name, bounds.log_start, bounds.high_watermark, partial(_read, partition), is_warm
+        )
         message = None
         try:
             for message in search.search(key, records, table):
                 if message is None:
                     await asyncio.sleep(0)
+                    await warmed.wait()
         except OffsetOutOfRange:
             raise BrokerNotReady(reason="retention has removed messages during the search") from None
         if message is None:

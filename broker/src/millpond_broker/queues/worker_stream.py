@@ -132,6 +132,11 @@ class PartitionWork:
             self._connect()
         return self.session.ready(self)
 
+    def warmed(self) -> None:
+        """Go on after a wait for the disk. If this worker has no credit left, another may."""
+        self.session.ready(self)
+        self.dispatcher.look()
+
     def _connect(self) -> None:
         table, options = self.dispatcher.table, self.session.options
         assert table is not None, "it has loaded its state"
@@ -444,7 +449,8 @@ class WorkSession:
             return []
         now, credit = self.clock.monotonic(), self.credit
         room = work.dispatcher.room(work, work.rate, now)
-        if room <= 0:
+        bytes_max = CHUNK_BYTES if room >= SMALL_CREDIT else 1
+        if room <= 0 or (table.available(now) and not work.sent.is_warm(table, now, bytes_max, work.warmed)):
             return []
         found: list[Leased] = []
         try:
@@ -457,8 +463,10 @@ class WorkSession:
                         break
                     found += self._charge_and_attach_batches(work, table, leases)
                     size += len(found[-1].batches)
+                    if table.has_due(now) and not work.sent.is_warm(table, now, 1, work.warmed):
+                        break
             if not found:
-                end = work.sent.read(table, now, CHUNK_BYTES if room >= SMALL_CREDIT else 1)
+                end = work.sent.read(table, now, bytes_max)
                 found = self._charge_and_attach_batches(work, table, table.take(work.worker, room, now, end))
         except MillpondError as error:
             self.credit = credit  # none of these messages is sent

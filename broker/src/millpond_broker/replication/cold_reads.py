@@ -1,4 +1,4 @@
-"""Reads for consumers in other threads what is not in the page cache, so that a replay delays nobody."""
+"""Reads in other threads what is not in the page cache, so that a replay delays nobody."""
 
 from __future__ import annotations
 
@@ -9,10 +9,12 @@ from itertools import islice
 from typing import Final
 
 from millpond_broker.replication.partition import Watcher
+from millpond_broker.replication.warmth import Job
 from millpond_broker.storage.cold import ColdRead
 from millpond_broker.storage.log import Log
+from millpond_broker.storage.page_cache import ColdIndex
 from millpond_broker.storage.scan import StoredBatch
-from millpond_broker.system import Blocking
+from millpond_broker.system import Blocking, Clock
 
 AT_ONCE: Final = 4
 """Half of the threads for logs, so that a fail-over can still truncate and open some."""
@@ -27,23 +29,29 @@ class _Chunk:
     batches: deque[StoredBatch] | None = None
     """None until they are read."""
 
+    async def __call__(self, disk: Blocking) -> None:
+        self.batches = deque(await disk.run(self.plan.run))
+        self.reader.wake()
+
 
 class ColdReads:
-    """The reads of all streams, in the order of their arrival. `run` is its task."""
+    """The reads of all streams and partitions, in the order of their arrival. `run` is its task."""
 
-    def __init__(self, disk: Blocking) -> None:
+    def __init__(self, disk: Blocking, clock: Clock) -> None:
+        self.clock: Final = clock
         self._disk = disk
-        self._due: dict[_Chunk, None] = {}  # at most PER_STREAM for each stream
+        # At most PER_STREAM for each stream, COMING_MAX for each partition, and one for each waiting task.
+        self._due: dict[Job, None] = {}
         self._wake = asyncio.Event()
 
-    def add(self, chunk: _Chunk) -> None:
-        """Read a chunk, and then wake its reader."""
-        self._due[chunk] = None
+    def add(self, job: Job) -> None:
+        """Do a read when its turn comes."""
+        self._due[job] = None
         self._wake.set()
 
-    def discard(self, chunk: _Chunk) -> None:
-        """Do not begin to read a chunk."""
-        self._due.pop(chunk, None)
+    def discard(self, job: Job) -> None:
+        """Do not begin a read."""
+        self._due.pop(job, None)
 
     async def run(self) -> None:
         """Read until cancelled."""
@@ -56,9 +64,8 @@ class ColdReads:
             await self._wake.wait()
             self._wake.clear()
             while self._due:
-                del self._due[chunk := next(iter(self._due))]
-                chunk.batches = deque(await self._disk.run(chunk.plan.run))
-                chunk.reader.wake()
+                del self._due[job := next(iter(self._due))]
+                await job(self._disk)
 
 
 class ReadAhead:
@@ -78,13 +85,15 @@ class ReadAhead:
             self.forget(reader)
             chunk = None
         if chunk is None:
-            if (plan := log.plan_cold_read(offsets, bytes_max)) is None:
+            if (plan := log.plan_cold_read(offsets, bytes_max, self._reads.clock.monotonic())) is None:
                 return []
             chunk = self._chunks[reader] = _Chunk(plan, reader)
             if len(self._chunks) <= PER_STREAM:
                 self._reads.add(chunk)
         if chunk.batches is None:
             return None
+        if isinstance(chunk.plan.entry, ColdIndex):
+            log.page_cache.adopt(chunk.plan.entry)
         taken: list[StoredBatch] = []
         while chunk.batches and (header := chunk.batches[0].batch.header).base_offset < offsets.stop:
             bytes_max -= header.size_bytes

@@ -51,6 +51,12 @@ def lag_at(partition: Partition, next_offset: int) -> Lag:
     return _lag_at(partition, next_offset, None)[0]
 
 
+async def warm_for_lag(partition: Partition, next_offset: int) -> None:
+    """Return when `lag_at` would not wait for the disk."""
+    if partition.leader is not None and partition.log is not None:
+        await partition.warmth.wait(max(next_offset, partition.log.log_start))
+
+
 def _lag_at(
     partition: Partition, next_offset: int, known: _TimestampRun | None
 ) -> tuple[Lag, _TimestampRun | None]:
@@ -140,8 +146,10 @@ class LagReader:
         for topic_id, number, next_offset in positions:
             try:
                 partition = self._partitions.find(topic_id, number)
+                before, known = self._known.get((topic_id, number), (None, None))
+                if before is not partition.leader or not (known and known.start <= next_offset < known.end):
+                    await warm_for_lag(partition, next_offset)
                 _, leader = partition.leading()
-                before, known = self._known.get((topic_id, number), (leader, None))
                 lag, known = _lag_at(partition, next_offset, known if before is leader else None)
                 if len(self._known) >= KNOWN_MAX:
                     self._known.clear()
@@ -149,5 +157,5 @@ class LagReader:
                 found.append(lag)
             except MillpondError:  # this broker no longer leads the partition, or the log has a problem
                 found.append(None)
-            await asyncio.sleep(0)  # this may have read from disk: let other tasks run
+            await asyncio.sleep(0)  # this may have decoded a batch: let other tasks run
         return found

@@ -56,6 +56,7 @@ from millpond_broker.core.transactions.log import Transaction, concealed, marker
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.replication.latest_batches import LatestBatches
+from millpond_broker.replication.warmth import Wake, Warmth
 from millpond_broker.storage.inventory import LostRange
 from millpond_broker.storage.keys import is_current
 from millpond_broker.storage.log import Log, LogOptions
@@ -69,6 +70,7 @@ _FRAMED: Final = attrgetter("framed")
 
 if TYPE_CHECKING:
     from millpond_broker.replication.bookkeeper import Bookkeeper
+    from millpond_broker.replication.cold_reads import ColdReads
     from millpond_broker.replication.follower import Following
 
 Key = tuple[bytes, int]
@@ -152,6 +154,7 @@ class PartitionHost(Protocol):
 
     broker_id: int
     bookkeeper: Bookkeeper
+    cold_reads: ColdReads
 
     def has_lease(self) -> bool:
         """Whether this broker may act as a leader now (rule 39)."""
@@ -257,6 +260,9 @@ class Partition:
         self._contradicted_start = 0
         # Of this leadership.
         self._latest = LatestBatches()
+        reads = host.cold_reads
+        self.warmth: Final = Warmth(lambda: self.log, clock, add=reads.add, discard=reads.discard)
+        self._cold_followers: dict[int, None] = {}  # their next push is on its way from the disk
         self._clock = clock
         self._metrics = metrics
         self._host = host
@@ -497,6 +503,7 @@ class Partition:
         except CorruptBatch as error:
             raise self._handle_read_error(error) from None
         self._latest.add(*appended, log.last_append)
+        self.warmth.note_append(appended.base_offset, began)
         if index is not None:
             placed = Batch(batch.header._replace(base_offset=appended.base_offset), batch.data)
             index.feed([placed], log.producers.transactions)
@@ -591,7 +598,7 @@ class Partition:
 
     def next_push(self, follower: int, bytes_max: int) -> tuple[Push, bytes, bool] | OutOfRange | None:
         """Return the next push for a follower, its batches and whether more is due, and record that it was
-        sent; None if there is nothing to send. With `bytes_max` 0, only pushes without batches are
+        sent; None if there is nothing to send yet. With `bytes_max` 0, only pushes without batches are
         returned.
 
         Raises StorageFailed and CorruptBatch, after handling the damage to the log.
@@ -605,6 +612,9 @@ class Partition:
         if push.from_offset < self.log.log_end:
             if not bytes_max:
                 return None
+            if not self.is_warm(push.from_offset, bytes_max, self._push_warmed):
+                self._cold_followers[follower] = None
+                return None
             data, next_offset = self._read_framed(self.log, push.from_offset, bytes_max)
             if data and push.from_offset < push.settled_below:  # a copy, which may have begun elsewhere
                 data = beginning_at(data, push.from_offset)
@@ -613,6 +623,10 @@ class Partition:
                 push = replace(push, compacted_to=compacted_to)
         self.leader.pushed(follower, push, next_offset)
         return push, data, self.leader.due(follower) is not None
+
+    def _push_warmed(self) -> None:
+        followers, self._cold_followers = self._cold_followers, {}
+        self._host.push(self, list(followers))
 
     def _read_framed(self, log: Log, offset: int, bytes_max: int) -> tuple[bytes, int]:
         """Read batches for a push."""
@@ -669,7 +683,11 @@ class Partition:
 
     def is_recent(self, offset: int) -> bool:
         """Whether the batches from this offset on are in memory."""
-        return self._latest.reaches(offset)
+        return self._latest.reaches(offset) or self.warmth.is_fresh(offset)
+
+    def is_warm(self, offset: int, bytes_max: int = 1, wake: Wake | None = None) -> bool:
+        """Whether `read` would not wait for the disk. See `Warmth.is_warm`."""
+        return self._latest.reaches(offset) or self.warmth.is_warm(offset, bytes_max, wake)
 
     def without_aborted(self, stored: Sequence[StoredBatch]) -> list[bytes | memoryview]:
         """Return these batches for a reader of committed records: aborted ones are empty (rule 21)."""

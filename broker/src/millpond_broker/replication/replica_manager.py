@@ -140,7 +140,7 @@ class ReplicaManager:
         self._options = options
         self._files = files
         self._directory = directory
-        self._disk, self.cold_reads = disk, ColdReads(disk)
+        self._disk, self.cold_reads = disk, ColdReads(disk, clock)
         self._clock = clock
         self._metrics = metrics
         self._streams = streams

@@ -64,6 +64,8 @@ class Upkeep:
         behind = self._clock.take_times_behind()
         turn_until = 0.0
         for partition in list(self._held.values()):
+            if partition.state is State.LEADING:
+                await partition.warmth.wait_for_retention(self._clock.retention_ms())
             if partition.log is not None and partition.state in (State.LEADING, State.FOLLOWING):
                 if behind is not None:
                     self._correct_file_times(partition, partition.log, behind)

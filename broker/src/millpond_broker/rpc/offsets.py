@@ -44,9 +44,9 @@ class OffsetService:
             if (error := refused.get((query.topic_id, query.partition))) is not None:
                 answers.append(offsets_pb2.PartitionOffsets(error=error_detail(error)))
                 continue
-            answers.append(self._answer_query(query, max(0, left)))
+            answers.append(await self._answer_query(query, max(0, left)))
             left -= len(query.written)
-            await asyncio.sleep(0)  # a look-up by time reads from disk: let other tasks run
+            await asyncio.sleep(0)  # a look-up by time decodes a batch: let other tasks run
         return offsets_pb2.ListOffsetsResponse(offsets=answers)
 
     async def _admit_and_confirm(
@@ -65,10 +65,15 @@ class OffsetService:
         admitted = [key for key in keys if key not in refused]
         return refused | (await self._broker.confirmations().confirm(admitted) if admitted else {})
 
-    def _answer_query(self, query: offsets_pb2.OffsetQuery, written_max: int) -> offsets_pb2.PartitionOffsets:
+    async def _answer_query(
+        self, query: offsets_pb2.OffsetQuery, written_max: int
+    ) -> offsets_pb2.PartitionOffsets:
         timestamp = query.timestamp if query.HasField("timestamp") else None
         try:
             asked = query.topic_id, query.partition
+            await self._broker.warm(
+                *asked, timestamp, query.next_offset if query.HasField("next_offset") else None
+            )
             stable, offset = self._broker.offsets(*asked, timestamp, is_committed=True)
             bounds = stable
             if query.uncommitted:

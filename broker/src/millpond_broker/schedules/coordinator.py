@@ -230,6 +230,7 @@ class ScheduleCoordinator:
         """Schedule messages, and return once they are durable. A repeated request schedules nothing. Raises
         RefusedMessage, and as `ScheduledLog.schedule`.
         """
+        await self._warm_replaced(messages, guard)
         await self._apply_committed_batches()
         found = await self.host.find_earlier_attempt(producer, len(messages))
         if found is None:
@@ -248,6 +249,7 @@ class ScheduleCoordinator:
         """Stage messages, or one cancellation, in the producer's transaction; they take effect when it
         commits. Raises as `schedule` and `ScheduledLog.stage`.
         """
+        await self._warm_replaced(messages, guard)
         await self._apply_committed_batches()
         if len(messages) == 1 and messages[0].is_cancellation:
             return [await self._stage_cancellation(producer, messages[0], guard)]
@@ -349,6 +351,7 @@ class ScheduleCoordinator:
         """Cancel a message, and return whether there was one. For a `repeated` request, an earlier
         cancellation counts too. Raises Forbidden, and as `MachineHost.ask`.
         """
+        await self._warm(topic_id, message_id)
         await self._apply_committed_batches()
         self.host.check_serving()
         while (entry := self._find_by_id(topic_id, message_id)) is not None:
@@ -363,6 +366,17 @@ class ScheduleCoordinator:
             return True
         return False
 
+    async def _warm_replaced(self, messages: Sequence[NewMessage], guard: Guard) -> None:
+        """As `_warm`, for the messages that are read before these take their place."""
+        for new in messages:
+            if new.id and (new.cron or new.is_cancellation or guard is not None):
+                await self._warm(new.topic_id, new.id)
+
+    async def _warm(self, topic_id: bytes, message_id: str) -> None:
+        """Return when the message with this id, if any, can be read without a wait for the disk."""
+        if (entry := self._find_by_id(topic_id, message_id)) is not None:
+            await self.host.partition.warmth.wait(entry.offset)
+
     def _remove_request(self, entry: Entry) -> Remove:
         return Remove([entry], [len(self.host.records([entry.offset])[entry.offset])])
 
@@ -374,6 +388,7 @@ class ScheduleCoordinator:
 
     async def find(self, topic_id: bytes, message_id: str) -> Listed | None:
         """Return a message; None only if it was cancelled, is in its topic, or never was (rule Q14)."""
+        await self._warm(topic_id, message_id)
         await self.host.partition.confirm_leadership()
         await self._apply_committed_batches()
         self.host.check_serving()
@@ -404,13 +419,14 @@ class ScheduleCoordinator:
         self.host.check_serving()
         found = []
         for entry in self._machine.pending.entries_for_targets(self._machine.targets_of(topic_id), limit):
-            if (listed := self.listed(entry)) is not None:
+            if (listed := await self.listed(entry)) is not None:
                 found.append(listed)
                 await asyncio.sleep(0)
         return found
 
-    def listed(self, entry: Entry) -> Listed | None:
+    async def listed(self, entry: Entry) -> Listed | None:
         """Read a message. None: it was posted or cancelled meanwhile, or is not durable yet."""
+        await self.host.partition.warmth.wait(entry.offset)
         self.host.check_serving()
         offset = self._machine.pending.find(entry.when, entry.number)
         if offset is None or entry.number >= self.host.leader.high_watermark:
@@ -550,7 +566,7 @@ class Schedules:
                 if len(found) == limit or room <= 0:
                     return found, True
                 coordinator, entry = entries[after := position]
-                if (listed := coordinator.listed(entry)) is not None:
+                if (listed := await coordinator.listed(entry)) is not None:
                     found[position], room = listed, room - listed.message.size_bytes
                 await asyncio.sleep(0)
             if len(entries) <= limit:
@@ -562,7 +578,7 @@ class Schedules:
         """
         coordinator = self._coordinator_at(partition)
         await coordinator.wait_for_committed_transactions()
-        return coordinator.host.waiting(offset)
+        return await coordinator.host.waiting(offset)
 
     def counts(self) -> dict[bytes, Counter[str]]:
         """Count the messages that this broker coordinates, by topic id."""

@@ -212,11 +212,12 @@ class ScheduledLog(MachineHost):
         log = self.partition.leading()[0]
         return (self.partition.read(offset, 1) or log.read(offset, 1, log.log_end))[0].batch
 
-    def waiting(self, offset: int | None) -> tuple[dict[int, Message], int | None]:
+    async def waiting(self, offset: int | None) -> tuple[dict[int, Message], int | None]:
         """Return the unposted messages in one chunk of the log, by number, and the offset of the next chunk
         (None after the last). A message that is rewritten meanwhile may appear twice. Raises as
         `Partition.read`.
         """
+        await self.partition.warmth.wait(max(offset or 0, self.partition.bounds().log_start), READ_BYTES)
         self.check_serving()
         log_start = self.partition.bounds().log_start
         offset = log_start if offset is None else max(offset, log_start)
@@ -243,6 +244,8 @@ class ScheduledLog(MachineHost):
             await self._wait_for_partition_change()
         offset = max(self._restored_to, log.log_start)
         while self.is_leading and offset < end:
+            if await self.partition.warmth.wait(offset, READ_BYTES) and not self.is_leading:
+                break
             for found in self.partition.read(offset, READ_BYTES):
                 header = found.batch.header
                 if header.base_offset > offset and header.base_offset in log.hole_ends:
@@ -319,6 +322,8 @@ class ScheduledLog(MachineHost):
         if not self.messages.pending and not self.messages.batches:
             offset = end  # nothing is live, so nothing has to be read
         while done < TRIM_BYTES and offset < min(end, self.leader.high_watermark):
+            if await self.partition.warmth.wait(offset, READ_BYTES):
+                self.check_serving()
             offset, size = self._rewrite_chunk(offset)
             done += size
             await asyncio.sleep(0)

@@ -259,6 +259,7 @@ class TargetWriter:
         count = min(AHEAD_MESSAGES // len(pending.targets()), BYTES_MAX // self._average_bytes)
         entries = pending.due(self._number, count)
         self._read = {}
+        await self._log.partition.warmth.wait_for_each(entry.offset for entry in entries)
         if len(entries) <= MESSAGES_MAX:
             return
         parts = self._log.records_by_batch(entry.offset for entry in entries if entry.offset < end)

@@ -33,6 +33,7 @@ from millpond_broker.storage.files import (
 from millpond_broker.storage.group_commit import PendingSync
 from millpond_broker.storage.health import Health
 from millpond_broker.storage.options import LogOptions
+from millpond_broker.storage.page_cache import PageCache
 from millpond_broker.storage.postponed import Postponed
 from millpond_broker.storage.prepared import PAGE_BYTES, Demand
 from millpond_broker.storage.reading import LogReader, Readable
@@ -100,6 +101,7 @@ class AppendingLog(Health):
             may_have_gaps=found.checkpoint.may_have_gaps,
         )
         self._sealing = Sealing(files, directory, self._segments, self.postponed)
+        self.page_cache = PageCache(self._files, self._segments)
         self._reader = LogReader(self._segments, self, self._readable_range)
         # The latest `note_high_watermark`, limited to the durable end at that time and lowered by
         # truncations.

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from typing import Final
 
 from millpond.wire.errors import UnsupportedFormat
 from millpond_broker.storage.files import Files
+from millpond_broker.storage.page_cache import PROBE_BYTES, ColdIndex
 from millpond_broker.storage.scan import BadBatch, ScanStopped, StoredBatch, scan
 from millpond_broker.storage.segment import Segment, follows
-
-PROBE_BYTES: Final = 8 << 10
-"""How much of each end of a read is looked for in the page cache."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -23,8 +20,8 @@ class ColdRead:
     segment: Segment
     generation: int
     may_have_gaps: bool
-    entry: tuple[int, int]
-    """The offset and position at which the scan begins."""
+    entry: tuple[int, int] | ColdIndex
+    """The offset and position at which the scan begins, or the index that has them."""
     size_bytes: int
     """Of the segment."""
     offsets: range
@@ -35,7 +32,12 @@ class ColdRead:
         error ends the result: the log's own read then finds it, and draws the consequences.
         """
         found: list[StoredBatch] = []
-        end, position = self.entry
+        if isinstance(entry := self.entry, ColdIndex):
+            entry.run()
+            if not entry.is_loaded:
+                return found
+            entry = entry.twin.entry_before(self.offsets.start)
+        end, position = entry
         errors = OSError, BadBatch, ScanStopped, UnsupportedFormat
         with suppress(*errors), closing(self.files.open(self.segment.path)) as file:
             chunk_bytes = self.bytes_max + PROBE_BYTES

@@ -57,6 +57,16 @@ class SparseIndex:
         at = bisect_right(self._keys, key)
         return (self._keys[at - 1], self.values[at - 1]) if at else (0, 0)
 
+    def above(self, key: int) -> tuple[int, int] | None:
+        """Return the first entry whose key is greater than `key`, or None."""
+        at = bisect_right(self._keys, key)
+        return (self._keys[at], self.values[at]) if at < len(self._keys) else None
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether the file has all entries."""
+        return self._flushed == len(self._keys) and self._file_covered == self.covered
+
     def below(self, key: int) -> int:
         """Return the value of the last entry whose key is less than `key`, or 0."""
         at = bisect_left(self._keys, key)
@@ -87,7 +97,7 @@ class SparseIndex:
         """Append the entries that are missing in the file as one block. Durable after `sync` of the file.
         Raises OSError.
         """
-        if self._flushed == len(self._keys) and self._file_covered == self.covered:
+        if self.is_stored:
             return
         keys, values = self._keys[self._flushed :], self.values[self._flushed :]
         if _SWAP:

@@ -18,6 +18,8 @@ from millpond_broker.storage.scan import StoredBatch
 
 Read = Callable[[int, int], Sequence[StoredBatch]]
 """`Log.read` up to the end of the log, with an offset and the most bytes."""
+IsWarm = Callable[[int, int], bool]
+"""Whether such a read may be done now. If not, the step ends without it."""
 
 OVERFLOW: Final = 2
 """An index stops at this many times `keys_max`. Its log may have more keys than are accepted now.
@@ -37,9 +39,15 @@ def is_current(index: KeyIndex, log: Log) -> bool:
     return index.end == log.log_end and not index.is_busy
 
 
-def catch_up(index: KeyIndex, log: Log, read: Read) -> None:
+def _always(_offset: int, _bytes_max: int) -> bool:
+    return True
+
+
+def catch_up(index: KeyIndex, log: Log, read: Read, is_warm: IsWarm = _always) -> None:
     """Do one step towards the end of the log."""
     if not index.is_busy and index.end < log.log_end:
+        if not is_warm(index.end, _FEED_BYTES):
+            return
         if batches := [stored.batch for stored in read(index.end, _FEED_BYTES)]:
             index.feed(batches, log.producers.transactions)
         else:
@@ -56,6 +64,10 @@ class RecordReader:
         self._read = read
         self._records: Slices | None = None
         self._offsets = range(0)
+
+    def has(self, version: int) -> bool:
+        """Whether this version needs no further read."""
+        return version - 1 in self._offsets
 
     def key(self, version: int) -> bytes | None:
         """Return the key of a version, or None if compaction has removed its record."""
@@ -96,7 +108,9 @@ def lifetimes(versions: Iterable[int], read: Read) -> Iterator[tuple[int, int, i
                     yield offset + 1, at_ms, int(headers[EXPIRES])
 
 
-def expiring_keys(index: KeyIndex, read: Read, now_ms: int) -> Iterator[list[bytes]]:
+def expiring_keys(
+    index: KeyIndex, read: Read, now_ms: int, is_warm: IsWarm = _always
+) -> Iterator[list[bytes]]:
     """Yield, step by step, the keys that had expired at this time. One may have been written again before it
     is yielded, so pass them through `KeyIndex.expired_among`.
     """
@@ -104,15 +118,18 @@ def expiring_keys(index: KeyIndex, read: Read, now_ms: int) -> Iterator[list[byt
     for found in index.slots.expired(now_ms):
         versions += found
         if len(versions) >= _EXPIRED_MAX:
-            yield from _keys_of(versions, read)
+            yield from _keys_of(versions, read, is_warm)
             versions = []
         yield []
-    yield from _keys_of(versions, read)
+    yield from _keys_of(versions, read, is_warm)
 
 
-def _keys_of(versions: list[int], read: Read) -> Iterator[list[bytes]]:
+def _keys_of(versions: list[int], read: Read, is_warm: IsWarm) -> Iterator[list[bytes]]:
     reader, keys = RecordReader(read), list[bytes]()
     for version in sorted(versions):
+        while not (reader.has(version) or is_warm(version - 1, 1)):
+            yield keys
+            keys = []
         if (key := reader.key(version)) is not None:
             keys.append(key)
         if reader.cost_bytes >= STEP_BYTES:

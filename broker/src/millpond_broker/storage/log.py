@@ -1,7 +1,7 @@
 """One partition's log: read, truncate, trim and close it. `appending` and `compacting` have the rest.
 
 A log has one owner at a time (an event loop, or the holder of its lock). Only the blocking sync of a
-`PendingSync`, the `postponed` writes and a `ColdRead` may run elsewhere. The invariants are:
+`PendingSync`, the `postponed` writes and cold reads may run elsewhere. The invariants are:
 
     log_start <= durable_end <= log_end
     a segment is sealed by a sync before anything in its successor is reported as durable
@@ -21,10 +21,11 @@ from contextlib import suppress
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.core.storage.retention import IsNeeded, nothing_needed
 from millpond_broker.storage.checkpoint import CleanClose
-from millpond_broker.storage.cold import PROBE_BYTES, ColdRead
+from millpond_broker.storage.cold import ColdRead
 from millpond_broker.storage.compacting import CompactingLog
 from millpond_broker.storage.group_commit import PendingSync
 from millpond_broker.storage.options import LogOptions
+from millpond_broker.storage.page_cache import ColdIndex
 from millpond_broker.storage.reading import Framed
 from millpond_broker.storage.salvage import IndexEntry, aside_paths, drop_asides
 from millpond_broker.storage.scan import BadBatch, StoredBatch
@@ -61,17 +62,20 @@ class Log(CompactingLog):
         """
         return self._reader.read_framed(offset, bytes_max, below)
 
-    def plan_cold_read(self, offsets: range, bytes_max: int) -> ColdRead | None:
+    def indexed_offset_after(self, offset: int) -> int:
+        """Return up to which offset single batches are read from the same pages as the one with `offset`."""
+        return self._segments.at(offset).indexed_offset_after(offset)
+
+    def plan_cold_read(self, offsets: range, bytes_max: int, now: float) -> ColdRead | None:
         """Return a read for another thread if `read` would wait for the disk; None also if it would fail."""
         if not offsets or not self._is_sound_at(offsets.start):
             return None
         segment = self._segments.at(offsets.start)
         try:
-            if segment in self._segments.replacing or self._segments.is_cached(
-                offsets, bytes_max + PROBE_BYTES, PROBE_BYTES
-            ):
+            if segment in self._segments.replacing or self.page_cache.lacks(offsets, bytes_max, now) is None:
                 return None
-            entry = self._segments.entry_before(offsets.start)
+            has_indexes = self._segments.has_indexes(segment)
+            entry = segment.entry_before(offsets.start) if has_indexes else ColdIndex(segment)
         except (BadBatch, OSError):
             return None
         return ColdRead(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
@@ -343,6 +343,17 @@ class Segment:
         key, position = self._offsets.floor(max(0, offset - self.base_offset))
         return self.base_offset + key, position
 
+    def positions_around(self, offset: int) -> tuple[int, int]:
+        """Return positions between which the batch with `offset` lies. The indexes must be loaded."""
+        after = self._offsets.above(relative := offset - self.base_offset)
+        return self._offsets.floor(relative)[1], self.size_bytes if after is None else after[1]
+
+    def indexed_offset_after(self, offset: int) -> int:
+        """Return the first offset with other `positions_around`; `offset` if the indexes are not loaded."""
+        if (after := self._offsets.above(offset - self.base_offset)) is None:
+            return self.next_offset if self._indexed else offset
+        return self.base_offset + after[0]
+
     def batches_from(self, offset: int) -> Iterator[StoredBatch]:
         """Yield valid batches from the one that contains `offset`, or the next one. Raises as `batches`."""
         for stored in self.batches(self.entry_before(offset)[1]):
@@ -392,6 +403,11 @@ class Segment:
         self.load_indexes()
         return self.base_offset + self._times.below(timestamp)
 
+    @property
+    def knows_max_timestamp(self) -> bool:
+        """Whether `max_timestamp` reads nothing."""
+        return self._max_timestamp is not None or not self.size_bytes
+
     def max_timestamp(self) -> int | None:
         """Return the greatest timestamp in the segment, or None."""
         if self._max_timestamp is None and self.size_bytes:
@@ -400,16 +416,49 @@ class Segment:
 
     # --- indexes and truncation ---------------------------------------------------------------------
 
-    def load_indexes(self) -> None:
+    def load_indexes(self, *, stores: bool = True) -> None:
         """Load indexes that cover the whole segment from their files, or rebuild them from the batches."""
-        if self._indexed:
-            return
-        self._read_index_files()
-        if self._offsets.covered == self._times.covered == self.size_bytes:
-            self._max_timestamp = self._times.last_key()
-            self._indexed = True
-        else:
+        if not (self._indexed or self._load_whole_indexes()):
             self._rebuild_indexes()
+            if stores:
+                self._store_rebuilt_indexes()
+
+    def load_cached_indexes(self) -> bool:
+        """Load the indexes if the page cache has them. Return whether they are loaded. Raises OSError."""
+        if self._indexed:
+            return True
+        for _, path in self._index_files():
+            if not self._files.exists(path):
+                return False
+            with closing(self._files.open(path)) as file:
+                if not file.is_cached(0, file.size()):
+                    return False
+        return self._load_whole_indexes()
+
+    def twin(self) -> Segment:
+        """Return the same sealed segment with nothing open, for another thread."""
+        twin = self.planned(self._files, self.path.parent, self.base_offset, self._index_interval_bytes)
+        twin.size_bytes, twin.next_offset = self.size_bytes, self.next_offset
+        return twin
+
+    def adopt_indexes(self, twin: Segment) -> None:
+        """Take the indexes that a twin has loaded, unless this segment has its own by now."""
+        if not self._indexed and twin.size_bytes == self.size_bytes:
+            self._offsets, self._times = twin._offsets, twin._times
+            self._max_timestamp, self._indexed = twin._max_timestamp, True
+            if not self._offsets.is_stored:
+                self._store_rebuilt_indexes()
+
+    def _load_whole_indexes(self) -> bool:
+        latest = self._max_timestamp
+        try:
+            self._read_index_files()
+            self._indexed = self._offsets.covered == self._times.covered == self.size_bytes
+        finally:
+            if not self._indexed:
+                self._reset_indexes()
+            self._max_timestamp = self._times.last_key() if self._indexed else latest
+        return self._indexed
 
     def _rebuild_indexes(self) -> None:
         """Rebuild both indexes from the batches. Raises BadBatch at the first invalid one."""
@@ -420,11 +469,13 @@ class Segment:
                 if stored.batch.header.base_offset < self.next_offset:
                     raise BadBatch(stored.position, f"offset {stored.batch.header.base_offset} again")
                 self.note(stored.batch.header)
-        except BadBatch:
+        except BaseException:  # of any kind, since a part of an index must not count; re-raised
             self._reset_indexes()
             raise
         finally:
             self.size_bytes, self.next_offset = size_bytes, next_offset
+
+    def _store_rebuilt_indexes(self) -> None:
         with suppress(OSError):  # an index is a cache and can be rebuilt later
             self.flush_indexes(syncs=False)
 

@@ -72,7 +72,7 @@ class Segments:
         self._directory = directory
         self._set_list(list(segments))
         self._index_interval_bytes = index_interval_bytes
-        self._open_max = open_max
+        self.open_max: Final = open_max
         self._recently_read: list[Segment] = []
         self._lent = 0
         self._retired: list[File] = []
@@ -173,19 +173,16 @@ class Segments:
         finally:
             self._note_read(segment)
 
-    def is_cached(self, offsets: range, size_bytes: int, probe_bytes: int) -> bool:
-        """Whether a read would find its first and last bytes of each segment in the page cache. Raises
-        BadBatch, OSError.
-        """
-        offset = offsets.start
-        while offset < offsets.stop and size_bytes > 0 and (segment := self.at(offset)).next_offset > offset:
-            _, position = self.entry_before(offset)
-            length = min(size_bytes, segment.size_bytes - position)
-            probe = min(probe_bytes, length)
-            if not all(segment.file.is_cached(at, probe) for at in {position, position + length - probe}):
-                return False
-            offset, size_bytes = segment.next_offset, size_bytes - length
-        return True
+    def has_indexes(self, segment: Segment) -> bool:
+        """Whether a segment has its indexes, or has got them without a wait for the disk. Raises OSError."""
+        if is_loaded := segment.load_cached_indexes():
+            self._note_read(segment)
+        return is_loaded
+
+    def adopt_indexes(self, segment: Segment, twin: Segment) -> None:
+        """Give a segment the indexes that its twin has loaded."""
+        segment.adopt_indexes(twin)
+        self._note_read(segment)
 
     def end_after_truncation(self, offset: int) -> int:
         """Return the log end after all batches that end after `offset` are removed; it is at or before
@@ -456,7 +453,7 @@ class Segments:
         if segment in self._recently_read:
             self._recently_read.remove(segment)
         self._recently_read.append(segment)
-        if len(self._recently_read) > self._open_max:
+        if len(self._recently_read) > self.open_max:
             idle = self._recently_read.pop(0)
             self._retire(idle)
             idle.release()

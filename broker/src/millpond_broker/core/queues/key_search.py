@@ -40,6 +40,8 @@ class Log(NamedTuple):
     """Given an offset and a size limit, returns batches from the one with that offset on; aborted ones are
     empty.
     """
+    is_warm: Callable[[int, int], bool] = lambda _offset, _bytes_max: True
+    """Asked before each `read`. If not, the search yields once before it reads."""
 
 
 class KeySearch:
@@ -61,12 +63,18 @@ class KeySearch:
         """
         wanted = max(log.start, table.changes.progress.head - SETTLED_MAX if table.has_letters else 0)
         self._drop_before(max(wanted, log.end - INDEXED_MAX))
-        while self._end < log.end and (batches := log.read(self._end, READ_BYTES)):
+        while self._end < log.end:
+            if not log.is_warm(self._end, READ_BYTES):
+                yield None
+            if not (batches := log.read(self._end, READ_BYTES)):
+                break
             for batch in batches:
                 self._add(batch)
             yield None
         before = self._end
         while (offset := self._last_before(key, before)) is not None:
+            if not log.is_warm(offset, 1):
+                yield None
             message, before = _read_message(log, offset), offset
             if message is not None and message.key == key and self._is_for_group(message, table):
                 yield message

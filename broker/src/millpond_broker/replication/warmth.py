@@ -1,0 +1,150 @@
+"""Keeps the readers of a partition from waiting for the disk on the event loop (rule 70).
+
+A reader asks before it changes anything. If what it needs is cold, a thread brings that into memory, and the
+reader starts over. The answers are only advice: the read itself verifies, fails and reports as ever.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import Final
+
+from millpond_broker.storage.log import Log
+from millpond_broker.storage.page_cache import Cold, ColdIndex, ColdPages
+from millpond_broker.storage.scan import CHUNK_BYTES
+from millpond_broker.system import Blocking, Clock
+
+FRESH_SECONDS: Final = 1.0
+"""What a leader has appended counts as warm for at least so long, and at most twice as long."""
+COMING_MAX: Final = 8
+"""For how many places of a partition `is_warm` has threads read. Further readers wait for one of those."""
+TURN_PROBES: Final = 500
+"""How many batches `wait_for_each` asks for before it lets other tasks run."""
+
+Job = Callable[[Blocking], Awaitable[None]]
+Wake = Callable[[], object]
+_Question = Callable[[Log], Cold | None]
+
+
+class Warmth:
+    """Answers for one partition. Anything may have changed after a wait, also who leads."""
+
+    def __init__(
+        self,
+        log: Callable[[], Log | None],
+        clock: Clock,
+        *,
+        add: Callable[[Job], None],
+        discard: Callable[[Job], None],
+    ) -> None:
+        """`log` returns None while the log must not be touched. The others are those of `ColdReads`."""
+        self._log = log
+        self._now = clock.monotonic
+        self._add = add
+        self._discard = discard
+        # The first offset and the time of the last two periods with appends.
+        self._older = self._newer = 0, float("-inf")
+        self._coming: dict[int, dict[Wake, None]] = {}
+        # Sizes by offset. Each lets one read pass without a probe, which may stay cold if memory is short.
+        self._brought: dict[int, int] = {}
+
+    def note_append(self, offset: int, now: float) -> None:
+        """A batch was appended at this offset."""
+        if now - self._newer[1] >= FRESH_SECONDS:
+            self._older, self._newer = self._newer, (offset, now)
+
+    def is_fresh(self, offset: int) -> bool:
+        """Whether all from this offset on was appended so recently that it needs no probe."""
+        first, since = self._newer if offset >= self._newer[0] else self._older
+        return offset >= first and self._now() - since < 2 * FRESH_SECONDS
+
+    def is_warm(self, offset: int, bytes_max: int = 1, wake: Wake | None = None) -> bool:
+        """Whether to read now. If not, `wake` is called when it is time to ask again; equal ones once."""
+        if self.is_fresh(offset) or (wake is not None and self._brought.pop(offset, 0) >= bytes_max):
+            return True
+        cold, question = None, partial(self._lacks, offset, bytes_max)
+        if offset not in self._coming and (cold := self._ask(question)) is None:
+            return True
+        if wake is not None:
+            if cold is not None and len(self._coming) < COMING_MAX:
+                self._coming[offset] = {}
+                self._add(partial(self._bring, cold, question, partial(self._wake, offset, bytes_max)))
+            self._coming[offset if offset in self._coming else next(iter(self._coming))][wake] = None
+        return False
+
+    async def wait(self, offset: int, bytes_max: int = 1) -> bool:
+        """Return when it is time to read, and whether other tasks have run meanwhile."""
+        return not self.is_fresh(offset) and await self._wait(partial(self._lacks, offset, bytes_max))
+
+    async def wait_for_each(self, offsets: Iterable[int]) -> None:
+        """As `wait`, for the batches with these offsets."""
+        end = probes = 0
+        for offset in sorted(offsets):
+            if offset >= end:
+                if self.is_fresh(offset):
+                    return
+                if (probes := probes + 1) % TURN_PROBES == 0:
+                    await asyncio.sleep(0)
+                await self.wait(offset)
+                end = 0 if (log := self._log()) is None else log.indexed_offset_after(offset)
+
+    async def wait_for_time(self, timestamp: int) -> None:
+        """As `wait`, for `Log.find_time`."""
+        await self._wait(lambda log: log.page_cache.lacks_at_time(timestamp, log.log_start, self._now()))
+
+    async def wait_for_retention(self, now_ms: int) -> None:
+        """As `wait`, for `Log.retain`."""
+        await self._wait(lambda log: log.page_cache.lacks_for_retention(log.options, now_ms))
+
+    def _lacks(self, offset: int, bytes_max: int, log: Log) -> Cold | None:
+        if offset < log.first_offset:
+            return None
+        # Twice the size, because a scan takes a second chunk if frames have filled a part of the first.
+        ahead_bytes = CHUNK_BYTES if bytes_max > 1 else 0
+        return log.page_cache.lacks(range(offset, log.log_end), 2 * bytes_max, self._now(), ahead_bytes)
+
+    def _ask(self, question: _Question) -> Cold | None:
+        if (log := self._log()) is None or log.failure is not None or log.corruption is not None:
+            return None
+        try:
+            return question(log)
+        except OSError:
+            return None
+
+    async def _wait(self, question: _Question) -> bool:
+        if (cold := self._ask(question)) is None:
+            return False
+        done = asyncio.Event()
+        self._add(job := partial(self._bring, cold, question, done.set))
+        try:
+            await done.wait()
+        finally:
+            self._discard(job)
+        return True
+
+    def _wake(self, offset: int, bytes_max: int) -> None:
+        self._brought[offset] = bytes_max
+        if len(self._brought) > COMING_MAX:
+            del self._brought[next(iter(self._brought))]
+        for wake in self._coming.pop(offset):
+            wake()
+
+    async def _bring(self, cold: Cold | None, question: _Question, then: Wake, disk: Blocking) -> None:
+        """Bring the indexes, each at most once, and then the pages. Those are not probed again: a probe makes
+        the kernel read its own pages, but not those in between.
+        """
+        tried = set()
+        if isinstance(cold, ColdIndex):
+            cold = self._ask(question)  # the log may have changed while this waited for its turn
+        while isinstance(cold, ColdIndex) and cold.segment not in tried and (log := self._log()) is not None:
+            tried.add(cold.segment)
+            generation = log.generation
+            await disk.run(cold.run)
+            if self._log() is log and log.generation == generation:
+                log.page_cache.adopt(cold)
+            cold = self._ask(question)
+        if isinstance(cold, ColdPages):
+            await disk.run(cold.run)
+        then()

@@ -1,0 +1,128 @@
+"""Finds out what a read of a log would have to get from the disk, and plans that for another thread."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from typing import Final, NamedTuple
+
+from millpond.wire.errors import UnsupportedFormat
+from millpond_broker.storage.files import Files
+from millpond_broker.storage.options import LogOptions
+from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch
+from millpond_broker.storage.segment import Segment
+from millpond_broker.storage.segments import Segments
+
+PROBE_BYTES: Final = 8 << 10
+"""How much of each end of a read is looked for in the page cache."""
+BLOCK_BYTES: Final = 64 << 10
+"""One probe answers for a block, and threads read whole blocks."""
+TRUST_SECONDS: Final = 0.1
+"""How long a block that was found is not looked for again."""
+BLOCKS_MAX: Final = 64
+"""How many such blocks a log remembers."""
+
+
+class ColdIndex:
+    """The indexes of a sealed segment, which a thread loads or rebuilds in a twin of it."""
+
+    def __init__(self, segment: Segment) -> None:
+        self.segment: Final = segment
+        self.twin: Final = segment.twin()
+        self.is_loaded = False
+
+    def run(self) -> None:
+        """Load them, in any thread. The log's own read meets any error again, and draws the consequences."""
+        with suppress(OSError, BadBatch, UnsupportedFormat), closing(self.twin):
+            self.twin.load_indexes(stores=False)
+            self.is_loaded = True
+
+
+class ColdPages(NamedTuple):
+    """Positions in segments, which a thread brings into the page cache."""
+
+    files: Files
+    parts: list[tuple[Segment, int, int]]
+
+    def run(self) -> None:
+        """Read and drop them, in any thread. Errors are left to the log's own read."""
+        for segment, start, end in self.parts:
+            stop = end + -end % BLOCK_BYTES
+            with suppress(OSError), closing(self.files.open(segment.path)) as file:
+                for position in range(start - start % BLOCK_BYTES, stop, CHUNK_BYTES):
+                    file.read_at(position, min(CHUNK_BYTES, stop - position))
+
+
+Cold = ColdIndex | ColdPages
+
+
+class PageCache:
+    """What is in memory of one log. Each question returns the first thing that is not, or None, and may raise
+    OSError.
+    """
+
+    def __init__(self, files: Files, segments: Segments) -> None:
+        self._files = files
+        self._segments = segments
+        self._found: set[tuple[int, int]] = set()
+        """Base offsets of segments, with numbers of blocks."""
+        self._found_until = 0.0
+
+    def lacks(self, offsets: range, bytes_max: int, now: float, ahead_bytes: int = 0) -> Cold | None:
+        """Ask for a read. Cold pages are planned with `ahead_bytes` more."""
+        if now >= self._found_until or len(self._found) >= BLOCKS_MAX:
+            self._found, self._found_until = set(), now + TRUST_SECONDS
+        segments, offset, left_bytes, parts = self._segments, offsets.start, bytes_max, []
+        for _ in range(segments.open_max):  # further ones would push out the indexes of the first
+            if (segment := segments.at(offset)).next_offset <= offset:
+                break
+            if not segments.has_indexes(segment):
+                return ColdIndex(segment)
+            start, batch_end = segment.positions_around(offset)
+            end = min(segment.size_bytes, max(batch_end, start + bytes_max + 2 * PROBE_BYTES))
+            if start < end and segment not in segments.replacing and not self._has(segment, start, end):
+                parts.append((segment, start, min(segment.size_bytes, end + ahead_bytes)))
+            offset, left_bytes = segment.next_offset, left_bytes - (end - start)
+            if offset >= offsets.stop or left_bytes <= 0:
+                break
+        return ColdPages(self._files, parts) if parts else None
+
+    def _has(self, segment: Segment, start: int, end: int) -> bool:
+        size = min(PROBE_BYTES, end - start)
+        for position, edge in (start, start), (end - size, end - 1):
+            if (block := (segment.base_offset, edge // BLOCK_BYTES)) not in self._found:
+                if not segment.file.is_cached(position, size):
+                    return False
+                self._found.add(block)
+        return True
+
+    def lacks_at_time(self, timestamp: int, log_start: int, now: float) -> Cold | None:
+        """Ask for a look-up by time."""
+        for segment in self._segments.as_list():
+            if not (segment.knows_max_timestamp or self._segments.has_indexes(segment)):
+                return ColdIndex(segment)
+            latest = segment.max_timestamp()
+            if latest is not None and latest >= timestamp and segment.next_offset > log_start:
+                if not self._segments.has_indexes(segment):
+                    return ColdIndex(segment)
+                first = max(log_start, segment.offset_before_time(timestamp))
+                return self.lacks(range(first, segment.next_offset), CHUNK_BYTES, now)
+        return None
+
+    def lacks_for_retention(self, options: LogOptions, now_ms: int) -> Cold | None:
+        """Ask for the times of the segments that retention may delete, and of the next one."""
+        age_ms, bytes_max = options.retention_ms, options.retention_bytes
+        if age_ms is None and bytes_max is None:
+            return None
+        excess_bytes = 0 if bytes_max is None else self._segments.size_bytes - bytes_max
+        for segment in self._segments.sealed:
+            if not (segment.knows_max_timestamp or self._segments.has_indexes(segment)):
+                return ColdIndex(segment)
+            if excess_bytes <= 0 and (age_ms is None or (segment.max_timestamp() or 0) >= now_ms - age_ms):
+                break
+            excess_bytes -= segment.size_bytes
+        return None
+
+    def adopt(self, index: ColdIndex) -> None:
+        """Take what a thread has loaded. The log must not have been truncated since that was planned."""
+        if index.is_loaded and self._segments.has(index.segment):
+            self._segments.adopt_indexes(index.segment, index.twin)

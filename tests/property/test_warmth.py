@@ -1,0 +1,226 @@
+"""No reader lets the event loop of a simulated broker wait for pages that were evicted (rule 70)."""
+
+import asyncio
+from random import Random
+
+import pytest
+
+from millpond_broker.replication.warmth import COMING_MAX, FRESH_SECONDS
+from millpond_broker.storage.page_cache import BLOCK_BYTES
+from tests.sim.cluster.script import play, replica, state_of, values_of, within
+from tests.sim.disk import _SimFile
+
+VALUES = [Random(number).randbytes(30_000) for number in range(24)]
+KEYS = [b"%d" % number for number in range(len(VALUES))]
+
+
+async def fill(client, **config):
+    await client.admin.create_topic("t", partitions=1, config={"segment_bytes": 200_000, **config})
+    async with client.producer() as producer:
+        for key, value in zip(KEYS, VALUES, strict=True):
+            await producer.send("t", value, key=key)
+
+
+async def consume(client, topic, group):
+    async with client.consumer(topic, group=group, stop="end") as consumer:
+        assert [record async for record in consumer]
+
+
+async def evict(world):
+    await asyncio.sleep(2 * FRESH_SECONDS)
+    for host in world.hosts.values():
+        host.disk.evictions += 1
+        for partition in () if host.broker is None else host.broker._running_replicas():
+            for segment in partition.log._segments.sealed:
+                segment._reset_indexes()  # as after a start
+
+
+async def backlog_and_redelivery(world, client):
+    await fill(client)
+    await evict(world)
+    seen = []
+    async with client.worker("t", group="g", retries=[10], concurrency=50) as worker:
+        async for message in worker:
+            seen.append(message.value)
+            message.nack() if len(seen) <= len(VALUES) else message.ack()
+            if len(seen) == len(VALUES):
+                await evict(world)
+            elif len(seen) == 2 * len(VALUES):
+                break
+    assert sorted(seen) == sorted(2 * VALUES)
+
+
+async def receipts(world, client):
+    await fill(client)
+    await client.admin.alter_queue("t", "g", retries=[0.1])
+    for _ in range(2):
+        await evict(world)
+        seen = []
+        while len(seen) < len(VALUES):
+            seen += await client.receipts.receive("t", "g", 50, wait=5, lease=10)
+        assert sorted(each.value for each in seen) == sorted(VALUES)
+        await asyncio.sleep(15)
+
+
+async def dead_letters(world, client):
+    await fill(client)
+    async with client.worker("t", group="g", concurrency=50) as worker:
+        messages = aiter(worker)
+        held = [await anext(messages) for _ in VALUES]
+        await evict(world)
+        for message in held:
+            message.reject("no")
+    await asyncio.sleep(5)
+    assert await values_of(client, "t.dlq") == VALUES
+
+
+async def single_messages(world, client):
+    await fill(client)
+    for number in 3, 17:
+        await evict(world)
+        assert await client.admin.find_message("t", "g", key=KEYS[number]) is not None
+
+
+async def keys(world, client):
+    await fill(client, cleanup_policy="compact")
+    await evict(world)
+    await client.admin.alter_topic("t", config={"key_index": "true"})
+    table = client.table("t", lazy=True)
+    await table.set(b"brief", VALUES[0], ttl=20)
+    await evict(world)
+    assert [each.value for each in await asyncio.gather(*map(table.get, KEYS))] == VALUES
+    await evict(world)
+    await within(30, lambda: replica(world, 1, "t").keys.slots.count == len(KEYS))
+
+
+async def times_and_lag(world, client):
+    await fill(client)
+    await evict(world)
+    assert list((await client.admin.list_offsets("t", at=1)).values()) == [0]
+    await consume(client, "t", "g")
+    await client.admin.reset_offsets("g", "t", to=14)
+    await evict(world)
+    assert [each.lag_records for each in (await client.admin.describe_group("g")).offsets] == [10]
+
+
+async def retention(world, client):
+    await fill(client)
+    await evict(world)
+    await client.admin.alter_topic("t", config={"retention_bytes": 250_000})
+    await within(100, lambda: replica(world, 1, "t").log.log_start >= 12)
+
+
+async def lost_indexes(world, client):
+    await fill(client)
+    await evict(world)
+    sealed = replica(world, 1, "t").log._segments.sealed
+    for segment in sealed:
+        segment.remove_indexes()
+    assert await values_of(client, "t") == VALUES
+    assert all(world.hosts[1].disk.exists(each.path.with_suffix(".index")) for each in sealed)
+
+
+async def schedules(world, client):
+    await client.admin.create_topic("t", partitions=1)
+    async with client.producer() as producer:
+        for key, value in zip(KEYS, VALUES, strict=True):
+            await producer.schedule("t", value, delay=20, id=key.decode())
+        await evict(world)
+        assert await producer.cancel("t", "0")
+    await evict(world)
+    assert len(await client.admin.list_scheduled("t")) == len(VALUES) - 1
+    await evict(world)
+    await asyncio.sleep(20)
+    assert sorted(await values_of(client, "t")) == sorted(VALUES[1:])
+
+
+async def fail_over_and_catching_up(world, client):
+    await client.admin.create_topic("later", partitions=1)
+    async with client.producer() as producer:
+        for name in "abcdefgh":
+            await producer.schedule("later", b"", delay=3600, id=name)
+            await producer.send("later", b"")
+            await consume(client, "later", name)
+    await fill(client)
+    await evict(world)
+    world.hosts[2].stop()
+    await within(30, lambda: world.hosts[2].owner is None)
+    assert len(await client.admin.list_scheduled("later")) == 8
+    async with client.producer() as producer:
+        await producer.send_many("t", VALUES)
+    await evict(world)
+    world.hosts[2].start()
+    await within(30, lambda: 2 in state_of(world, "t").isr)
+
+
+@pytest.mark.parametrize("stays_cold", [False, True], ids=["evicted", "no probe succeeds"])
+@pytest.mark.parametrize(
+    "reader",
+    [
+        backlog_and_redelivery,
+        receipts,
+        dead_letters,
+        single_messages,
+        keys,
+        times_and_lag,
+        retention,
+        lost_indexes,
+        schedules,
+        fail_over_and_catching_up,
+    ],
+)
+def test_a_reader_gets_cold_pages_through_a_thread(reader, stays_cold):
+    async def story(world, client):
+        for host in world.hosts.values():
+            host.disk.is_cold = stays_cold
+        async with asyncio.timeout(120):
+            await reader(world, client)
+        assert [read for host in world.hosts.values() for read in host.cold_reads_on_loop] == []
+
+    size = 3 if reader is fail_over_and_catching_up else 1
+    play(story, brokers=size, voters=size)
+
+
+def test_a_reader_that_does_not_ask_stops_the_loop():
+    async def story(world, client):
+        await fill(client)
+        await evict(world)
+        host = world.hosts[1]
+        host.owner.context.run(replica(world, 1, "t").read, 0, 1)
+        assert host.cold_reads_on_loop
+        assert host.owner.blocked_until > world.loop.time()
+
+    play(story, brokers=1, voters=1)
+
+
+def test_more_readers_than_a_partition_serves_at_once_all_get_their_turn():
+    async def story(world, client):
+        await fill(client)
+        await evict(world)
+        world.hosts[1].disk.is_cold = True
+        warmth, coming = replica(world, 1, "t").warmth, []
+
+        async def read(offset):
+            while not warmth.is_warm(offset, 1, (woken := asyncio.Event()).set):
+                coming.append(len(warmth._coming))
+                await woken.wait()
+
+        await asyncio.wait_for(asyncio.gather(*map(read, range(3 * COMING_MAX))), 10)
+        assert max(coming) == COMING_MAX
+
+    play(story, brokers=1, voters=1)
+
+
+def test_fresh_batches_need_no_probe_and_others_one_for_a_block(monkeypatch):
+    async def story(world, client):
+        probes = []
+        monkeypatch.setattr(_SimFile, "is_cached", lambda *asked: not probes.append(asked))
+        await fill(client, segment_bytes=1 << 20)
+        assert await values_of(client, "t") == VALUES
+        assert not probes
+        await asyncio.sleep(2 * FRESH_SECONDS)
+        partition = replica(world, 1, "t")
+        assert all(map(partition.is_warm, range(len(VALUES))))
+        assert 0 < len(probes) <= partition.log.size_bytes // BLOCK_BYTES + 1
+
+    play(story, brokers=1, voters=1)
