@@ -20,6 +20,7 @@ import grpc.aio
 from millpond_broker.broker import Broker
 from millpond_broker.peers.port import PeerUnreachable, StreamClosed
 from millpond_broker.rpc.server import services
+from millpond_broker.rpc.tunnel import Tunnels
 from tests.sim.cluster.network import End, Network
 from tests.sim.loop import Owner
 
@@ -316,7 +317,7 @@ def methods_of(broker: Broker) -> dict[str, Any]:
     """A broker's handlers by the path of their calls."""
     return {
         f"/{service}/{name}": handler
-        for service, handlers in services(broker, None).items()
+        for service, handlers in services(broker, None, Tunnels(broker)).items()
         for name, handler in handlers.items()
     }
 
