@@ -32,7 +32,7 @@ async def open_tunnel(entry: Callable[[], Link | None], broker: int, tasks: Task
             await call.write(metadata_pb2.TunnelRequest(broker_id=broker))
             is_open = await call.read() is not grpc.aio.EOF
         except (MillpondError, *WRITE_ERRORS):
-            is_open = False
+            raise ConnectionRefusedError("connection refused") from None
         if not is_open:
             raise ConnectionRefusedError("connection refused")
         near, far = socket.socketpair()
