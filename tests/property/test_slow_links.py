@@ -6,10 +6,14 @@ from collections import Counter
 
 import pytest
 
+import millpond
 from millpond._streams.notices import SIGNS_KEY
+from millpond.backup import back_up
 from tests.sim.cluster import calls
 from tests.sim.cluster.network import End
 from tests.sim.cluster.script import play, state_of
+from tests.sim.loop import OWNER
+from tests.sim.mixed.keepers import Shelf
 
 LARGE = random.Random(0).randbytes(900_000)
 BYTES_PER_SECOND = 25_000
@@ -55,6 +59,110 @@ def test_a_record_that_takes_half_a_minute_each_way_needs_no_second_stream(opene
                 if reader == "worker":
                     await record.ack()
             assert (opened["Produce"], opened["Fetch"] + opened["Work"], opened["Join"]) == (1, 1, 0)
+
+    play(story, brokers=1, voters=1)
+
+
+async def write_large(client):
+    await client.admin.create_topic("t", partitions=1)
+    async with client.producer() as producer:
+        await producer.send("t", LARGE)
+
+
+def test_the_watch_and_a_call_wait_behind_a_large_record(opened):
+    async def story(_world, client):
+        await write_large(client)
+        async with client.consumer("t") as consumer:
+            reading = asyncio.create_task(anext(consumer))
+            await asyncio.sleep(2)
+            await client.admin.create_topic("u", partitions=1, timeout=60)
+            await reading
+        assert opened["Watch"] == 1
+        assert opened["CreateTopic"] <= 3
+
+    play(story, brokers=1, voters=1)
+
+
+def test_a_transaction_with_a_large_record_commits(opened):
+    async def story(_world, client):
+        await write_large(client)
+        async with client.producer(transactional_id="p") as producer, producer.transaction():
+            await producer.send("t", LARGE)
+        assert opened["Produce"] == 2
+
+    play(story, brokers=1, voters=1)
+
+
+def test_a_large_record_is_sent_once_beside_a_download(opened):
+    async def story(_world, client):
+        await write_large(client)
+        async with client.consumer("t") as consumer, client.producer() as producer:
+            reading = asyncio.create_task(anext(consumer))
+            await asyncio.sleep(22)
+            await producer.send("t", LARGE)
+            await reading
+        assert opened["Produce"] == 2
+
+    play(story, brokers=1, voters=1)
+
+
+def test_a_backup_gets_a_large_record(opened):
+    async def story(_world, client):
+        await write_large(client)
+        await back_up(client, Shelf(), topics=["t"])
+        assert opened["Fetch"] == 1
+
+    play(story, brokers=1, voters=1)
+
+
+def test_a_large_value_of_a_key_needs_no_second_stream(opened):
+    async def story(_world, client):
+        config = {"cleanup_policy": "compact", "key_index": "true"}
+        await client.admin.create_topic("t", partitions=1, config=config)
+        table = client.table("t", lazy=True)
+        for value in (b"small", LARGE):
+            await table.set(b"k", value, timeout=60)
+            assert (await table.get(b"k", timeout=60)).value == value
+        assert opened["Use"] == 1
+
+    play(story, brokers=1, voters=1)
+
+
+def test_large_metadata_arrive(opened, monkeypatch):
+    monkeypatch.setattr("millpond._streams.pieces.PIECE_BYTES", 500)
+
+    async def story(_world, client):
+        for number in range(12):
+            await client.admin.create_topic(f"{number}" + "t" * 200, partitions=1)
+        monkeypatch.setitem(globals(), "BYTES_PER_SECOND", 500)
+        async with millpond.connect(calls.client_address_of(1), timeout=60) as late:
+            assert opened["Watch"] == 2
+            assert len(await late.admin.list_topics(timeout=120)) == 12
+
+    play(story, brokers=1, voters=1)
+
+
+def test_a_consumer_that_stood_still_after_its_ping_keeps_its_stream(opened):
+    async def story(world, client):
+        await client.admin.create_topic("t", partitions=1)
+        async with client.consumer("t") as consumer:
+            reading = asyncio.create_task(anext(consumer))
+            await asyncio.sleep(1)
+            back, owner, loop = world.network.link(1, 100), OWNER.get(), world.loop
+            back.stalled_kind = calls.CALL
+            await asyncio.sleep(3)
+            for end in world.network._ends:
+                end.gives_up_at = loop.time() + 20  # as the keepalive of real clients
+            loop.call_later(6, loop.resume, owner, context=world.network._hosts[1].owner.context)
+            owner.is_paused = True
+            await asyncio.sleep(6.2)
+            back.stalled_kind = ""
+            for end in world.network._ends:
+                end.plan()
+            async with client.producer() as producer:
+                await producer.send("t", b"x")
+            await reading
+        assert opened["Fetch"] == 1
 
     play(story, brokers=1, voters=1)
 

@@ -15,7 +15,7 @@ from millpond._streams.notices import TICKET_BYTES
 from millpond._transport import channel, stream_pump
 from millpond.errors import Forbidden, InvalidConfig
 from millpond.testing import LocalCluster
-from millpond_broker.rpc.streams import OFFER_AFTER_MESSAGES
+from millpond_broker.rpc.streams import OFFER_AFTER_MESSAGES, Stream
 from millpond_broker.serving.produce import ProduceSession
 from tests.support.served_broker import serving
 from tests.support.waiting import until
@@ -94,7 +94,7 @@ async def directly(producer):
     while True:
         offset = (await send_some(producer))[-1]
         for each in gc.get_objects():
-            if type(each) is stream_pump.StreamPump and each.can_probe and not each._socket.is_closed:
+            if type(each) is stream_pump.StreamPump and each._direct_ended and not each._socket.is_closed:
                 return each, offset
 
 
@@ -126,6 +126,20 @@ async def test_a_broker_that_waits_for_its_disk_keeps_the_direct_connection(serv
         await delivery
         del pump.probe
         assert all(results)
+
+
+@pytest.mark.parametrize("sender", ["client", "broker"])
+async def test_a_part_of_a_frame_is_a_sign_of_life(served, monkeypatch, sender):
+    async with millpond.connect(served.address) as client, client.producer() as producer:
+        pump, _ = await directly(producer)
+        monkeypatch.setattr("millpond_broker.rpc.streams.SIGN_SECONDS", 0.0)
+        end, before = pump._socket, pump.progress_at
+        if sender == "broker":
+            ends = (each._socket for each in gc.get_objects() if type(each) is Stream)
+            end = next(each for each in ends if each is not None and not each.is_closed)
+        end.send_unframed((1 << 20).to_bytes(4, "big"))
+        await until(lambda: end.send_unframed(b"x") or pump.progress_at > before)
+        end.close()
 
 
 async def test_a_stream_does_not_wait_for_a_port_that_never_answers(served, monkeypatch):

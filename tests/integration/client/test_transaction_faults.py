@@ -105,7 +105,7 @@ async def test_a_broker_without_the_stream_for_ends_is_asked_by_calls(
         if method != "EndEach":
             return stream(self, service, method)
         refused.append(method)
-        return self._channel.stream_stream(
+        return self._channel.current(is_late=False).stream_stream(
             f"/{service.full_name}/Unknown",
             request_serializer=lambda message: message.SerializeToString(),
             response_deserializer=bytes,

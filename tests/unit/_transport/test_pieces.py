@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from millpond._streams.notices import PIECE
+from millpond._streams.notices import PIECE, RECEIVING
 from millpond._streams.pieces import PIECE_BYTES, Pieces
 from millpond.errors import InvalidRequest
 
@@ -21,6 +21,13 @@ async def test_the_rest_of_a_message_goes_at_once_when_the_link_proves_fast(seco
 
     await writer.write(message, carry)
     assert joined == [None] * (count - 1) + [message]
+
+
+def test_the_receiver_of_a_slow_message_is_not_silent():
+    reader, told = Pieces(100), []
+    for second in range(1, 13):
+        reader.join(PIECE + b"x", second, told.append)
+    assert told == [RECEIVING] * 2
 
 
 def test_pieces_beyond_the_limit_of_a_message_are_refused():

@@ -26,6 +26,9 @@ class Stream:
     def raw_stream(self, _service, _method, **_):
         return self
 
+    def leave_if_silent(self):
+        return
+
     def error_of(self, error, method):
         return method, error.code()
 

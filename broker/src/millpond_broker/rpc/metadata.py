@@ -9,6 +9,8 @@ from typing import Any, Final
 
 import grpc
 
+from millpond._streams.notices import ALIVE, SIGNS_KEY
+from millpond._streams.pieces import Pieces
 from millpond.v1 import metadata_pb2
 from millpond.wire.errors import BrokerNotReady, MillpondError
 from millpond_broker.access.authorizer import EncodedImage
@@ -178,6 +180,10 @@ class MetadataService:
         known: MetadataImage | None = None
         contact, clock = ControllerContact(), asyncio.get_running_loop().time
         prefix = prefix_of_caller()
+        pieces = Pieces(0)
+        pieces.is_wanted = SIGNS_KEY in dict(context.invocation_metadata() or ())
+        if pieces.is_wanted:
+            await context.write(ALIVE)
         sent_at = clock()
         while not contact.is_lost(clock(), is_in_touch=self._broker.is_in_touch()):
             wake.clear()
@@ -195,7 +201,7 @@ class MetadataService:
             else:
                 await wake.wait()
                 continue
-            await context.write(update)
+            await pieces.write(update, context.write)
             sent_at = clock()
 
     def _first_update(self, image: MetadataImage, idle_seconds: float) -> bytes:

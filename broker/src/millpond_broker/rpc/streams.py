@@ -106,7 +106,8 @@ class Stream(Generic[M]):
         self._pieces.is_wanted = self._knows_signs
         self._signed_at = self._loop.time()
         self._pulse: asyncio.TimerHandle | None = None
-        if greets and self._knows_signs:
+        self._greets = greets and self._knows_signs
+        if self._greets:
             self._outbox.tell(ALIVE)
 
     async def serve(self) -> None:
@@ -156,12 +157,14 @@ class Stream(Generic[M]):
         """Read requests from gRPC. After the move, only resume the socket whenever there is room again."""
         try:
             while True:
+                if self._greets and (self._pause_seconds or not self._session.has_room()):
+                    self._pause()
                 await self._session.room()
                 if self._pause_seconds:
                     await asyncio.sleep(self._pause_seconds)
                     self._pause_seconds = None
+                self._paused.clear()
                 if self._socket is not None and self._has_moved:
-                    self._paused.clear()
                     self._socket.resume()
                     await self._paused.wait()
                     continue
@@ -187,6 +190,10 @@ class Stream(Generic[M]):
         if data == FAST:
             self._pieces.is_wanted = False
             return None
+        if data in (PROBE, RECEIVING):
+            if data == PROBE:
+                self._outbox.tell(ALIVE)
+            return None
         if data.startswith((PIECE, LAST_PIECE)):
             self._tell_receiving()
             return self._pieces.join(data, self._loop.time(), self._outbox.tell)
@@ -198,7 +205,7 @@ class Stream(Generic[M]):
             self._outbox.tell(RECEIVING)
 
     def _pause(self) -> None:
-        """Note that the socket is not read. No probe is seen meanwhile, so they are answered unasked."""
+        """Note that no request is read. No probe is seen meanwhile, so they are answered unasked."""
         self._paused.set()
         if self._knows_signs and self._pulse is None:
             self._pulse = self._loop.call_later(SIGN_SECONDS, self._tell_alive)
@@ -239,7 +246,7 @@ class Stream(Generic[M]):
                 self._socket.on_frame = lambda _frame: None
                 self._session.end_of_input()
                 return
-            if frame and not frame[0] and bytes(frame) in (PROBE, FAST):  # the latter may be late
+            if frame and not frame[0] and bytes(frame) in (PROBE, FAST, RECEIVING):  # two may be late
                 self._outbox.tell(ALIVE)
                 return
             self._pause_seconds = self._take(parse(self._request, frame, self._bytes_max))

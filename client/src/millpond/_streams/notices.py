@@ -21,10 +21,12 @@ LAST_PIECE: Final = b"\0last"
 FAST: Final = b"\0fast"
 """The link is fast enough for whole messages."""
 RECEIVING: Final = b"\0receiving"
-"""More bytes of a request have reached the broker."""
+"""More bytes of a message have arrived."""
 PROBE: Final = b"\0probe"
-"""Asks for ALIVE on a direct connection."""
+"""Asks for ALIVE."""
 ALIVE: Final = b"\0alive"
+GREETING_METHODS: Final = frozenset({"Produce", "Use"})
+"""A broker that begins a metadata watch with ALIVE also begins these streams so."""
 
 _OFFER: Final = struct.Struct(f">6sH{TICKET_BYTES}s{TICKET_BYTES}s")
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from millpond._streams.notices import FAST, LAST_PIECE, PIECE
+from millpond._streams.notices import FAST, LAST_PIECE, PIECE, RECEIVING
 from millpond.wire.errors import InvalidRequest
 
 PIECE_BYTES: Final = 32 << 10
@@ -17,6 +17,8 @@ PIECE_BYTES: Final = 32 << 10
 SAMPLE_BYTES: Final = 512 << 10
 SAMPLE_SECONDS: Final = 0.125
 """A link is fast once it has carried SAMPLE_BYTES within this time."""
+REPORT_SECONDS: Final = 5.0
+"""How often the receiver of pieces speaks. A silent one would get a ping, which waits behind the pieces."""
 
 
 class Pieces:
@@ -29,6 +31,7 @@ class Pieces:
         self._joined = bytearray()
         self._sample_at = 0.0
         self._sample_bytes = 0
+        self._reported_at: float | None = None
 
     async def write(self, message: bytes, write: Callable[[bytes], Awaitable[object]]) -> None:
         """Write a message, in pieces for as long as they are wanted."""
@@ -44,6 +47,11 @@ class Pieces:
         if len(self._joined) + len(data) > self._bytes_max:
             raise InvalidRequest(reason=f"a message in pieces exceeds the limit of {self._bytes_max} bytes")
         self._joined += data
+        if self._reported_at is None:
+            self._reported_at = now
+        elif now >= self._reported_at + REPORT_SECONDS:
+            self._reported_at = now
+            tell(RECEIVING)
         if now - self._sample_at > SAMPLE_SECONDS:
             self._sample_at, self._sample_bytes = now, 0
         elif self._sample_bytes < SAMPLE_BYTES:

@@ -10,6 +10,8 @@ HEAD_START_SECONDS: Final = 0.25
 """How long an attempt runs before the next begins beside it. Most succeed by then, and spare the others."""
 SPREAD_SECONDS_MAX: Final = 1.0
 """All attempts begin within this time, however many there are, so that the last has time left too."""
+HANDSHAKE_SECONDS_MAX: Final = 10.0
+"""How long a handshake may go on that no call waits for. Brokers allow as much."""
 
 A = TypeVar("A")
 T = TypeVar("T")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from socket import socket as Socket  # noqa: N812 - it is a class
 from typing import Any, Final, TypeAlias
 
@@ -20,6 +21,7 @@ from millpond._streams.notices import SIGNS_KEY, TICKET_BYTES, WISH_KEY, Offer, 
 from millpond._transport import process
 from millpond._transport.authorization import Authorization, TokenFile
 from millpond._transport.convert import call_metadata, error_in
+from millpond._transport.core_channels import CoreChannels
 from millpond._transport.proxies import BROKEN, ProxySigns
 from millpond._transport.runner import forks  # noqa: F401 - it takes the sockets of links from forked children
 from millpond._transport.tls import ClientTls, why_unreached
@@ -41,9 +43,9 @@ MESSAGE_BYTES_MAX: Final = 32 << 20
 KEEPALIVE_MS: Final = 10_000
 """After this time without incoming data, the client pings the broker."""
 KEEPALIVE_ANSWER_MS_MAX: Final = 10_000
-"""How long a peer may take to answer a ping before the connection is closed. gRPC also pings busy connections
-for purposes of its own, and a pause of a few seconds should not break them.
-"""
+"""How long a peer may take to answer a ping before the connection is closed."""
+SILENT_SECONDS: Final = 3.5
+"""If a stream is given up and no other has heard anything for this long, the connection is left too."""
 
 _OPTIONS: Final = (
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
@@ -55,6 +57,11 @@ _OPTIONS: Final = (
     ("grpc.http2.ping_timeout_ms", KEEPALIVE_ANSWER_MS_MAX),  # this one takes effect; its default is a minute
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
+    # To size its window, gRPC would ping busy connections, and close those whose answer waits behind data.
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.lookahead_bytes", 8 << 20),
+    ("grpc.http2.max_frame_size", 4 << 20),
+    ("grpc.client_idle_timeout_ms", 60_000),  # ends the attempts and connections of channels that were left
     # A restarting broker is back within a second. By default grpc waits up to two minutes.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 2_000),  # also the timeout of one attempt to connect
@@ -102,12 +109,16 @@ class Link:
         """No stream moves before this time of the loop's clock, because a direct connection has failed."""
         self.progress_at = 0.0
         """When a piece of a message last crossed the channel, on the loop's clock."""
+        self.heard_at: float | None = None
+        """When a stream last got a message on the current connection."""
         self.greeting: set[str] = set()
         """The methods on whose streams the broker has said that it takes pieces."""
         self._tls = tls
         self._credentials = None if tls is None else tls.credentials
         self._is_lost = False
         """Whether the connection was lost, so that the next one may need a newer certificate."""
+        self._is_late = False
+        """Whether a handshake may have run out of time since the latest call began."""
         self._check = check
         """Raises ClientClosed or ForkedClient if the connection cannot be used."""
         self._client_id = client_id
@@ -117,7 +128,7 @@ class Link:
             client_id, None if isinstance(authorization, TokenFile) else authorization
         )
         self._channel = self._open()
-        self._callables: dict[tuple[str, str, bool], Any] = {}
+        self._callables: dict[tuple[Any, str, str, bool], Any] = {}
         self.on_unreached: Callable[[Link], None] = lambda _: None
         """Called when no connection came about, or one to another cluster."""
         self.is_tunnelled = False
@@ -137,9 +148,13 @@ class Link:
         if not process.is_grpc_usable:
             return _without_core().Channel(self.address, self._tls, MESSAGE_BYTES_MAX)
         process.has_used_grpc = True
-        if self._credentials is None:
-            return grpc.aio.insecure_channel(self.address, options=_OPTIONS)
-        return grpc.aio.secure_channel(self.address, self._credentials, options=_OPTIONS)
+        return CoreChannels(partial(_open_core, self.address, self._credentials))
+
+    def leave_if_silent(self) -> None:
+        """After a stream was given up: make new calls on another connection, unless this one shows life."""
+        if self.heard_at is not None and asyncio.get_running_loop().time() >= self.heard_at + SILENT_SECONDS:
+            self.heard_at = None
+            (self._tunnel if self.is_tunnelled else self._channel).leave_connection()
 
     def _open_blocking(self) -> Any:
         if not process.is_grpc_usable:
@@ -238,6 +253,12 @@ class Link:
         self._check()
         return self._start_call(self._callable(service, method, "unary_stream"), request, is_pinned=False)
 
+    def raw_watch(self, service: ServiceDescriptor, method: str, request: bytes) -> Any:
+        """As `watch`, with serialized messages, which the broker may send in pieces."""
+        self._check()
+        multicallable = self._callable(service, method, "unary_stream", is_raw=True)
+        return self._start_call(multicallable, request, more=((SIGNS_KEY, "1"),), is_pinned=False)
+
     def _meant_for(self) -> tuple[tuple[str, str], ...]:
         return ((CLUSTER_ID_KEY, self.cluster_id.hex()),) if self.cluster_id else ()
 
@@ -283,6 +304,8 @@ class Link:
             reason = _shorten_reason(details)
             if _NEVER_CONNECTED in details.lower() or "errors resolving" in details.lower():
                 self.on_unreached(self)
+            # gRPC has other words for each step in which the time may run out.
+            self._is_late |= _NEVER_CONNECTED in details.lower() and not isinstance(reason, Unreached)
             is_explained = isinstance(reason, Unreached) or reason == _TIMED_OUT
             self.may_be_untrusted = _NEVER_CONNECTED in details.lower() and not is_explained
             return ClusterUnavailable(tried={self.address: reason})
@@ -305,10 +328,13 @@ class Link:
     def _callable(self, service: ServiceDescriptor, method: str, kind: str, *, is_raw: bool = False) -> Any:
         if self._is_lost:
             self._reload_certificates()
-        key = service.full_name, method, is_raw
+        channel = self._tunnel if self.is_tunnelled else self._channel
+        if isinstance(channel, CoreChannels):
+            channel, self._is_late = channel.current(is_late=self._is_late), False
+        key = channel, service.full_name, method, is_raw
         if (found := self._callables.get(key)) is None:
             descriptor = service.methods_by_name[method]
-            found = getattr(self._tunnel if self.is_tunnelled else self._channel, kind)(
+            found = getattr(channel, kind)(
                 f"/{service.full_name}/{method}",
                 request_serializer=bytes
                 if is_raw
@@ -323,6 +349,13 @@ class Link:
         await self._channel.close()
         if self._tunnel is not None:
             await self._tunnel.close()
+
+
+def _open_core(address: str, credentials: grpc.ChannelCredentials | None, changed: dict[str, int]) -> Any:
+    options = tuple((dict(_OPTIONS) | changed).items())
+    if credentials is None:
+        return grpc.aio.insecure_channel(address, options=options)
+    return grpc.aio.secure_channel(address, credentials, options=options)
 
 
 def _on_grpc_clock(timeout: float) -> float:

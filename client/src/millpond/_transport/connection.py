@@ -16,18 +16,21 @@ from typing import Any, Final, NoReturn, Protocol, TypeVar
 
 import grpc.aio
 from google.protobuf.descriptor import ServiceDescriptor
+from google.protobuf.message import DecodeError
 
 from millpond._core.addresses import addresses_of
 from millpond._core.cluster_view import ClusterView, NotReady, TopicView, Unreached, is_permanent_failure
 from millpond._core.counters import Telemetry
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.retry import Backoff, Deadline
+from millpond._streams.notices import ALIVE, GREETING_METHODS
 from millpond._transport import at_exit, process
 from millpond._transport.authorization import Authorization, with_certificate_hint
-from millpond._transport.channel import Link, may_have_arrived, read_within
+from millpond._transport.channel import Link, may_have_arrived
 from millpond._transport.convert import update_of
 from millpond._transport.detours import Detours
 from millpond._transport.own_loop import OwnLoop
+from millpond._transport.patience import WholeMessages, silence_limit
 from millpond._transport.search import Found, Search
 from millpond._transport.tasks import Tasks
 from millpond._transport.tls import ClientTls
@@ -77,6 +80,9 @@ SIGN_OF_LIFE_SECONDS: Final = 1.5
 answer, the broker hangs, and the next is tried. Otherwise it is only slow, and repeating the call elsewhere
 would add load.
 """
+STRETCH: Final = 4
+STRETCH_MAX: Final = 16
+"""By how much the limits of a call grow after each round in which every attempt has timed out, and in all."""
 DESCRIBE_SECONDS: Final = 5.0
 """How long one broker may take to describe its metadata before the next is tried."""
 OTHER_LOOP: Final = (
@@ -92,6 +98,7 @@ REFUSED_AGAIN_SECONDS: Final = 5.0
 
 NOTHING: Final = metadata_pb2.DescribeRequest(topics=["."])
 """Asks for a topic with an invalid name, so that the answer has brokers but no topics."""
+_WATCH: Final = metadata_pb2.WatchRequest(idle_ms=IDLE_MS).SerializeToString()
 
 _running_loop: Final = asyncio._get_running_loop  # noqa: SLF001 - documented, and raises nothing
 """Returns the running loop, or None. Without one, the program may still start the client's loop again."""
@@ -178,6 +185,7 @@ class Connection:
         """Completed at the next change of the view, and on close."""
         self._search = Search(addresses, self._tasks, self.link, self._new_link, _ask_cluster_id)
         self._detours = Detours(self._tasks, lambda: self.view, self._entry, self._new_link)
+        self._greeting: frozenset[str] = frozenset()
         self._watched: str | None = None
         """The address of the current watch."""
         self._is_warned = False
@@ -500,6 +508,7 @@ class Connection:
         if (link := self.links.get(broker)) is None:
             link = self.links[broker] = self._new_link(broker)
             link.cluster_id = self.view.cluster_id
+            link.greeting |= self._greeting
             link.on_unreached = self._on_unreached
         return link
 
@@ -539,19 +548,21 @@ class Connection:
         """
         tried: dict[str, str] = {}
         unanswered = [] if unanswered is None else unanswered
-        rounds, began = 0, self._loop.time()
+        rounds, stretch, began = 0, 1, self._loop.time()
         # Reading metadata changes nothing.
         with _unknown_outcome_if_unanswered(unanswered if service is not METADATA else ()):
             while True:
+                kinds: set[type] = set()
                 for address in self._known_addresses():
                     self._check_call(deadline)
                     if self._watched is None and self._search.tried.get(address) is Unreached.OTHER_CLUSTER:
                         tried[address] = Unreached.OTHER_CLUSTER  # an old broker would not refuse the call
                         continue
-                    link, seconds = self.link(address), min(self.left_s(deadline), attempt_s)
+                    link, seconds = self.link(address), min(self.left_s(deadline), attempt_s * stretch)
                     try:
-                        answer = await self._attempt(link, service, method, request, seconds)
+                        answer = await self._attempt(link, service, method, request, seconds, stretch=stretch)
                     except MillpondError as error:
+                        kinds.add(type(error))
                         # ClientClosed means here that the client was closed while the request was in flight.
                         if may_have_arrived(error) or isinstance(error, ClientClosed):
                             unanswered.append(address)
@@ -559,10 +570,14 @@ class Connection:
                     else:
                         if accept is None or accept(answer):
                             return answer
+                        kinds.add(type(answer))
                         tried[address] = "its metadata is behind"
                 if enough is not None and enough():
                     raise ClusterUnavailable(tried=tried)
                 rounds += 1
+                # If nobody has answered in time, the link may be slow, or the answer large.
+                is_slow = kinds == {OperationTimeout}
+                stretch = min(STRETCH * stretch, STRETCH_MAX) if is_slow else 1
                 self._warn_unreachable(tried, began)
                 try:
                     await self.pause(rounds, deadline, method)
@@ -588,13 +603,20 @@ class Connection:
         raise error
 
     async def _attempt(
-        self, link: Link, service: ServiceDescriptor, method: str, request: Any, seconds: float
+        self,
+        link: Link,
+        service: ServiceDescriptor,
+        method: str,
+        request: Any,
+        seconds: float,
+        *,
+        stretch: int,
     ) -> Any:
         """Make one call to one broker. Raises its errors, and OperationTimeout if the broker hangs."""
         limit = asyncio.timeout(None)
         try:
             async with limit:
-                probing = self.start(self._probe(link, limit), "probe")
+                probing = self.start(self._probe(link, limit, seconds, stretch), "probe")
                 try:
                     return await link.call(service, method, request, seconds)
                 finally:
@@ -604,13 +626,14 @@ class Connection:
                 raise
             raise OperationTimeout(what=f"{method} at {link.address}", timeout=SILENT_SECONDS) from None
 
-    async def _probe(self, link: Link, limit: asyncio.Timeout) -> None:
+    async def _probe(self, link: Link, limit: asyncio.Timeout, seconds: float, stretch: int) -> None:
         """Check at intervals that the broker answers at all, and end the call's time limit if it does not."""
         while True:
-            await asyncio.sleep(SILENT_SECONDS)
+            await asyncio.sleep(SILENT_SECONDS * stretch)
             try:
-                await link.call(METADATA, "Describe", NOTHING, SIGN_OF_LIFE_SECONDS)
-            except (OperationTimeout, ClusterUnavailable):
+                async with silence_limit(link, SIGN_OF_LIFE_SECONDS * stretch):
+                    await link.call(METADATA, "Describe", NOTHING, seconds)
+            except (TimeoutError, ClusterUnavailable):
                 limit.reschedule(self._loop.time())
                 return
             except MillpondError:
@@ -660,9 +683,15 @@ class Connection:
         address, heard = found.address, False
         patience: float | None = WATCH_FIRST_SECONDS
         version, current_at = -1, self._loop.time()
-        call = self.link(address).watch(METADATA, "Watch", metadata_pb2.WatchRequest(idle_ms=IDLE_MS))
+        link = self.link(address)
+        call = link.raw_watch(METADATA, "Watch", _WATCH)
+        updates = WholeMessages(call, link, can_write=False)
         try:
-            while (update := await read_within(call, patience)) is not grpc.aio.EOF:
+            while (data := await updates.read(patience)) is not grpc.aio.EOF:
+                if data == ALIVE:
+                    self._expect_greetings()
+                    continue
+                update = metadata_pb2.MetadataUpdate.FromString(data)
                 if not heard:
                     patience = patience_s(update.idle_ms / 1000)
                 if update.HasField("changed"):
@@ -682,15 +711,21 @@ class Connection:
         except TimeoutError:
             self._search.tried[address] = f"connected, but no answer within {patience:g} s"
         except grpc.aio.AioRpcError as error:
-            link = self.link(address)
             self._search.failed(link, link.error_of(error, "Watch"))
-        except (ValueError, TypeError) as error:  # only this broker's metadata is invalid
+        except (ValueError, TypeError, DecodeError, InvalidRequest) as error:  # only of this broker
             self._search.tried[address] = f"invalid metadata: {error}"
             _log.warning("%s sent invalid metadata: %s", address, error)
         finally:
             self._watched = None
             call.cancel()
         return heard
+
+    def _expect_greetings(self) -> None:
+        """One broker takes pieces, so even the first large request to any waits to learn if that one does."""
+        if not self._greeting:
+            self._greeting = GREETING_METHODS
+            for link in self.links.values():
+                link.greeting |= self._greeting
 
     def _apply_update(self, update: metadata_pb2.MetadataUpdate, address: str, *, whole: bool) -> None:
         before = self.view.cluster_id

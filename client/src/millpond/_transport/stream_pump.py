@@ -35,7 +35,9 @@ from millpond._streams.notices import (
 )
 from millpond._streams.outbox import Outbox
 from millpond._streams.pieces import PIECE_BYTES, Pieces
+from millpond._streams.race import HANDSHAKE_SECONDS_MAX
 from millpond._transport.channel import MESSAGE_BYTES_MAX, WRITE_ERRORS, Link, read_within
+from millpond._transport.patience import silence_limit
 from millpond._transport.proxies import BROKEN
 from millpond._transport.runner import forks
 from millpond._transport.tasks import Tasks, end
@@ -43,17 +45,19 @@ from millpond.wire.errors import ClusterUnavailable, MillpondError
 
 HALF_CLOSE_SECONDS: Final = 1.0
 """How long a broker may take to end a half-closed stream before it is cancelled."""
-CONNECT_SECONDS: Final = 5.0
+CONNECT_SECONDS: Final = HANDSHAKE_SECONDS_MAX
 """How long a direct connection may take. The stream does not wait for it."""
 DIRECT_AGAIN_SECONDS: Final = 30.0
 """How long no stream to a broker moves after a direct connection has failed."""
-GREETING_SECONDS: Final = 2.0
+GREETING_SECONDS: Final = 3.0
 """How long a large first request waits to learn that it may go in pieces, if earlier ones could."""
 PROBE_SECONDS: Final = 0.5
 PROBES_MAX: Final = 6
 """A direct connection is given up after this many probes without any sign of life. They are counted, not
 timed, so a process that stood still has missed only one.
 """
+GRPC_PROBES_MAX: Final = 16
+"""The same on gRPC, where only whole pieces show."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -91,7 +95,7 @@ class StreamPump:
         self._pieces = Pieces(MESSAGE_BYTES_MAX)
         self._greeted = asyncio.Event()
         self._probes = 0
-        self._progress_at = -math.inf
+        self._progress_at = self._probed_at = -math.inf
         self._running: list[asyncio.Task[Any]] = [tasks.start(self._read(), f"{method.lower()}-read")]
 
     async def __aenter__(self) -> Self:
@@ -100,6 +104,8 @@ class StreamPump:
     async def __aexit__(self, kind: object, *_: object) -> None:
         if not self.call.done():
             self.call.cancel()
+            if kind is None:
+                self._link.leave_if_silent()
             if kind is None and self._socket is not None:  # the direct connection may be what hangs
                 self._link.direct_again_at = self._loop.time() + DIRECT_AGAIN_SECONDS
         if self._socket is not None:
@@ -124,9 +130,9 @@ class StreamPump:
             await self.call.done_writing()
 
     async def _write_message(self, message: bytes) -> None:
-        if len(message) > PIECE_BYTES and self._method in self._link.greeting:
+        if len(message) > PIECE_BYTES and not self._greeted.is_set() and self._method in self._link.greeting:
             try:
-                async with asyncio.timeout(GREETING_SECONDS):
+                async with silence_limit(self._link, GREETING_SECONDS):
                     await self._greeted.wait()
             except TimeoutError:  # an older broker may have taken its place
                 self._link.greeting.discard(self._method)
@@ -139,27 +145,28 @@ class StreamPump:
 
     @property
     def can_probe(self) -> bool:
-        """Whether the stream is on a direct connection to a broker that answers probes."""
-        return self._direct_ended is not None and self._greeted.is_set()
+        """Whether the stream leads to a broker that answers probes."""
+        return self._greeted.is_set()
 
     def probe(self) -> bool:
         """Ask for a sign of life, every PROBE_SECONDS while answers are due. False: too many had none."""
         self._tell(PROBE)
-        self._probes += 1
-        return self._probes <= PROBES_MAX
+        self._probes = 1 if self.progress_at > self._probed_at else self._probes + 1
+        self._probed_at = self._loop.time()
+        return self._probes <= (PROBES_MAX if self._direct_ended else GRPC_PROBES_MAX)
 
     def _tell(self, notice: bytes) -> None:
         if self._outbox is not None:
             self._outbox.tell(notice)
 
     def _note_progress(self) -> None:
-        self._progress_at, self._probes = self._loop.time(), 0
+        self._progress_at = self._loop.time()
 
     def _take_notice(self, notice: bytes) -> None:
         if notice == MOVED:
             self._read_directly()
         elif notice == ALIVE:
-            if self._socket is None:  # later ones are no greetings
+            if self._socket is None and not self._greeted.is_set():  # later ones are no greetings
                 self._pieces.is_wanted = True
                 self._greeted.set()
                 self._link.greeting.add(self._method)
@@ -194,13 +201,14 @@ class StreamPump:
         call, link, error, has_worked = self.call, self._link, None, False
         try:
             while (message := await call.read()) is not grpc.aio.EOF:
+                link.heard_at, self._probes = self._loop.time(), 0
                 has_worked = has_worked or message != ALIVE
                 if not message.startswith(NOTICE):
                     self._receive(self._parse(message))
                 else:
                     self._take_notice(message)
             if await call.code() is not grpc.StatusCode.OK:
-                error = await _status_of(call, link, self._method)
+                error = await status_of(call, link, self._method)
         except grpc.aio.AioRpcError as failed:
             error = link.error_of(failed, self._method)
         if has_worked and isinstance(error, ClusterUnavailable) and BROKEN in error.tried.values():
@@ -277,7 +285,7 @@ async def read_response(call: Any, link: Link, method: str, seconds: float | Non
     except grpc.aio.AioRpcError as error:
         raise link.error_of(error, method) from None
     if response is grpc.aio.EOF:
-        raise await _status_of(call, link, method)
+        raise await status_of(call, link, method)
     return response
 
 
@@ -294,7 +302,7 @@ async def half_close(call: Any) -> None:
             call.cancel()
 
 
-async def _status_of(call: Any, link: Link, method: str) -> MillpondError:
+async def status_of(call: Any, link: Link, method: str) -> MillpondError:
     """Convert the status of a stream that ended without raising an error."""
     error = grpc.aio.AioRpcError(
         await call.code(), await call.initial_metadata(), await call.trailing_metadata(), await call.details()

@@ -40,7 +40,7 @@ async def test_only_outcomes_on_which_nothing_waits_gather_longer(credit, is_ord
     prefetcher._pace = 200.0
     stream = Stream(prefetcher.lanes[0], 1, 0.0, credit=credit)
     stream.lane.is_ordered = is_ordered
-    connection = SimpleNamespace(loop=SimpleNamespace(time=lambda: 0.0))
+    connection = SimpleNamespace(loop=SimpleNamespace(create_future=lambda: None, time=lambda: 0.0))
     working = WorkerStreams(connection, prefetcher, ["t"], WorkerOptions("g", "w"), lambda: None)
     woken = []
     working._outboxes[stream] = SimpleNamespace(wake=lambda: woken.append(stream))

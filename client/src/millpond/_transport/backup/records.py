@@ -5,16 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from types import TracebackType
-from typing import Any, Final, NamedTuple, Self
+from typing import Final, NamedTuple, Self
+
+import grpc.aio
 
 from millpond._core.backup.batches import batch_from_offset
 from millpond._core.cluster_view import TopicView
-from millpond._transport.channel import WRITE_ERRORS, Link
+from millpond._transport.channel import WRITE_ERRORS
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.stream import FETCH
 from millpond._transport.convert import error_of
+from millpond._transport.patience import WholeMessages
 from millpond._transport.retry import Retry
-from millpond._transport.stream_pump import half_close, read_response
+from millpond._transport.stream_pump import half_close, status_of
 from millpond.v1 import fetch_pb2 as pb
 from millpond.wire.batch import parse_batch
 from millpond.wire.errors import MillpondError, NotLeader, OffsetOutOfRange, OperationTimeout
@@ -23,7 +26,7 @@ from millpond.wire.header import BatchHeader, parse_header
 CREDIT_BYTES: Final = 8 << 20
 """How many bytes the leader may send ahead."""
 SILENT_SECONDS: Final = 10.0
-"""How long the leader may take to send records that exist."""
+"""How long the leader may be silent while records exist."""
 
 
 class StoredBatches(NamedTuple):
@@ -68,7 +71,7 @@ class RecordReader:
         self._topic = topic
         self._partition = partition
         self._connection = connection
-        self._call: tuple[Any, Link] | None = None
+        self._call: WholeMessages | None = None
         self._has_begun = False
 
     async def __aenter__(self) -> Self:
@@ -107,9 +110,15 @@ class RecordReader:
                 at += header.size_bytes
 
     async def _read_response(self) -> StoredBatches | None:
-        call, link = self._call or await self._open()
-        response = await read_response(call, link, "Fetch", SILENT_SECONDS)
-        for part in response.fetched:  # there is one subscription
+        responses = self._call or await self._open()
+        call, link = responses.call, responses.link
+        try:
+            data = await responses.read(SILENT_SECONDS)
+        except grpc.aio.AioRpcError as error:
+            raise link.error_of(error, "Fetch") from None
+        if data is grpc.aio.EOF:
+            raise await status_of(call, link, "Fetch")
+        for part in pb.FetchResponse.FromString(data).fetched:  # there is one subscription
             if part.HasField("diverged_at"):
                 raise Diverged(part.diverged_at)
             if part.HasField("error"):
@@ -119,7 +128,7 @@ class RecordReader:
             self.compacted_to = max(self.compacted_to, part.compacted_to)
             if part.batches:
                 with suppress(*WRITE_ERRORS):  # the next read says why
-                    await call.write(pb.FetchRequest(credit_bytes=len(part.batches)))
+                    await call.write(pb.FetchRequest(credit_bytes=len(part.batches)).SerializeToString())
                 return self._verify_and_advance(part.batches)
         return None
 
@@ -138,13 +147,13 @@ class RecordReader:
             self.offset, self.last_epoch = header.next_offset, header.leader_epoch
         return None if start is None else StoredBatches(data[:at], start, self.offset)
 
-    async def _open(self) -> tuple[Any, Link]:
+    async def _open(self) -> WholeMessages:
         leader = self._connection.view.leader(self._topic.name, self._partition)
         if leader is None:
             raise NotLeader(topic=self._topic.name, partition=self._partition)
         link = self._connection.link(leader.id)
-        call = link.stream(FETCH, "Fetch")
-        self._call = call, link
+        call = link.raw_stream(FETCH, "Fetch", may_move=False)
+        self._call = WholeMessages(call, link, can_write=True)
         start = pb.FetchStart(
             handle=1,
             topic_id=self._topic.topic_id,
@@ -154,10 +163,10 @@ class RecordReader:
             uncommitted=self._is_uncommitted,
         )
         with suppress(*WRITE_ERRORS):
-            await call.write(pb.FetchRequest(credit_bytes=CREDIT_BYTES, start=[start]))
+            await call.write(pb.FetchRequest(credit_bytes=CREDIT_BYTES, start=[start]).SerializeToString())
         return self._call
 
     async def _close(self) -> None:
         if self._call is not None:
-            (call, _), self._call = self._call, None
+            call, self._call = self._call.call, None
             await half_close(call)

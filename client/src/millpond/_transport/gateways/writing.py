@@ -36,6 +36,8 @@ MESSAGE_BYTES: Final = 2 << 20
 """With this many bytes, a message gets no further batches."""
 WAITING_BYTES_MAX: Final = 256 << 20
 """The most bytes queued for one broker. While it hangs, callers time out and would queue more for ever."""
+PROBE_SECONDS: Final = 1.0
+"""Longer than a producer's, since a sender without sequence numbers may write a failed batch twice."""
 REPLACED_SECONDS: Final = 1.0
 """How long a replaced leader may still answer. One that hands over does so at once, and its answer saves a
 retry, which a producer without sequence numbers would write twice. One that is cut off never answers.
@@ -183,14 +185,23 @@ class BatchWriter:
     async def _pump_stream(self, broker: int, link: Link, stream: _Stream) -> MillpondError | None:
         async with StreamPump(self._tasks, link, PRODUCE, "Produce", partial(_on_response, stream)) as pump:
             pump.start_writer(stream.outbox)
+            probe_at = 0.0
+            checked: ClusterView | None = None
             while pump.is_running:
                 view = self._connection.view
-                await pump.wait(timeout=REPLACED_SECONDS)
-                stream.fail_moved(broker, (view, self._connection.view))
-                if self._connection.view is view:
+                if view is checked:
                     changed = self._connection.changed()
-                    await pump.wait(changed)
+                    await pump.wait(changed, timeout=PROBE_SECONDS)
                     changed.cancel()
+                else:
+                    await pump.wait(timeout=REPLACED_SECONDS)
+                    stream.fail_moved(broker, (view, self._connection.view))
+                    checked = view
+                is_owed = any(each.acks != "none" for each in stream.unanswered.values())
+                if is_owed and pump.can_probe and self._loop.time() >= probe_at:
+                    probe_at = self._loop.time() + PROBE_SECONDS * 0.9  # timers may be early
+                    if not pump.probe():
+                        return BrokerNotReady(reason=f"broker {broker} is silent", outcome=Outcome.UNKNOWN)
             return await pump.result(
                 timeout=stream.close_seconds if stream.is_closing else HALF_CLOSE_SECONDS
             )

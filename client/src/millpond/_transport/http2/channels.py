@@ -26,14 +26,28 @@ class Channel:
         self._message_bytes_max = message_bytes_max
         self._tasks = Tasks("client")
         self._sessions: list[Session] = []
-        """The last one takes new calls. Each of the others lasts only as long as its calls."""
+        """The last one takes new calls. Each of the others lasts only as long as its calls, or is late."""
 
     def _session(self) -> Session:
         self._sessions = [session for session in self._sessions if not session.is_lost]
-        if not self._sessions or self._sessions[-1].is_draining:
+        late = [session for session in self._sessions if session.is_late]
+        if late and late[0].is_ready:
+            chosen = late.pop(0)
+            self._sessions.remove(chosen)
+            self.leave_connection()
+            self._sessions.append(chosen)
+            chosen.is_late = False
+        for session in late[1:]:  # one slow handshake at a time is enough
+            session.close("timed out")
+        if not self._sessions or self._sessions[-1].is_draining or self._sessions[-1].is_late:
             context = None if self._tls is None else self._tls.context
             self._sessions.append(Session(self._address, context, self._tasks, self.dial))
         return self._sessions[-1]
+
+    def leave_connection(self) -> None:
+        """Make new calls on another connection. Those under way go on."""
+        for session in self._sessions:
+            session.retire()
 
     def unary_unary(
         self,

@@ -21,13 +21,14 @@ from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes
 
 from millpond._streams.frame_socket import FrameSocket, connect, framed
+from millpond._streams.race import HANDSHAKE_SECONDS_MAX
 from millpond._transport import process
 from millpond._transport.runner import forks
 from millpond._transport.tasks import Tasks
 from millpond.wire.frame_buffer import BUFFER_BYTES, FrameBuffer
 
 CONNECT_SECONDS: Final = 2.0
-"""How long each step of connecting may take: the name with TCP, then TLS, then the settings of HTTP/2."""
+"""How long calls wait for each step of connecting: the name with TCP, TLS, and the settings of HTTP/2."""
 KEEPALIVE_SECONDS: Final = 10.0
 """A broker that was silent for this long gets a ping, and has as long again to answer."""
 WINDOW_BYTES: Final = 1 << 20
@@ -109,12 +110,14 @@ class Session:
         self.is_lost = False
         self.is_draining = False
         """Whether it takes no new streams, and closes after the last."""
+        self.is_late = False
+        """Whether its calls have stopped waiting for the handshake, which goes on for later ones."""
         self.loop: Final = asyncio.get_running_loop()
         self._forks = process.forks
         self._h2 = _Draining(H2Configuration(header_encoding="latin-1"))
         self._socket: FrameSocket | None = None
         self._opened = ExitStack()
-        self._is_ready = False
+        self.is_ready = False
         """Whether the broker has accepted our settings. No request is sent before."""
         self._streams: dict[int, Stream] = {}
         self._sending: dict[Stream, None] = {}
@@ -124,7 +127,7 @@ class Session:
         self._is_ping_unanswered = False
         self._connecting = tasks.start(self._connect(address, tls), "connect")
         self._connecting.add_done_callback(self._close_unless_connected)
-        self._timer = self.loop.call_later(CONNECT_SECONDS, self.close, "timed out")
+        self._timer = self.loop.call_later(CONNECT_SECONDS, self._go_on_alone)
 
     # --- the connection ---------------------------------------------------------------------------------
 
@@ -152,9 +155,22 @@ class Session:
             self._h2.increment_flow_control_window(_CONNECTION_WINDOW_BYTES)
             self._flush()
 
+    def _go_on_alone(self) -> None:
+        self.is_late = not self.is_draining
+        self._timer = self.loop.call_later(HANDSHAKE_SECONDS_MAX, self.close, "timed out")
+        for stream in list(self._sending):
+            self._end(stream, "failed to connect: timed out")
+
+    def retire(self) -> None:
+        """Take no new streams, and close after the last."""
+        self.is_draining, self.is_late = True, False
+        self._flush_soon()
+
     def _begin_step(self) -> None:
+        if self.is_late:
+            return
         self._timer.cancel()
-        self._timer = self.loop.call_later(CONNECT_SECONDS, self.close, "timed out")
+        self._timer = self.loop.call_later(CONNECT_SECONDS, self._go_on_alone)
 
     def _close_unless_connected(self, _task: object) -> None:
         if self._socket is None:
@@ -181,9 +197,7 @@ class Session:
         self._opened.close()
         for stream in {*self._streams.values(), *self._sending}:
             # `Link` tells by gRPC's words whether a request may have arrived.
-            self._end(
-                stream, reason if self._is_ready or reason is CLOSED else f"failed to connect: {reason}"
-            )
+            self._end(stream, reason if self.is_ready or reason is CLOSED else f"failed to connect: {reason}")
 
     # --- sending ----------------------------------------------------------------------------------------
 
@@ -220,11 +234,11 @@ class Session:
         if self._socket is None or self.is_lost:
             return
         try:
-            for stream in list(self._sending) if self._is_ready else ():
+            for stream in list(self._sending) if self.is_ready else ():
                 self._write(stream)
             if data := self._h2.data_to_send():
                 self._socket.send_unframed(data)
-            if self.is_draining and not self._streams:
+            if self.is_draining and not (self._streams or self._sending):
                 self.close("the broker closed the connection")
         except ProtocolError as error:  # such as after a billion streams, when no id is left
             self.close(f"connection broken: {error}")
@@ -258,7 +272,7 @@ class Session:
     # --- receiving --------------------------------------------------------------------------------------
 
     def _receive(self, data: memoryview) -> None:
-        if not self._is_ready and bytes(data[:5]) == b"HTTP/":
+        if not self.is_ready and bytes(data[:5]) == b"HTTP/":
             self.close("an http1.x server answers")
             return
         self._heard_at, self._is_ping_unanswered = self.loop.time(), False
@@ -266,15 +280,15 @@ class Session:
             for event in self._h2.receive_data(bytes(data)):
                 self._handle(event)
         except ProtocolError:
-            self.close("connection closed" if self._is_ready else "failed parsing HTTP/2")
+            self.close("connection closed" if self.is_ready else "failed parsing HTTP/2")
         self._flush_soon()  # answers to pings, and requests for which there is room now
 
     def _handle(self, event: events.Event) -> None:
         stream = self._streams.get(getattr(event, "stream_id", 0))
         match event:
-            case events.SettingsAcknowledged() if not self._is_ready:
+            case events.SettingsAcknowledged() if not self.is_ready:
                 if self._h2.local_settings.initial_window_size == WINDOW_BYTES:
-                    self._is_ready = True
+                    self.is_ready = True
                     self._timer.cancel()
                     self._keep_alive()
             case events.ConnectionTerminated():

@@ -61,18 +61,18 @@ class _Stream:
         self.pump: StreamPump | None = None
         self._probed_at = 0.0
 
-    def look_for_life(self, now: float) -> float:
-        """Count moving bytes as an answer, and fail a silent direct connection. Returns when to repeat."""
+    def look_for_life(self, now: float, *, may_probe: bool) -> float:
+        """Count moving bytes as an answer, and fail a silent connection. Returns when to repeat."""
         session, pump = self.session, self.pump
         if pump is None or not session.outstanding or session.failed is not None:
             return math.inf
         session.heard_at = max(session.heard_at, pump.progress_at)
-        if not pump.can_probe:
+        if not (may_probe and pump.can_probe):
             return math.inf
         if now >= max(session.heard_at, self._probed_at) + PROBE_SECONDS:
             self._probed_at = now
             if not pump.probe():
-                tried = {f"broker {session.broker}": "no answer on the direct connection"}
+                tried = {f"broker {session.broker}": "no answer to probes"}
                 session.failed = ClusterUnavailable(tried=tried)
         return max(session.heard_at, self._probed_at) + PROBE_SECONDS
 
@@ -187,7 +187,8 @@ class ProduceStreams:
                 if now >= repair_at:
                     self._sender.repair(self._streams, now)
                     repair_at = now + REPAIR_SECONDS
-                looks = [stream.look_for_life(now) for stream in self._streams.values()]
+                may_probe = self._sender.options.answered  # or leaving would lose what counts as sent
+                looks = [stream.look_for_life(now, may_probe=may_probe) for stream in self._streams.values()]
                 self._sender.tick(now)
                 self._sender.avoid_stuck_brokers(view, now)
                 self._sender.place_new(view)
