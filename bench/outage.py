@@ -1,8 +1,9 @@
 """What programs notice when a machine is lost, under the cloud profile: `python -m bench.outage`.
 
-For each fault, a new cluster loses its controller, which the client also watches. The times
-run from the fault until a new record of a partition that it led is acknowledged, is read and committed by a
-group, and reaches a worker. The first `enqueue` of a new process has the lost address first in its list.
+For each fault, a new cluster loses its controller, which also coordinates the group, and which the client
+watches. The times run from the fault until a new record of a partition that it led is acknowledged, is read
+and committed by the group, and reaches a worker. Two new processes time their first `enqueue`, with the lost
+address first in their list: one starts with the fault, and one after the fail-over.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from collections.abc import Awaitable
 
 import millpond
 from bench.failover import BROKERS, settled
+from millpond._transport.consumer.membership import coordinator_of
 from tests.support.cloud import FAULTS, CloudCluster
 from tests.support.results import print_result
 
@@ -52,7 +54,11 @@ async def measure(fault: str) -> None:
         await first_enqueue(cluster.bootstrap)  # creates the app's topics
         async with cluster.client() as client:
             await client.admin.create_topic("t", partitions=BROKERS)
+            async with client.consumer("t", group="first", stop="end") as consumer:
+                await anext(consumer, None)  # creates the topic of the coordinators
             lost = await settled(client)
+            names = (f"readers-{number}" for number in range(1000))
+            readers = next(name for name in names if coordinator_of(client.connection.view, name) == lost)
             topic = await client.admin.describe_topic("t")
             brokers = sorted(await client.admin.brokers(), key=lambda broker: broker.id != lost)
         partition = next(each.partition for each in topic.partitions if each.leader == lost)
@@ -61,7 +67,7 @@ async def measure(fault: str) -> None:
         async with (
             millpond.connect(brokers[0].address) as client,
             client.producer() as producer,
-            client.consumer("t", group="readers", start="beginning") as consumer,
+            client.consumer("t", group=readers, start="beginning") as consumer,
             client.worker("t", group="workers") as worker,
         ):
 
@@ -82,13 +88,16 @@ async def measure(fault: str) -> None:
 
             for number in range(WARM_ROUNDS):
                 await pass_on(b"%d" % number, 0.0)
+            assert coordinator_of(client.connection.view, readers) == lost, "the coordinator has moved"
             began = time.perf_counter()
             FAULTS[fault](cluster, lost - 1)
-            send, group, job = await pass_on(b"after", began)
+            (send, group, job), during = await asyncio.gather(
+                pass_on(b"after", began), first_enqueue(bootstrap)
+            )
             after = await first_enqueue(bootstrap)
             print_result(
                 f"outage {fault} send {send:.1f} s, group {group:.1f} s, job {job:.1f} s;"
-                f" first enqueue {after:.2f} s against {before:.2f} s"
+                f" first enqueue {before:.2f} s before, {during:.2f} s during, {after:.2f} s after"
             )
             cluster.kill(lost - 1)
 
