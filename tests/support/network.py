@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import re
+import subprocess
 import threading
 from collections.abc import Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -261,9 +262,16 @@ def _write_if_open(sink: asyncio.StreamWriter, data: bytes) -> None:
         sink.write(data)
 
 
+_HOLDER = r"""
+ends=$1; shift
+inode=$(cat /proc/net/tcp* | awk -v ends="$ends" '$2 " " $3 ~ ends && $10 != 0 {print $10; exit}')
+[ -z "$inode" ] || find "$@" -lname "socket:?$inode?" -print -quit
+"""
+
+
 class _Processes:
     """Finds the broker that holds a socket. Every new connection waits for this, and brokers may give one up
-    after only 0.5 s, so it searches the descriptors of the brokers alone, not those of every process.
+    after only 0.5 s. So other programs search: a thread would wait for a busy test at each descriptor.
     """
 
     def __init__(self) -> None:
@@ -271,32 +279,10 @@ class _Processes:
 
     def holds(self, from_port: int, to_port: int) -> int | None:
         """The broker whose outgoing connection joins these ports; None if none does (any more)."""
-        inode = _inode_of(from_port, to_port)
-        if inode is None:
-            return None
-        for broker, process in self.brokers.items():
-            if (pid := process.pid) is not None and f"socket:[{inode}]" in _open_files(pid):
-                return broker
-        return None
-
-
-def _open_files(pid: int) -> Iterator[str]:
-    """The highest descriptors come first. The process may end, or close any of them, meanwhile."""
-    with suppress(OSError):
-        for descriptor in sorted(Path(f"/proc/{pid}/fd").iterdir(), key=lambda path: -int(path.name)):
-            with suppress(OSError):
-                yield str(descriptor.readlink())
-
-
-def _inode_of(from_port: int, to_port: int) -> str | None:
-    """Of the socket that joins these ports. Connections to different ports can come from the same one."""
-    for table in ("/proc/net/tcp", "/proc/net/tcp6"):
-        for line in Path(table).read_text().splitlines()[1:]:
-            fields = line.split()
-            ports = [int(field.rpartition(":")[2], 16) for field in fields[1:3]]
-            if ports == [from_port, to_port] and fields[9] != "0":
-                return fields[9]
-    return None
+        places = {f"/proc/{process.pid}/fd": broker for broker, process in self.brokers.items()}
+        command = ["sh", "-c", _HOLDER, "holder", f":{from_port:04X} .*:{to_port:04X}$", *places]
+        found = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False).stdout
+        return places.get(found.rpartition("/")[0])
 
 
 class NetworkedCluster(LocalCluster):
