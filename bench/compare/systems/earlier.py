@@ -11,7 +11,7 @@ from bench.compare.system import Server, Skipped, System
 from bench.compare.systems.ours import Millpond
 from tests.upgrade.cluster import SOURCES, UpgradedCluster, unpack
 
-COMMIT: Final = "519d3508"
+COMMIT: Final = "6b4fd346"
 
 
 def serve(directory: Path, setting: Setting, stack: ExitStack) -> Server:
