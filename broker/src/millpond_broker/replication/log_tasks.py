@@ -321,10 +321,13 @@ class LogWork:
         where, name = self.directory_of(partition), partition.name
         # The result is kept here, so that a log is closed properly even if this task is cancelled.
         opened: list[tuple[Log, Missing | None]] = []
+
+        def open_it() -> None:
+            opened.append(open_log(self._files, self.inventory, where, name, options))
+            opened[0][0].read_ahead()
+
         try:
-            await self._disk.run(
-                lambda: opened.append(open_log(self._files, self.inventory, where, name, options))
-            )
+            await self._disk.run(open_it)
         finally:
             if opened:
                 partition.opened(opened[0][0])

@@ -18,6 +18,7 @@ from __future__ import annotations
 import errno
 from contextlib import suppress
 
+from millpond.wire.errors import UnsupportedFormat
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.core.storage.retention import IsNeeded, nothing_needed
 from millpond_broker.storage.checkpoint import CleanClose
@@ -28,7 +29,7 @@ from millpond_broker.storage.options import LogOptions
 from millpond_broker.storage.page_cache import ColdIndex
 from millpond_broker.storage.reading import Framed
 from millpond_broker.storage.salvage import IndexEntry, aside_paths, drop_asides
-from millpond_broker.storage.scan import BadBatch, StoredBatch
+from millpond_broker.storage.scan import BadBatch, LogDamaged, StoredBatch
 from millpond_broker.storage.segments import Appended
 from millpond_broker.storage.sidecars import (
     load_producers,
@@ -96,6 +97,15 @@ class Log(CompactingLog):
 
     def _is_sound_at(self, offset: int) -> bool:
         return self.failure is None and self.corruption is None and self.log_start <= offset < self.log_end
+
+    def read_ahead(self) -> None:
+        """Read now what the first append would have to read. That meets any error again."""
+        if (last := self._segments.last).size_bytes and self.corruption is None:
+            was_open = last.open_file is not None
+            with suppress(LogDamaged, OSError, UnsupportedFormat):
+                last.first_timestamp()
+            if not was_open:
+                last.close()
 
     def verify_at(self, offset: int) -> None:
         """Read at an offset where another reader has found damage, so that the log records it. Files are
