@@ -205,6 +205,7 @@ def main() -> int:
     given = parser.parse_args()
     if given.partitions < 3 or given.seconds < 1:
         parser.error("it takes at least three partitions and one second")
+    sys.setswitchinterval(0.0002)  # the network between the brokers is a thread beside the busy client
     has_missed = False
     for name in given.only:
         for what, value, bar in asyncio.run(CASES[name](given)):
