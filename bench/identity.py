@@ -21,6 +21,7 @@ from bench.serving import Row, row, values
 from millpond.testing import LocalCluster
 from millpond.wire.credentials import SECRET_BYTES, hash_of, make_token, verifier_of
 from millpond_broker.access.identity import Identity
+from millpond_broker.cluster.tunnel_ends import TunnelEnds
 from millpond_broker.core.access.credentials import Token
 from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.apply import EMPTY
@@ -48,6 +49,7 @@ async def _entrance() -> list[Row]:
     tokens = MappingProxyType({"aa": Token("bench", hash_of(TOKEN))})
     image = replace(EMPTY, access=AccessImage(tokens), feature_level=ACCESS_LEVEL)
     broker: Any = SimpleNamespace(metadata=lambda: image, access=SimpleNamespace(is_required=False))
+    broker.tunnel_ends = TunnelEnds()
     broker.identity = Identity(broker, SystemClock(), is_required=False)
 
     async def answer(request: bytes, _context: object) -> bytes:

@@ -178,6 +178,7 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
         listen=config.broker.listen,
         direct_listen=config.broker.direct_listen,
         encryption=encryption,
+        locate=None if setup is None else setup.locate,
         connections_max=_connections_max(config.limits.partitions_max),
     )
     server = RpcServer(broker, options)

@@ -30,6 +30,7 @@ from millpond_broker.cluster.membership import Membership
 from millpond_broker.cluster.peer_requests import AnswerBootstrap, PeerRequests, VoterRole
 from millpond_broker.cluster.readiness import features_enabled
 from millpond_broker.cluster.slow_disks import SlowDisks
+from millpond_broker.cluster.tunnel_ends import TunnelEnds
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, Command, RegisterBroker
 from millpond_broker.features import Features
@@ -44,6 +45,7 @@ from millpond_broker.metadata.single_voter import SoloMetadataLog
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import BrokerMetrics, Gauge
 from millpond_broker.options import BrokerOptions as BrokerOptions  # noqa: PLC0414 - a name of this module, too
+from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.peers.port import Peer, PeerStreams, Purpose
 from millpond_broker.queues.service import WorkQueues
 from millpond_broker.queues.worker_stream import WorkSession
@@ -143,6 +145,7 @@ class Broker:
         self.metrics = metrics
         self._files = files if isinstance(files, WatchedFiles) else WatchedFiles(files)
         self.troubles = Troubles()
+        self.tunnel_ends: Final = TunnelEnds()
         self.identity: Final = Identity(self, clock, is_required=options.security_required)
         administrators = options.administrators if options.security_required else ()
         self._admin_token = AdminToken(options.broker_id, options.data_dir, administrators, clock)
@@ -157,8 +160,7 @@ class Broker:
             administrators=options.administrators,
         )
         self._syncs, self._sync_threads = syncs, sync_threads
-        self._disk = disk
-        self._logs = logs
+        self._disk, self._logs = disk, logs
         self._cleaning = cleaning
         self._new_id = new_id
         self._peers = streams
@@ -206,7 +208,7 @@ class Broker:
         options, streams = self.options, self._peers
         incarnation = self._new_id()
         me = Peer(options.broker_id, directory.directory_id, incarnation, b"")
-        peer_requests = PeerRequests(me, self._answer_bootstrap, self._voter_role)
+        peer_requests = PeerRequests(me, self._answer_bootstrap, self._voter_role, self.tunnel_ends)
         self.peer_address = options.peer_address
         if streams is not None:
             streams.serve(Purpose.CONTROL, peer_requests.serve)
@@ -588,6 +590,12 @@ class Broker:
     def queues(self) -> WorkQueues:
         """Return the service for work queues. Raises BrokerNotReady."""
         return self._require_running(self._features).queues
+
+    def new_others(self) -> OtherBrokers:
+        """Return a way to ask other brokers, which the caller closes."""
+        return OtherBrokers(
+            self._peers, lambda its: self._metadata.address_of(its) if self._metadata else None
+        )
 
     def voters(self) -> Voters:
         """Return the service that adds and removes metadata voters. Raises BrokerNotReady."""

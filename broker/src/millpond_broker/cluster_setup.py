@@ -66,6 +66,7 @@ class ClusterSetup:
         )
         self._port = PeerPort(read_secret(secret_file), options)
         self.streams: Final[PeerStreams] = self._port.streams
+        self.locate: Final = self._port.locate
         self._broker_id = broker_id
         self._disk = disk
         self._new_id = new_id

@@ -15,7 +15,7 @@ from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import METADATA
 from millpond.testing import LocalCluster
 from millpond.v1.metadata_pb2 import TunnelRequest
-from millpond_broker.rpc.tunnel import CONNECTION_TUNNELS_MAX, PIECE_BYTES, client_port_of
+from millpond_broker.rpc.tunnel import CONNECTION_TUNNELS_MAX, PIECE_BYTES, client_ports_of
 from tests.support.cluster import values
 
 pytestmark = pytest.mark.real
@@ -90,7 +90,15 @@ async def test_a_tunnel_leads_only_to_a_member_and_within_bounds() -> None:
             await link.close()
 
 
-def test_a_member_that_advertises_loopback_is_reached_on_its_own_host() -> None:
-    assert client_port_of("127.0.0.1:7080", "peer-2:7071") == "peer-2:7080"
-    assert client_port_of("broker-2:7080", "peer-2:7071") == "broker-2:7080"
-    assert client_port_of("127.0.0.2:7080", "127.0.0.1:7071") == "127.0.0.2:7080"
+@pytest.mark.parametrize(
+    ("advertised", "listen", "peer", "expected"),
+    [
+        ("127.0.0.1:9000", "0.0.0.0:7080", "peer:7071", ["peer:7080"]),
+        ("public:9000", ":::7080", "peer:7071", ["public:9000", "peer:7080"]),
+        ("", "192.0.2.2:7080", "peer:7071", ["192.0.2.2:7080"]),
+        ("", "127.0.0.2:7080", "127.0.0.1:7071", ["127.0.0.2:7080"]),
+        ("localhost:7080", "127.0.0.1:7080", "peer:7071", []),
+    ],
+)
+def test_where_a_member_is_tried(advertised, listen, peer, expected) -> None:
+    assert client_ports_of(advertised, listen, peer) == expected

@@ -91,9 +91,14 @@ def test_the_fragments_are_python():
 
 
 def test_the_quickstart_can_be_followed_to_its_end(tmp_path):
+    with LocalCluster(brokers=3) as cluster:
+        follow_quickstart(cluster, tmp_path)
+
+
+def follow_quickstart(cluster, tmp_path):
     _, _, steps = QUICKSTART.read_text().partition("\n## Run a task\n")
     before, after = steps.split("\n## Kill a broker\n")
-    with LocalCluster(brokers=3) as cluster, ExitStack() as workers:
+    with ExitStack() as workers:
         printed = [run(cluster, tmp_path, workers, block) for block in blocks(before, "sh", "python")]
         assert any(output.endswith("created\npaid\n") for output in printed)
         assert any("not enough values" in output for output in printed), "the failed job's error"

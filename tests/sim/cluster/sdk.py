@@ -183,6 +183,7 @@ def installed(world: World) -> Iterator[None]:
         (taking, "watch", lambda _what: None),
         (millpond.worker, "on_sigterm", lambda *_told: nullcontext()),
         (Connection, "_on_unreached", lambda *_told: None),  # tunnels need real sockets
+        (Connection, "_entry", lambda _self: None),
     ]
     before = [(owner, name, getattr(owner, name)) for owner, name, _ in replaced]
     grpc.aio.insecure_channel = channel  # type: ignore[assignment]  # for as long as the simulation runs

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -17,7 +17,7 @@ NAME = "broker.test"
 
 
 async def for_clients(listen):
-    server = RpcServer(Mock(), RpcOptions(listen=listen))
+    server = RpcServer(Mock(new_others=AsyncMock), RpcOptions(listen=listen))
     try:
         return await server.start(), lambda: server.stop(0)
     except InvalidConfig:

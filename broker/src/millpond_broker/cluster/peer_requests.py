@@ -10,6 +10,7 @@ from typing import Protocol
 
 from millpond_broker.cluster.controller import Controller
 from millpond_broker.cluster.new_disk import answer_new_disk, has_new_disk
+from millpond_broker.cluster.tunnel_ends import TunnelEnds
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.peers.control_messages import (
     BootstrapQuery,
@@ -31,6 +32,7 @@ from millpond_broker.peers.control_messages import (
     Reply,
     SchemaQuery,
     Transact,
+    TunnelNotice,
 )
 from millpond_broker.peers.port import Peer, PeerStream
 from millpond_broker.peers.requests import ControlChannel
@@ -59,10 +61,15 @@ class PeerRequests:
     """
 
     def __init__(
-        self, me: Peer, answer_bootstrap: AnswerBootstrap | None, voter_role: VoterRole | None = None
+        self,
+        me: Peer,
+        answer_bootstrap: AnswerBootstrap | None,
+        voter_role: VoterRole | None = None,
+        tunnel_ends: TunnelEnds | None = None,
     ) -> None:
         """`me` has no cluster id yet. `voter_role` is None if this broker is always the only voter."""
         self._me = me
+        self._tunnel_ends = tunnel_ends or TunnelEnds()
         self._answer_bootstrap = answer_bootstrap
         self._voter_role = voter_role
         self._metadata: Metadata | None = None
@@ -154,6 +161,8 @@ class PeerRequests:
             return (
                 Failed("it has no queues") if self._serve_features is None else self._serve_features(question)
             )
+        if isinstance(question, TunnelNotice):
+            return self._tunnel_ends.answer(question)
         if isinstance(question, LagQuery):
             return self._lags(question)
         if isinstance(question, Borrow):

@@ -158,6 +158,16 @@ class Borrow:
 
 
 @dataclass(frozen=True, slots=True)
+class TunnelNotice:
+    """Says that the connection from `source`, if any, carries the bytes of the client at `origin`. Answered
+    by `Coordinated`, with the host:port to which the client port is bound (rule N3).
+    """
+
+    source: str
+    origin: str
+
+
+@dataclass(frozen=True, slots=True)
 class Coordinated:
     """Answers `Coordinate`, `PostBatch`, `SchemaQuery`, `Transact` and `Borrow`: the result, or the
     refusal.
@@ -203,6 +213,7 @@ Question = (
     | LagQuery
     | SchemaQuery
     | Borrow
+    | TunnelNotice
 )
 Reply = Proposed | HeartbeatReply | Pong | BootstrapReply | Ready | Coordinated | LagReply | Failed
 

@@ -10,7 +10,7 @@ from urllib.parse import unquote
 
 import grpc
 
-from millpond.wire.cluster_id import CLUSTER_ID_KEY, OTHER_CLUSTER_KEY
+from millpond.wire.cluster_id import BROKER_ID_KEY, CLUSTER_ID_KEY, OTHER_BROKER_KEY, OTHER_CLUSTER_KEY
 from millpond.wire.credentials import without_secrets
 from millpond.wire.errors import MillpondError
 from millpond_broker.access.context import RequestContext, use_context
@@ -34,6 +34,7 @@ TRACE_PARENT_CHARACTERS: Final = 55
 """The length of a W3C trace context of version 0. Others are ignored."""
 COMMON_NAME: Final = "x509_common_name"
 """What gRPC calls the common name of the subject of a certificate that it has verified."""
+_FOR_ANY_BROKER: Final = "MetadataService/Tunnel"
 
 Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 
@@ -49,10 +50,16 @@ def require_identity(method: str, handler: Handler, broker: Broker) -> Handler:
 
     async def handle(request: Any, context: Context) -> Any:
         call_metadata: dict[str, str | bytes] = dict(context.invocation_metadata() or ())
+        peer = broker.tunnel_ends.origin_of(context.peer())
         try:
             if meant := call_metadata.get(CLUSTER_ID_KEY):
                 await _require_cluster(_text(meant), broker, context)
-            caller = await broker.identity.caller(_presented_credentials(call_metadata, context))
+            meant = None if method == _FOR_ANY_BROKER else call_metadata.get(BROKER_ID_KEY)
+            if meant and meant != str(broker.options.broker_id):
+                await context.abort(
+                    grpc.StatusCode.UNAVAILABLE, "this is another broker", ((OTHER_BROKER_KEY, "1"),)
+                )
+            caller = await broker.identity.caller(_presented_credentials(call_metadata, context, peer))
             roles, tenant = roles_and_tenant(broker, caller.principal)
         except MillpondError as error:
             await refuse(context, error)
@@ -61,7 +68,7 @@ def require_identity(method: str, handler: Handler, broker: Broker) -> Handler:
         its = RequestContext(
             principal=replace(caller.principal, roles=roles) if roles else caller.principal,
             client_id=without_secrets(client_id)[:CLIENT_ID_CHARACTERS_MAX],
-            address=unquote(context.peer()).partition(":")[2],
+            address=unquote(peer).partition(":")[2],
             tenant=tenant,
             trace_parent=trace_parent if len(trace_parent) == TRACE_PARENT_CHARACTERS else "",
             method=method,
@@ -107,10 +114,12 @@ async def _while_credential_is_valid(
         raise
 
 
-def _presented_credentials(call_metadata: dict[str, str | bytes], context: Context) -> PresentedCredentials:
+def _presented_credentials(
+    call_metadata: dict[str, str | bytes], context: Context, peer: str
+) -> PresentedCredentials:
     names = context.auth_context().get(COMMON_NAME)
     common_name = next(iter(names)).decode(errors="replace") if names else ""
-    return PresentedCredentials(_text(call_metadata.get(AUTHORIZATION_KEY, "")), common_name, context.peer())
+    return PresentedCredentials(_text(call_metadata.get(AUTHORIZATION_KEY, "")), common_name, peer)
 
 
 def _text(value: str | bytes) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
-from urllib.parse import unquote
 
 import grpc
 
@@ -48,7 +47,7 @@ class GroupService:
     # --- members --------------------------------------------------------------------------------------
 
     async def _join(self, context: Context) -> None:
-        client_id, address = current().client_id, unquote(context.peer()).partition(":")[2]
+        client_id, address = current().client_id, current().address
         async with self._broker.member_stream() as stream:
 
             def take(request: pb.MemberRequest) -> None:

@@ -162,7 +162,9 @@ class MetadataService:
     async def _watch(self, data: bytes, context: Context) -> None:
         try:
             asked_seconds = parse(metadata_pb2.WatchRequest, data).idle_ms / 1000
-            async with self._broker.watch_stream(current().client_id, context.peer()) as feed:
+            async with self._broker.watch_stream(
+                current().client_id, self._broker.tunnel_ends.origin_of(context.peer())
+            ) as feed:
                 its = meter()
                 with nullcontext() if its is None else its.connected(), self._watches.open(feed) as wake:
                     idle_seconds = min(max(IDLE_SECONDS, asked_seconds), IDLE_SECONDS_MAX)

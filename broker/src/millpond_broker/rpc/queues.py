@@ -8,7 +8,6 @@ from collections.abc import Iterable
 from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final
-from urllib.parse import unquote
 
 import grpc
 
@@ -119,7 +118,7 @@ class QueueService:
             session.admit = topics_admitted()
             session.may_dead_letter = may_dead_letter
             session.hold.wait_seconds = reading_paced()
-            client = current().client_id, unquote(context.peer()).partition(":")[2]
+            client = current().client_id, current().address
             await Stream(
                 context,
                 session,

@@ -51,7 +51,7 @@ from millpond_broker.rpc.schemas import SchemaService
 from millpond_broker.rpc.sign_in import SERVICE as SIGN_IN
 from millpond_broker.rpc.sign_in import SignInService
 from millpond_broker.rpc.transactions import TransactionService
-from millpond_broker.rpc.tunnel import Tunnels
+from millpond_broker.rpc.tunnel import Locate, Tunnels
 
 WINDOW_BYTES: Final = 1 << 20
 """The receive window of each stream: enough for the network of a data centre, and bounded."""
@@ -74,7 +74,9 @@ clients reconnect automatically.
 DIRECT_STREAMS_MAX: Final = 4096
 """The maximum number of streams with a direct connection. Further ones stay on gRPC."""
 DIRECT_SHARE: Final = 8
-"""At most one in this many of the descriptors for clients is kept for direct connections."""
+"""At most one in this many of the descriptors for clients is kept for direct connections, and as many for
+tunnels.
+"""
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
@@ -113,6 +115,8 @@ class RpcOptions:
     """How many clients may be connected. The remaining file descriptors are reserved for logs."""
     direct_listen: str | None = None
     """host:port for direct connections; None if all streams stay on gRPC."""
+    locate: Locate | None = None
+    """Finds the hosts of other brokers, for tunnels."""
 
 
 def services(
@@ -157,13 +161,16 @@ class RpcServer:
         limit = options.connections_max
         direct_max = DIRECT_STREAMS_MAX if limit is None else min(DIRECT_STREAMS_MAX, limit // DIRECT_SHARE)
         self._direct = DirectPort(options.encryption, direct_max, broker.metrics)
-        more = () if limit is None else (("grpc.max_allowed_incoming_connections", limit - direct_max),)
+        more = () if limit is None else (("grpc.max_allowed_incoming_connections", limit - 2 * direct_max),)
         self._server = grpc.aio.server(options=(*_OPTIONS, *more))
-        self._tunnels = Tunnels(broker)
+        self._tunnels = Tunnels(broker, direct_max, options.locate)
         served = services(broker, self._direct, self._tunnels)
         self._health = Health(served)
         self._names = (*served, SIGN_IN, HEALTH, reflection.SERVICE_NAME)
-        is_open = {HEALTH: self._health.handlers(), SIGN_IN: SignInService(broker.identity).handlers()}
+        is_open = {
+            HEALTH: self._health.handlers(),
+            SIGN_IN: SignInService(broker.identity, broker.tunnel_ends).handlers(),
+        }
         for name, handlers in (*served.items(), *is_open.items()):
             self._server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(name, handlers),))
 
@@ -189,4 +196,5 @@ class RpcServer:
         self._tunnels.stop()
         await self._direct.close()
         await self._server.stop(seconds)
+        await self._tunnels.close()
         self._options.encryption.close()

@@ -12,6 +12,7 @@ import grpc
 from millpond.v1 import sign_in_pb2 as pb
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, OperationTimeout
 from millpond_broker.access.identity import Identity
+from millpond_broker.cluster.tunnel_ends import TunnelEnds
 from millpond_broker.rpc.calls import Context, bidi, parse
 
 SERVICE: Final = pb.DESCRIPTOR.services_by_name["SignInService"].full_name
@@ -25,7 +26,8 @@ MESSAGE_BYTES_MAX: Final = 8192
 class SignInService:
     """Lets gateways verify SCRAM logins, in which they never see the password."""
 
-    def __init__(self, identity: Identity) -> None:
+    def __init__(self, identity: Identity, tunnel_ends: TunnelEnds) -> None:
+        self._tunnel_ends = tunnel_ends
         self._identity = identity
         self._open = 0
 
@@ -48,7 +50,7 @@ class SignInService:
         self._open += 1
         try:
             async with asyncio.timeout(SIGN_IN_SECONDS):
-                await self._identity.sign_in(context.peer(), read, answer)
+                await self._identity.sign_in(self._tunnel_ends.origin_of(context.peer()), read, answer)
         except TimeoutError as error:
             if isinstance(error, MillpondError):
                 raise

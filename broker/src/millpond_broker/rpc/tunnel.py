@@ -3,60 +3,83 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from ipaddress import ip_address
-from typing import Final
+from typing import Final, TypeAlias
 
 from millpond.v1.metadata_pb2 import TunnelRequest, TunnelResponse
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
 from millpond_broker.access.context import current
+from millpond_broker.access.identity import address_key
 from millpond_broker.broker import Broker
+from millpond_broker.cluster.tunnel_ends import NOTICE_SECONDS
+from millpond_broker.core.metadata.image import BrokerImage
+from millpond_broker.peers.control_messages import Failed, TunnelNotice
 from millpond_broker.rpc.calls import Context, parse
 
-TUNNELS_MAX: Final = 256
+TUNNELS_LEVEL: Final = 11
+"""What the broker at the end has to support."""
+HELD_PER_FREE: Final = 3
+"""One user at one address gets no more tunnels once it has this many for each free one."""
 CONNECTION_TUNNELS_MAX: Final = 32
 """How many tunnels one connection of a client may have."""
 PIECE_BYTES: Final = 64 << 10
 """The most data in one message. The next piece is not read until this one has found room."""
 OPEN_SECONDS: Final = 5.0
 """How long it may take to name the member and to connect to it."""
+CONNECT_SECONDS: Final = 1.5
+"""How long one address of the member may take if there is another."""
 IDLE_SECONDS: Final = 60.0
 """How long a direction may stand still. Clients ping every 10 s."""
 _REQUEST_BYTES_MAX: Final = PIECE_BYTES + 16
 _LOOPBACK_OF: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - nothing is bound here
 
+Locate: TypeAlias = Callable[[int, str], str]
+"""Returns the host:port behind the peer address of a member, or nothing."""
+
 
 class Tunnels:
-    """The tunnels through one broker."""
+    """The tunnels through one broker: at most `count_max`."""
 
-    def __init__(self, broker: Broker) -> None:
-        self._broker = broker
-        self._callers: list[str] = []
-        self._own_address = ""
+    def __init__(self, broker: Broker, count_max: int = 0, locate: Locate | None = None) -> None:
+        self._broker, self._free, self._locate = broker, count_max, locate
+        self._others = broker.new_others()
+        self._held: Counter[object] = Counter()
         self._stopped = asyncio.Event()
 
     def start(self, listen: str, port: int) -> None:
-        """Note where this broker listens. It may be unable to reach its own advertised address."""
-        host = _host_of(listen)
-        self._own_address = f"{_LOOPBACK_OF.get(host, host)}:{port}"
+        """Note where this broker listens."""
+        self._broker.tunnel_ends.listen = f"{_host_of(listen)}:{port}"
 
     def stop(self) -> None:
         """End all tunnels, so that they do not hold up the end of the broker."""
         self._stopped.set()
 
+    async def close(self) -> None:
+        """End the streams to other brokers."""
+        await self._others.close()
+
     async def serve(self, context: Context) -> None:
         """Serve one tunnel until either end closes. Raises InvalidRequest and BrokerNotReady."""
-        with self._counted(current().address):
+        peer = context.peer()
+        if self._broker.tunnel_ends.origin_of(peer) != peer:
+            raise InvalidRequest(reason="a tunnel cannot begin inside another")
+        with self._counted(peer, current().principal.name):
             try:
                 async with asyncio.timeout(OPEN_SECONDS):
-                    reader, writer = await self._connect(await _read(context))
+                    member = self._member(await _read(context))
+                    reader, writer = await _connect(await self._addresses_of(member))
             except (OSError, UnicodeError):
                 raise BrokerNotReady(reason="it cannot reach the other end of the tunnel") from None
             try:
+                host, port, *_ = writer.get_extra_info("sockname")
+                notice = TunnelNotice(f"[{host}]:{port}" if ":" in host else f"{host}:{port}", peer)
+                await self._tell(member, notice)
                 async with asyncio.TaskGroup() as group:
-                    parts = _up(context, writer), _down(reader, context), self._stopped.wait()
-                    tasks = [group.create_task(part) for part in parts]
+                    parts = _up(context, writer), _down(reader, context), self._repeat(member, notice)
+                    tasks = [group.create_task(part) for part in (*parts, self._stopped.wait())]
                     await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
                     for task in tasks:
                         task.cancel()
@@ -67,33 +90,78 @@ class Tunnels:
                 writer.transport.abort()
 
     @contextmanager
-    def _counted(self, caller: str) -> Iterator[None]:
-        if len(self._callers) >= TUNNELS_MAX or self._callers.count(caller) >= CONNECTION_TUNNELS_MAX:
+    def _counted(self, peer: str, name: str) -> Iterator[None]:
+        held, user = self._held, (address_key(peer), name)
+        if held[user] >= HELD_PER_FREE * self._free or held[peer] >= CONNECTION_TUNNELS_MAX:
             raise BrokerNotReady(reason="it carries too many tunnels")
-        self._callers.append(caller)
+        self._free -= 1
+        held.update((peer, user))
         try:
             yield
         finally:
-            self._callers.remove(caller)
+            self._free += 1
+            for key in peer, user:
+                held[key] -= 1
+                if not held[key]:
+                    del held[key]
 
-    async def _connect(
-        self, first: TunnelRequest | None
-    ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    def _member(self, first: TunnelRequest | None) -> BrokerImage:
         members = self._broker.metadata().brokers
         if first is None or first.data or first.broker_id not in members:
             raise InvalidRequest(reason="a tunnel must begin with only the id of a member of the cluster")
-        member = members[first.broker_id]
-        is_own = first.broker_id == self._broker.options.broker_id
-        address = self._own_address if is_own else client_port_of(member.address, member.peer_address)
-        host, _, port = address.rpartition(":")
-        return await asyncio.open_connection(host.strip("[]"), port, limit=PIECE_BYTES)
+        return members[first.broker_id]
+
+    async def _addresses_of(self, member: BrokerImage) -> list[str]:
+        listen = await self._tell(member, TunnelNotice("", ""))
+        if member.broker_id == self._broker.options.broker_id:
+            host, _, port = listen.rpartition(":")
+            return [f"{_LOOPBACK_OF.get(host, host)}:{port}"]
+        is_shared = (
+            sum(each.address == member.address for each in self._broker.metadata().brokers.values()) > 1
+        )
+        peer_address = self._locate(member.broker_id, member.peer_address) if self._locate else ""
+        return client_ports_of("" if is_shared else member.address, listen, peer_address)
+
+    async def _tell(self, member: BrokerImage, notice: TunnelNotice) -> str:
+        """Give a member a notice, and return where it listens. Raises BrokerNotReady."""
+        if member.broker_id == self._broker.options.broker_id:
+            if isinstance(answer := self._broker.tunnel_ends.answer(notice), Failed):
+                raise BrokerNotReady(reason=answer.reason)
+            return answer.reply.decode()
+        if member.is_lost or member.feature_level < TUNNELS_LEVEL:
+            raise BrokerNotReady(reason=f"broker {member.broker_id} is down, or too old for tunnels")
+        return (await self._others.ask(member.broker_id, notice)).decode()
+
+    async def _repeat(self, member: BrokerImage, notice: TunnelNotice) -> None:
+        """Keep a notice valid. Raises TimeoutError before it runs out."""
+        seconds = NOTICE_SECONDS - OPEN_SECONDS
+        async with asyncio.timeout(seconds) as limit:
+            while True:
+                await asyncio.sleep(NOTICE_SECONDS / 3)
+                with suppress(BrokerNotReady):
+                    await self._tell(member, notice)
+                    limit.reschedule(asyncio.get_running_loop().time() + seconds)
 
 
-def client_port_of(advertised: str, peer_address: str) -> str:
-    """Where to reach another member. If it advertises loopback, that means its own host, not this one."""
-    if peer_address and _is_loopback(advertised) and not _is_loopback(peer_address):
-        return f"{peer_address.rpartition(':')[0]}:{advertised.rpartition(':')[2]}"
-    return advertised
+def client_ports_of(advertised: str, listen: str, peer_address: str) -> list[str]:
+    """Where to try another member. Its loopback is that of this broker only if they are peers over it."""
+    found = [advertised] if advertised and not _is_loopback(advertised) else []
+    if _host_of(listen) in _LOOPBACK_OF:
+        if peer_address:
+            found.append(f"{_host_of(peer_address)}:{listen.rpartition(':')[2]}")
+    elif not _is_loopback(listen) or _is_loopback(peer_address):
+        found.append(listen)
+    return list(dict.fromkeys(found))
+
+
+async def _connect(addresses: list[str]) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    for address in addresses:
+        with suppress(OSError):
+            async with asyncio.timeout(None if address == addresses[-1] else CONNECT_SECONDS):
+                return await asyncio.open_connection(
+                    _host_of(address), address.rpartition(":")[2], limit=PIECE_BYTES
+                )
+    raise ConnectionRefusedError
 
 
 def _host_of(address: str) -> str:

@@ -21,7 +21,7 @@ CONTROL_HEARD_IGNORED: ControlHeard
 CONTROL_HEARD_STRANGER: ControlHeard
 
 class ControlMessage(_message.Message):
-    __slots__ = ("number", "propose", "beat", "who", "found", "ready_to_vote", "hand_over", "coordinate", "post_batch", "lag_query", "schema_query", "transact", "borrow", "proposed", "beaten", "here", "founded", "failed", "ready", "coordinated", "lags")
+    __slots__ = ("number", "propose", "beat", "who", "found", "ready_to_vote", "hand_over", "coordinate", "post_batch", "lag_query", "schema_query", "transact", "borrow", "tunnel_notice", "proposed", "beaten", "here", "founded", "failed", "ready", "coordinated", "lags")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     PROPOSE_FIELD_NUMBER: _ClassVar[int]
     BEAT_FIELD_NUMBER: _ClassVar[int]
@@ -35,6 +35,7 @@ class ControlMessage(_message.Message):
     SCHEMA_QUERY_FIELD_NUMBER: _ClassVar[int]
     TRANSACT_FIELD_NUMBER: _ClassVar[int]
     BORROW_FIELD_NUMBER: _ClassVar[int]
+    TUNNEL_NOTICE_FIELD_NUMBER: _ClassVar[int]
     PROPOSED_FIELD_NUMBER: _ClassVar[int]
     BEATEN_FIELD_NUMBER: _ClassVar[int]
     HERE_FIELD_NUMBER: _ClassVar[int]
@@ -56,6 +57,7 @@ class ControlMessage(_message.Message):
     schema_query: ControlSchemaQuery
     transact: ControlTransact
     borrow: ControlBorrow
+    tunnel_notice: ControlTunnelNotice
     proposed: ControlProposed
     beaten: ControlBeaten
     here: ControlHere
@@ -64,7 +66,7 @@ class ControlMessage(_message.Message):
     ready: ControlReady
     coordinated: ControlCoordinated
     lags: ControlLags
-    def __init__(self, number: _Optional[int] = ..., propose: _Optional[_Union[ControlPropose, _Mapping]] = ..., beat: _Optional[_Union[ControlBeat, _Mapping]] = ..., who: _Optional[_Union[ControlWho, _Mapping]] = ..., found: _Optional[_Union[ControlFound, _Mapping]] = ..., ready_to_vote: _Optional[_Union[ControlReadyToVote, _Mapping]] = ..., hand_over: _Optional[_Union[ControlHandOver, _Mapping]] = ..., coordinate: _Optional[_Union[ControlCoordinate, _Mapping]] = ..., post_batch: _Optional[_Union[ControlPostBatch, _Mapping]] = ..., lag_query: _Optional[_Union[ControlLagQuery, _Mapping]] = ..., schema_query: _Optional[_Union[ControlSchemaQuery, _Mapping]] = ..., transact: _Optional[_Union[ControlTransact, _Mapping]] = ..., borrow: _Optional[_Union[ControlBorrow, _Mapping]] = ..., proposed: _Optional[_Union[ControlProposed, _Mapping]] = ..., beaten: _Optional[_Union[ControlBeaten, _Mapping]] = ..., here: _Optional[_Union[ControlHere, _Mapping]] = ..., founded: _Optional[_Union[ControlFounded, _Mapping]] = ..., failed: _Optional[_Union[ControlFailed, _Mapping]] = ..., ready: _Optional[_Union[ControlReady, _Mapping]] = ..., coordinated: _Optional[_Union[ControlCoordinated, _Mapping]] = ..., lags: _Optional[_Union[ControlLags, _Mapping]] = ...) -> None: ...
+    def __init__(self, number: _Optional[int] = ..., propose: _Optional[_Union[ControlPropose, _Mapping]] = ..., beat: _Optional[_Union[ControlBeat, _Mapping]] = ..., who: _Optional[_Union[ControlWho, _Mapping]] = ..., found: _Optional[_Union[ControlFound, _Mapping]] = ..., ready_to_vote: _Optional[_Union[ControlReadyToVote, _Mapping]] = ..., hand_over: _Optional[_Union[ControlHandOver, _Mapping]] = ..., coordinate: _Optional[_Union[ControlCoordinate, _Mapping]] = ..., post_batch: _Optional[_Union[ControlPostBatch, _Mapping]] = ..., lag_query: _Optional[_Union[ControlLagQuery, _Mapping]] = ..., schema_query: _Optional[_Union[ControlSchemaQuery, _Mapping]] = ..., transact: _Optional[_Union[ControlTransact, _Mapping]] = ..., borrow: _Optional[_Union[ControlBorrow, _Mapping]] = ..., tunnel_notice: _Optional[_Union[ControlTunnelNotice, _Mapping]] = ..., proposed: _Optional[_Union[ControlProposed, _Mapping]] = ..., beaten: _Optional[_Union[ControlBeaten, _Mapping]] = ..., here: _Optional[_Union[ControlHere, _Mapping]] = ..., founded: _Optional[_Union[ControlFounded, _Mapping]] = ..., failed: _Optional[_Union[ControlFailed, _Mapping]] = ..., ready: _Optional[_Union[ControlReady, _Mapping]] = ..., coordinated: _Optional[_Union[ControlCoordinated, _Mapping]] = ..., lags: _Optional[_Union[ControlLags, _Mapping]] = ...) -> None: ...
 
 class ControlPropose(_message.Message):
     __slots__ = ("envelope", "timeout_ms")
@@ -335,6 +337,14 @@ class ControlSchemaQuery(_message.Message):
     subject: str
     id: int
     def __init__(self, subject: _Optional[str] = ..., id: _Optional[int] = ...) -> None: ...
+
+class ControlTunnelNotice(_message.Message):
+    __slots__ = ("source", "origin")
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    source: str
+    origin: str
+    def __init__(self, source: _Optional[str] = ..., origin: _Optional[str] = ...) -> None: ...
 
 class ControlBorrow(_message.Message):
     __slots__ = ("topic_id", "partition", "offset", "skips_damage")

@@ -193,6 +193,8 @@ class Unreached(enum.StrEnum):
     """Nothing listens there, so the request was not sent."""
     OTHER_CLUSTER = "a broker of another cluster answers there"
     """It has not served the request (rule N1)."""
+    OTHER_BROKER = "another broker of the cluster answers there"
+    """It has not served the request (rule N3)."""
     HTTP_PORT = "this port speaks HTTP and does not accept clients; it may be a broker's port for metrics"
     PEER_PORT = "this port does not accept clients; it may be a broker's port for other brokers"
 

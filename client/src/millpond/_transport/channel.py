@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -25,7 +26,7 @@ from millpond._transport.core_channels import CoreChannels
 from millpond._transport.proxies import BROKEN, ProxySigns
 from millpond._transport.runner import forks  # noqa: F401 - it takes the sockets of links from forked children
 from millpond._transport.tls import ClientTls, why_unreached
-from millpond.wire.cluster_id import CLUSTER_ID_KEY, OTHER_CLUSTER_KEY
+from millpond.wire.cluster_id import BROKER_ID_KEY, CLUSTER_ID_KEY, OTHER_BROKER_KEY, OTHER_CLUSTER_KEY
 from millpond.wire.errors import (
     BrokerNotReady,
     ClusterUnavailable,
@@ -100,6 +101,10 @@ class Link:
         self.address = address
         self.cluster_id = b""
         """The cluster that calls are meant for. Brokers of others refuse them, unless it is empty."""
+        self.broker_id = 0
+        """The member that calls are meant for. Others refuse them, unless it is 0."""
+        self.is_misled = False
+        """Whether another member has answered at the address."""
         self.may_be_untrusted = False
         """Whether the latest failure was one to connect, for a reason that may be TLS."""
         self.direct_address = address
@@ -130,7 +135,7 @@ class Link:
         self._channel = self._open()
         self._callables: dict[tuple[Any, str, str, bool], Any] = {}
         self.on_unreached: Callable[[Link], None] = lambda _: None
-        """Called when no connection came about, or one to another cluster."""
+        """Called when no connection came about, or one to another cluster or member."""
         self.is_tunnelled = False
         self._tunnel: Any = None
 
@@ -143,6 +148,23 @@ class Link:
             self._tunnel.dial = dial
         elif self._tunnel is not None:
             self._tunnel.disconnect()
+
+    def untunnelled(self) -> Link:
+        """Return a link for calls on this one's direct connection. It is not to be closed."""
+        twin = copy.copy(self)
+        twin._leave_tunnel_behind()  # noqa: SLF001 - of this class
+        return twin
+
+    def for_other_loop(self, broker_id: int) -> Link:
+        """Return a link to the same address with its own connections, which needs nothing of this loop."""
+        twin = self.untunnelled()
+        channel = _without_core().Channel(self.address, self._tls, MESSAGE_BYTES_MAX)
+        twin.broker_id, twin._channel, twin._check = broker_id, channel, lambda: None  # noqa: SLF001 - as above
+        return twin
+
+    def _leave_tunnel_behind(self) -> None:
+        self.is_tunnelled, self._tunnel, self._callables, self._is_lost = False, None, {}, False
+        self.on_unreached = lambda _: None
 
     def _open(self) -> Any:
         if not process.is_grpc_usable:
@@ -260,7 +282,8 @@ class Link:
         return self._start_call(multicallable, request, more=((SIGNS_KEY, "1"),), is_pinned=False)
 
     def _meant_for(self) -> tuple[tuple[str, str], ...]:
-        return ((CLUSTER_ID_KEY, self.cluster_id.hex()),) if self.cluster_id else ()
+        cluster = ((CLUSTER_ID_KEY, self.cluster_id.hex()),) if self.cluster_id else ()
+        return (*cluster, (BROKER_ID_KEY, str(self.broker_id))) if self.broker_id else cluster
 
     def _start_call(
         self,
@@ -288,6 +311,10 @@ class Link:
         if any(key == OTHER_CLUSTER_KEY for key, _ in error.trailing_metadata() or ()):
             self.on_unreached(self)
             return ClusterUnavailable(tried={self.address: Unreached.OTHER_CLUSTER})
+        if any(key == OTHER_BROKER_KEY for key, _ in error.trailing_metadata() or ()):
+            self.is_misled = True
+            self.on_unreached(self)
+            return ClusterUnavailable(tried={self.address: Unreached.OTHER_BROKER})
         if (told := error_in(error.trailing_metadata())) is not None:
             if isinstance(told, Unauthenticated) and self._token_file and self._token_file.is_renewed():
                 return BrokerNotReady(reason="the token of this client was renewed")
@@ -382,7 +409,9 @@ def may_have_arrived(error: MillpondError) -> bool:
     """Whether the request of an attempt that failed with this error may have taken effect."""
     if isinstance(error, ClusterUnavailable):
         return any(
-            reason is not Unreached.REFUSED and reason is not Unreached.OTHER_CLUSTER
+            reason is not Unreached.REFUSED
+            and reason is not Unreached.OTHER_CLUSTER
+            and reason is not Unreached.OTHER_BROKER
             for reason in error.tried.values()
         )
     return error.outcome is Outcome.UNKNOWN

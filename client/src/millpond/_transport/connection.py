@@ -184,8 +184,11 @@ class Connection:
         self._changed: asyncio.Future[None] = self._loop.create_future()
         """Completed at the next change of the view, and on close."""
         self._search = Search(addresses, self._tasks, self.link, self._new_link, _ask_cluster_id)
-        self._detours = Detours(self._tasks, lambda: self.view, self._entry, self._new_link)
         self._greeting: frozenset[str] = frozenset()
+        self._shared: set[str] = set()
+        """Addresses that lead to several members. Each has its own link there, beside the one for any."""
+        self._entry_address = addresses[0]
+        self.detours = Detours(self._tasks, lambda: self.view, self._entry, self._new_link)
         self._watched: str | None = None
         """The address of the current watch."""
         self._is_warned = False
@@ -471,7 +474,7 @@ class Connection:
         """
         try:
             link = self.link(broker)
-            if link.address == self._watched:
+            if link is self.links.get(self._watched or ""):
                 return None
             seconds = min(DESCRIBE_SECONDS, self.left_s(deadline))
             return await link.call(METADATA, "Describe", request, seconds)
@@ -504,9 +507,26 @@ class Connection:
         if isinstance(broker, int):
             if (view := self.view.brokers.get(broker)) is None:
                 raise ClusterUnavailable(tried={f"broker {broker}": "not a member of the cluster"})
-            broker = view.address
-        if (link := self.links.get(broker)) is None:
-            link = self.links[broker] = self._new_link(broker)
+            return self.link_to(broker, view.address)
+        return self._link_at(broker, broker)
+
+    def link_to(self, broker: int, address: str) -> Link:
+        """The channel for calls that only this member may serve."""
+        self.check_open()
+        if (link := self.links.get(address)) is not None and link.broker_id not in (0, broker):
+            self._set_apart(link)
+        link = self._link_at(f"{broker}@{address}" if address in self._shared else address, address)
+        link.broker_id = broker
+        return link
+
+    def _set_apart(self, link: Link) -> None:
+        if self.links.get(link.address) is link:
+            self._shared.add(link.address)
+            self.links[f"{link.broker_id}@{link.address}"] = self.links.pop(link.address)
+
+    def _link_at(self, key: str, address: str) -> Link:
+        if (link := self.links.get(key)) is None:
+            link = self.links[key] = self._new_link(address)
             link.cluster_id = self.view.cluster_id
             link.greeting |= self._greeting
             link.on_unreached = self._on_unreached
@@ -514,12 +534,17 @@ class Connection:
 
     def _on_unreached(self, link: Link) -> None:
         if not self._closed and _running_loop() is self._loop:
-            self._detours.unreached(link)
+            if link.is_misled:
+                self._set_apart(link)
+            self.detours.unreached(link)
 
     def _entry(self) -> Link | None:
-        """The link on which tunnels begin: the watched one, or else a bootstrap one, and never a tunnel."""
-        addresses = () if self._watched is None else (self._watched, *self._addresses)
-        return next((link for link in map(self.link, addresses) if not link.is_tunnelled), None)
+        """The link on which tunnels begin: the watched one, or the one that carries the watch."""
+        if self._watched is None:
+            return None
+        if not self.link(self._watched).is_tunnelled:
+            self._entry_address = self._watched
+        return self.link(self._entry_address)
 
     def _new_link(self, address: str) -> Link:
         return Link(

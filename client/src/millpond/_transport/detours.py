@@ -7,14 +7,17 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Any, Final
+
+from google.protobuf.descriptor import ServiceDescriptor
 
 from millpond._core.cluster_view import ClusterView
+from millpond._streams.race import race
 from millpond._transport.channel import Dial, Link
 from millpond._transport.tasks import Tasks
-from millpond._transport.tunnel import METADATA, open_tunnel
+from millpond._transport.tunnel import METADATA, call_through, call_through_now, open_tunnel
 from millpond.v1 import metadata_pb2
-from millpond.wire.errors import ClientClosed, MillpondError
+from millpond.wire.errors import ClientClosed, ClusterUnavailable, MillpondError, OperationTimeout
 
 PROBE_SECONDS: Final = 3.0
 """How long a broker may take to say who it is."""
@@ -38,36 +41,76 @@ class Detours:
     ) -> None:
         """`entry` returns the link to a broker that answers directly."""
         self._tasks, self._view, self._entry, self._new_link = tasks, view, entry, new_link
-        self._running: dict[str, asyncio.Task[None]] = {}
+        self._running: dict[Link, asyncio.Task[None]] = {}
         self._is_told = False
 
     def unreached(self, link: Link) -> None:
         """Look for another way to the broker of a link that has failed to connect."""
-        if link.address not in self._running:
-            task = self._running[link.address] = self._tasks.start(self._divert(link), "detour")
-            task.add_done_callback(lambda _: self._running.pop(link.address))
+        if link not in self._running:
+            task = self._running[link] = self._tasks.start(self._divert(link), "detour")
+            task.add_done_callback(lambda _: self._running.pop(link))
+
+    async def ask(
+        self, link: Link, service: ServiceDescriptor, method: str, request: Any, timeout: float
+    ) -> Any:
+        """As `Link.call`, for a question to a member that changes nothing and is asked only once. If there is
+        no prompt answer, it also goes through a tunnel. An error is that of the direct way.
+        """
+        if link.is_tunnelled or self._entry() is None:
+            return await link.call(service, method, request, timeout)
+        clock, errors = asyncio.get_running_loop().time, list[MillpondError]()
+        until = clock() + timeout
+
+        async def attempt(way: str) -> Any:
+            if way == "direct":
+                try:
+                    return await link.call(service, method, request, timeout)
+                except (ClusterUnavailable, OperationTimeout) as error:
+                    errors.append(error)
+                except MillpondError as refusal:
+                    return refusal
+            else:
+                with suppress(MillpondError):
+                    if (entry := self._entry()) is not None and entry is not link:
+                        return await call_through(entry, link, (service, method, request, until - clock()))
+            return None
+
+        answer = await race(("direct", "tunnel"), attempt)
+        if answer is None or isinstance(answer, MillpondError):
+            raise answer or errors[0]
+        return answer
+
+    def call_now(
+        self, link: Link, service: ServiceDescriptor, method: str, request: Any, timeout: float
+    ) -> Any:
+        """As `Link.call_now`, through a tunnel if a broker is known to answer."""
+        if (entry := self._entry()) is None:
+            return link.call_now(service, method, request, timeout)
+        return call_through_now(entry, link, (service, method, request, timeout))
 
     async def _divert(self, link: Link) -> None:
-        address = link.address
         with suppress(ClientClosed):
-            if (broker := self._member_at(address)) is None or self._entry() in (None, link):
+            if (broker := self._member_of(link)) is None or self._entry() in (None, link):
                 return
             dial = partial(open_tunnel, self._entry, broker, self._tasks)
             # The direct way is tried last, so that a broker that has just started gets no tunnel.
-            if await self._answers(address, broker, dial) and not await self._answers(address, broker):
+            if await self._answers(link, broker, dial) and not await self._answers(link, broker):
                 link.go_through(dial)
-                self._tell(broker, address)
+                self._tell(broker, link.address)
             await asyncio.sleep(SEARCH_AGAIN_SECONDS)
             while link.is_tunnelled:
                 await asyncio.sleep(DIRECT_AGAIN_SECONDS)
-                if self._member_at(address) != broker or await self._answers(address, broker):
+                if self._member_of(link) != broker or await self._answers(link, broker):
                     link.go_through(None)
 
-    def _member_at(self, address: str) -> int | None:
-        return next((its for its, each in self._view().brokers.items() if each.address == address), None)
+    def _member_of(self, link: Link) -> int | None:
+        there = (its for its, each in self._view().brokers.items() if each.address == link.address)
+        return next((its for its in there if link.broker_id in (0, its)), None)
 
-    async def _answers(self, address: str, broker: int, dial: Dial | None = None) -> bool:
-        probe = self._new_link(address)
+    async def _answers(self, link: Link, broker: int, dial: Dial | None = None) -> bool:
+        # Where a balancer chooses, a new connection says nothing about the one that calls would take.
+        is_new = dial is not None or not link.is_misled
+        probe = self._new_link(link.address) if is_new else link.untunnelled()
         probe.cluster_id = self._view().cluster_id
         try:
             probe.go_through(dial)
@@ -77,7 +120,8 @@ class Detours:
         except MillpondError:
             return False
         finally:
-            await probe.close()
+            if is_new:
+                await probe.close()
         return answer.cluster_id == probe.cluster_id and answer.told_by in (broker, 0)
 
     def _tell(self, broker: int, address: str) -> None:

@@ -5,12 +5,17 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
-from typing import Any, Final
+from concurrent.futures import Future
+from contextlib import AsyncExitStack, ExitStack, suppress
+from functools import partial
+from threading import Thread
+from typing import Any, Final, TypeAlias
 
 import grpc.aio
+from google.protobuf.descriptor import ServiceDescriptor
 
 from millpond._transport.channel import WRITE_ERRORS, Link
+from millpond._transport.own_loop import run_to_end
 from millpond._transport.runner import forks
 from millpond._transport.tasks import Tasks
 from millpond.v1 import metadata_pb2
@@ -19,6 +24,38 @@ from millpond.wire.errors import MillpondError
 METADATA: Final = metadata_pb2.DESCRIPTOR.services_by_name["MetadataService"]
 PIECE_BYTES: Final = 64 << 10
 """The most data that a broker takes in one message."""
+
+Call: TypeAlias = tuple[ServiceDescriptor, str, Any, float]
+"""The arguments of `Link.call`."""
+
+
+async def call_through(entry: Link, link: Link, call: Call) -> Any:
+    """Make one call to the member of `link`, in a temporary tunnel on `entry`."""
+    far, tasks = link.for_other_loop(link.broker_id), Tasks("client")
+    async with AsyncExitStack() as opened:
+        opened.push_async_callback(tasks.stop)
+        opened.push_async_callback(far.close)
+        far.go_through(partial(open_tunnel, lambda: entry, link.broker_id, tasks))
+        return await far.call(*call)
+
+
+def call_through_now(entry: Link, link: Link, call: Call) -> Any:
+    """As `call_through`, for a caller that blocks its event loop."""
+    answer: Future[Any] = Future()
+
+    async def ask() -> None:
+        near = entry.for_other_loop(0)
+        try:
+            answer.set_result(await call_through(near, link, call))
+        except Exception as error:  # it is the caller's, and raised there
+            answer.set_exception(error)
+        finally:
+            await near.close()
+
+    thread = Thread(target=run_to_end, args=(ask,), name="millpond-call", daemon=True)
+    thread.start()
+    thread.join()
+    return answer.result(0)
 
 
 async def open_tunnel(entry: Callable[[], Link | None], broker: int, tasks: Tasks) -> socket.socket:

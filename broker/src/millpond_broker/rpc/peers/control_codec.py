@@ -46,6 +46,7 @@ from millpond_broker.peers.control_messages import (
     Replied,
     SchemaQuery,
     Transact,
+    TunnelNotice,
 )
 from millpond_broker.rpc.peers.frames import Parcel
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
@@ -247,6 +248,7 @@ FIELDS: Final[dict[type, str]] = {
     LagQuery: "lag_query",
     SchemaQuery: "schema_query",
     Borrow: "borrow",
+    TunnelNotice: "tunnel_notice",
     LagReply: "lags",
     Failed: "failed",
 }

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from millpond_broker.peers.voter_port import PeerEvents, PeerLinks
+from millpond_broker.rpc.peers.handshake import LinkRefused
 from millpond_broker.rpc.peers.secret import SECRET_BYTES_MIN
 from millpond_broker.rpc.peers.server import PeerPortOptions, PeerServer
 from millpond_broker.rpc.peers.streams import GrpcPeerStreams
@@ -28,3 +29,10 @@ class PeerPort:
         are closed.
         """
         return GrpcPeerLinks(events, self._secret, self._options, self._server)
+
+    def locate(self, broker_id: int, address: str) -> str:
+        """Return the host:port behind a peer's address, which may be a shared name; empty if unknown."""
+        try:
+            return self._server.discovery.find(broker_id, address, 0).address
+        except LinkRefused:
+            return ""

@@ -39,7 +39,12 @@ async def _ask_all(
     brokers = [broker for broker in connection.view.brokers.values() if broker.state != "fenced"]
     seconds = min(BROKER_SECONDS, connection.left_s(deadline))
     answers = await asyncio.gather(
-        *(connection.link(broker.address).call(ACTIVITY, method, request, seconds) for broker in brokers),
+        *(
+            connection.detours.ask(
+                connection.link_to(broker.id, broker.address), ACTIVITY, method, request, seconds
+            )
+            for broker in brokers
+        ),
         return_exceptions=True,
     )
     connection.check()

@@ -89,19 +89,19 @@ async def _wait_for_all_brokers(connection: Connection, version: int, deadline: 
     that does not confirm it in time is skipped.
     """
     await connection.newer_than(version - 1, deadline)
-    addresses = [broker.address for broker in connection.view.brokers.values() if broker.state == "running"]
+    brokers = [broker.id for broker in connection.view.brokers.values() if broker.state == "running"]
     with suppress(TimeoutError):
         async with asyncio.timeout(min(EVERYWHERE_SECONDS, max(0.0, connection.left_s(deadline)))):
             await asyncio.gather(
-                *(_wait_for_broker_version(connection, address, version) for address in addresses)
+                *(_wait_for_broker_version(connection, broker, version) for broker in brokers)
             )
 
 
-async def _wait_for_broker_version(connection: Connection, address: str, version: int) -> None:
+async def _wait_for_broker_version(connection: Connection, broker: int, version: int) -> None:
     with suppress(MillpondError):
-        link = connection.link(address)
+        link = connection.link(broker)
         while True:
-            answer = await link.call(METADATA, "Describe", NOTHING, EVERYWHERE_SECONDS)
+            answer = await connection.detours.ask(link, METADATA, "Describe", NOTHING, EVERYWHERE_SECONDS)
             if answer.version >= version:
                 return
             await asyncio.sleep(POLL_SECONDS)
@@ -123,12 +123,14 @@ async def change_quota(
 
 async def describe_quotas(connection: Connection, deadline: Deadline) -> list[pb.DescribeQuotasResponse]:
     """Get quota usage from each running broker. Those that do not answer are left out, unless none does."""
-    addresses = [broker.address for broker in connection.view.brokers.values() if broker.state == "running"]
+    brokers = [broker.id for broker in connection.view.brokers.values() if broker.state == "running"]
     seconds = min(BROKER_SECONDS, connection.left_s(deadline))
     answers = await asyncio.gather(
         *(
-            connection.link(address).call(RIGHTS, "DescribeQuotas", pb.DescribeQuotasRequest(), seconds)
-            for address in addresses
+            connection.detours.ask(
+                connection.link(broker), RIGHTS, "DescribeQuotas", pb.DescribeQuotasRequest(), seconds
+            )
+            for broker in brokers
         ),
         return_exceptions=True,
     )

@@ -12,7 +12,7 @@ from millpond._core.retry import Deadline
 from millpond._transport.connection import Connection
 from millpond._transport.retry import Retry, find_coordinator, is_transient
 from millpond.v1 import schemas_pb2 as pb
-from millpond.wire.errors import BrokerNotReady, MillpondError, OperationTimeout, caused
+from millpond.wire.errors import BrokerNotReady, ClusterUnavailable, MillpondError, OperationTimeout, caused
 from millpond.wire.schemas import SCHEMAS_TOPIC
 
 SCHEMAS: Final = pb.DESCRIPTOR.services_by_name["SchemaService"]
@@ -39,6 +39,7 @@ def ask_now(connection: Connection, method: str, fields: dict[str, Any], timeout
     request = GetMessageClass(SCHEMAS.methods_by_name[method].input_type)(**fields)
     until = time.monotonic() + timeout
     error: MillpondError = BrokerNotReady(reason="no broker is known")
+    unreached: set[int] = set()
     while time.monotonic() < until:
         brokers = [broker.id for broker in connection.view.brokers.values()]
         leader = connection.view.leader(SCHEMAS_TOPIC, 0)
@@ -46,13 +47,16 @@ def ask_now(connection: Connection, method: str, fields: dict[str, Any], timeout
             if (left := until - time.monotonic()) <= 0:
                 break
             try:
-                return connection.link(broker).call_now(
-                    SCHEMAS, method, request, min(left, ATTEMPT_NOW_SECONDS)
-                )
+                link, seconds = connection.link(broker), min(left, ATTEMPT_NOW_SECONDS)
+                if link.is_tunnelled != (broker in unreached):
+                    return connection.detours.call_now(link, SCHEMAS, method, request, seconds)
+                return link.call_now(SCHEMAS, method, request, seconds)
             except MillpondError as failed:
                 if not is_transient(failed):
                     raise
                 error = failed
+                if isinstance(failed, ClusterUnavailable | OperationTimeout):
+                    unreached ^= {broker}  # the next attempt takes the other way
         time.sleep(PAUSE_NOW_SECONDS)
     raise caused(OperationTimeout(what="asking about schemas", timeout=timeout), error)
 

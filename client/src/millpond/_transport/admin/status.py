@@ -125,8 +125,8 @@ async def _ask_broker(
 ) -> ClusterMetadata | _NoMetadata:
     """Ask one broker. Raises no MillpondError, which would cancel the requests to the others."""
     try:
-        answer: ClusterMetadata = await connection.link(broker.address).call(
-            METADATA, "Describe", NOTHING, seconds
+        answer: ClusterMetadata = await connection.detours.ask(
+            connection.link_to(broker.id, broker.address), METADATA, "Describe", NOTHING, seconds
         )
     except ClusterUnavailable as error:
         return _NoMetadata(", ".join(error.tried.values()), runs=False)
@@ -159,8 +159,8 @@ async def _prefer_broker_in_contact(
             continue
         seconds = min(DESCRIBE_SECONDS, connection.left_s(deadline))
         try:
-            other: ClusterMetadata = await connection.link(addresses[key]).call(
-                METADATA, "Describe", question, seconds
+            other: ClusterMetadata = await connection.detours.ask(
+                connection.link_to(key, addresses[key]), METADATA, "Describe", question, seconds
             )
         except MillpondError:
             connection.check()

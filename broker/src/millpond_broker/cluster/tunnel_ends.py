@@ -1,0 +1,41 @@
+"""Knows which connections to this broker's client port are tunnels, and whose (rule N3)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from typing import Final
+from urllib.parse import unquote
+
+from millpond_broker.peers.control_messages import Coordinated, Failed, TunnelNotice
+
+NOTICE_SECONDS: Final = 60.0
+"""How long a notice holds. The broker that carries a tunnel repeats it, and may die without a word."""
+NOTICES_MAX: Final = 1 << 16
+
+
+class TunnelEnds:
+    """The tunnels that end at one broker."""
+
+    def __init__(self) -> None:
+        self.listen = ""
+        """The host:port to which the client port is bound, once it is."""
+        self._origins: OrderedDict[str, tuple[str, float]] = OrderedDict()
+        """The client and the end of its notice, by source. The oldest first."""
+
+    def answer(self, notice: TunnelNotice) -> Coordinated | Failed:
+        """Note a tunnel, and say where this broker listens."""
+        now, origins = asyncio.get_running_loop().time(), self._origins
+        while origins and next(iter(origins.values()))[1] <= now:
+            origins.popitem(last=False)
+        origins.pop(notice.source, None)
+        if len(origins) >= NOTICES_MAX:
+            return Failed("too many tunnels end here")
+        if notice.source:
+            origins[notice.source] = notice.origin, now + NOTICE_SECONDS
+        return Coordinated(self.listen.encode())
+
+    def origin_of(self, peer: str) -> str:
+        """Return the client behind a connection, or `peer` itself. Both are named as gRPC names peers."""
+        found = self._origins.get(unquote(peer).partition(":")[2]) if self._origins else None
+        return found[0] if found and found[1] > asyncio.get_running_loop().time() else peer
