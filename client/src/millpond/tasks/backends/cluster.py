@@ -85,23 +85,31 @@ class ClusterPort(RealPort):
         admin = self._client.admin
         await admin.create_topic(self._state, partitions=STATE_PARTITIONS, config=STATE_CONFIG, exist_ok=True)
         if lane is not None:
-            await admin.create_topic(topic := self._topic(lane), exist_ok=True)
-            self._half_made.add(lane)
+            await admin.create_topic(self._topic(lane), exist_ok=True)
+            await self._create_queue(lane)
+
+    async def _create_queue(self, lane: str) -> None:
+        self._half_made.discard(lane)
+        try:
             with suppress(Forbidden):  # retention spares a queue's messages; its first worker makes it too
-                await admin.alter_queue(topic, topic)
-            self._half_made.discard(lane)
+                await self._client.admin.alter_queue(topic := self._topic(lane), topic)
+        except BaseException:  # of any kind; re-raised
+            self._half_made.add(lane)
+            raise
 
     async def _creating(self, lane: str | None, work: Callable[[], Awaitable[T]]) -> T:
         """Do the work, and again after creating its topics. Of many calls at once, one creates them."""
         before = self._creations[lane]
-        if lane not in self._half_made:
-            with suppress(UnknownTopic):
-                return await work()
-        async with self._creation:
-            if self._creations[lane] == before:
-                await self._create(lane)
-                self._creations[lane] += 1
-        return await work()
+        try:
+            if lane is not None and lane in self._half_made:
+                await self._create_queue(lane)
+            return await work()
+        except UnknownTopic:
+            async with self._creation:
+                if self._creations[lane] == before:
+                    await self._create(lane)
+                    self._creations[lane] += 1
+            return await work()
 
     # --- queues -----------------------------------------------------------------------------------------
 
