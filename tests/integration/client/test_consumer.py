@@ -239,8 +239,8 @@ async def test_a_broker_that_is_paused_is_given_up_and_found_again() -> None:
                 assert await consumer.poll(timeout=9.0) == [], "long enough for a ping and its answer"
             finally:
                 cluster.resume(0)
-            async with asyncio.timeout(20):
-                await write(client, "t", [b"b"])
+            async with asyncio.timeout(20), client.producer() as producer:
+                await producer.send("t", b"b")  # it waits for the new connection, which `write` does not
                 assert (await anext(consumer)).value == b"b"
 
 
