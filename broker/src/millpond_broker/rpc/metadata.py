@@ -33,6 +33,8 @@ from millpond_broker.rpc.gate import (
     visible_metadata,
 )
 
+GREETINGS_LEVEL: Final = 11
+"""From this level on every broker greets its streams, so a client may wait for that (rule N4)."""
 IDLE_SECONDS: Final = 1.0
 """How often an empty update is sent on a watch without changes, unless the client asks for fewer. Its absence
 shows that a broker hangs, long before the connection is closed."""
@@ -184,7 +186,7 @@ class MetadataService:
         prefix = prefix_of_caller()
         pieces = Pieces(0)
         pieces.is_wanted = SIGNS_KEY in dict(context.invocation_metadata() or ())
-        if pieces.is_wanted:
+        if pieces.is_wanted and self._broker.metadata().feature_level >= GREETINGS_LEVEL:
             await context.write(ALIVE)
         sent_at = clock()
         while not contact.is_lost(clock(), is_in_touch=self._broker.is_in_touch()):
