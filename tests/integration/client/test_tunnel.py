@@ -6,6 +6,7 @@ import asyncio
 import os
 import socket
 from contextlib import suppress
+from functools import partial
 
 import grpc
 import pytest
@@ -13,6 +14,9 @@ import pytest
 from millpond._transport import detours
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import METADATA
+from millpond._transport.producer.stream import PRODUCE
+from millpond._transport.stream_pump import StreamPump
+from millpond._transport.tasks import Tasks
 from millpond.testing import LocalCluster
 from millpond.v1.metadata_pb2 import TunnelRequest
 from millpond_broker.rpc.tunnel import CONNECTION_TUNNELS_MAX, PIECE_BYTES, client_ports_of
@@ -53,8 +57,13 @@ async def test_records_cross_tunnels_with_tls_and_a_token_until_there_is_a_direc
                 for index, value in enumerate(sent[:9]):
                     await producer.send("far", value, partition=index % 3)
                 assert sorted(await values(client, "far")) == sorted(sent[:9])
-                blocked.clear()
-                await returned.get()
+                far = next(each for each in client.connection.links.values() if each.is_tunnelled)
+                stream = partial(StreamPump, Tasks("test"), far, PRODUCE, "Produce", print)
+                async with stream() as repeatable, stream(may_break=False) as other:
+                    blocked.clear()
+                    while await returned.get() != far.address:
+                        pass
+                    assert (repeatable.call.done(), other.call.done()) == (True, False)
                 for index, value in enumerate(sent[9:]):
                     await producer.send("far", value, partition=index)
                 assert sorted(await values(client, "far")) == sorted(sent)

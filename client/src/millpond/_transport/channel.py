@@ -138,16 +138,20 @@ class Link:
         """Called when no connection came about, or one to another cluster or member."""
         self.is_tunnelled = False
         self._tunnel: Any = None
+        self.breakable: set[Any] = set()
+        """The streams in the tunnel that are opened anew, without harm, when there is a direct way."""
 
     def go_through(self, dial: Dial | None) -> None:
-        """Make new calls on the connections that `dial` opens. None: directly, and break those."""
+        """Make new calls on the connections that `dial` opens. None: directly."""
         self.is_tunnelled = dial is not None
         self._callables.clear()
         if dial is not None:
             self._tunnel = self._tunnel or _without_core().Channel(self.address, self._tls, MESSAGE_BYTES_MAX)
             self._tunnel.dial = dial
         elif self._tunnel is not None:
-            self._tunnel.disconnect()
+            self._tunnel.leave_connection()
+            while self.breakable:
+                self.breakable.pop().break_off()
 
     def untunnelled(self) -> Link:
         """Return a link for calls on this one's direct connection. It is not to be closed."""

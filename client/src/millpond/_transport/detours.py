@@ -93,8 +93,8 @@ class Detours:
             if (broker := self._member_of(link)) is None or self._entry() in (None, link):
                 return
             dial = partial(open_tunnel, self._entry, broker, self._tasks)
-            # The direct way is tried last, so that a broker that has just started gets no tunnel.
-            if await self._answers(link, broker, dial) and not await self._answers(link, broker):
+            # The tunnel is tried first, so that a broker that has just started gets no tunnel.
+            if await self._answers(link, broker, dial) and await self._is_out_of_reach(link, broker, dial):
                 link.go_through(dial)
                 self._tell(broker, link.address)
             await asyncio.sleep(SEARCH_AGAIN_SECONDS)
@@ -102,6 +102,10 @@ class Detours:
                 await asyncio.sleep(DIRECT_AGAIN_SECONDS)
                 if self._member_of(link) != broker or await self._answers(link, broker):
                     link.go_through(None)
+
+    async def _is_out_of_reach(self, link: Link, broker: int, dial: Dial) -> bool:
+        """Whether the direct way fails, and not because the broker itself has just stalled or stopped."""
+        return not await self._answers(link, broker) and await self._answers(link, broker, dial)
 
     def _member_of(self, link: Link) -> int | None:
         there = (its for its, each in self._view().brokers.items() if each.address == link.address)

@@ -173,7 +173,9 @@ class KeyStreams:
         except MillpondError as error:
             return error
         silence = ClusterUnavailable(tried={link.address: f"no answer within {PINGS_MAX * PING_SECONDS:g} s"})
-        async with StreamPump(Tasks("keys"), link, KEYS, "Use", partial(self._receive, stream)) as pump:
+        async with StreamPump(
+            Tasks("keys"), link, KEYS, "Use", partial(self._receive, stream), may_break=False
+        ) as pump:
             with suppress(*WRITE_ERRORS):  # the reader says why
                 try:
                     async with asyncio.timeout(PINGS_MAX * PING_SECONDS):

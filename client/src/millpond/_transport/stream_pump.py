@@ -78,9 +78,14 @@ class StreamPump:
         receive: Callable[[Any], None],
         *,
         may_move: bool = True,
+        may_break: bool = True,
     ) -> None:
-        """Without `may_move`, the stream stays on gRPC."""
+        """Without `may_move`, the stream stays on gRPC. Without `may_break`, it stays in a tunnel until it
+        ends, since its requests could not be repeated safely.
+        """
         self.call: Final = link.raw_stream(service, method, may_move=may_move)
+        if may_break and link.is_tunnelled:
+            link.breakable.add(self.call)
         self._parse: Any = GetMessageClass(service.methods_by_name[method].output_type).FromString
         self._receive = receive
         self._link = link
@@ -102,6 +107,7 @@ class StreamPump:
         return self
 
     async def __aexit__(self, kind: object, *_: object) -> None:
+        self._link.breakable.discard(self.call)
         if not self.call.done():
             self.call.cancel()
             if kind is None:
@@ -132,10 +138,12 @@ class StreamPump:
     async def _write_message(self, message: bytes) -> None:
         if len(message) > PIECE_BYTES and not self._greeted.is_set() and self._method in self._link.greeting:
             try:
-                async with silence_limit(self._link, GREETING_SECONDS):
-                    await self._greeted.wait()
-            except TimeoutError:  # an older broker may have taken its place
-                self._link.greeting.discard(self._method)
+                with suppress(TimeoutError):
+                    async with silence_limit(self._link, GREETING_SECONDS):
+                        await self._greeted.wait()
+            finally:
+                if not self._greeted.is_set():  # an older broker may have taken its place
+                    self._link.greeting.discard(self._method)
         await self._pieces.write(message, self.call.write)
 
     @property

@@ -183,7 +183,9 @@ class BatchWriter:
             self._ended.set()
 
     async def _pump_stream(self, broker: int, link: Link, stream: _Stream) -> MillpondError | None:
-        async with StreamPump(self._tasks, link, PRODUCE, "Produce", partial(_on_response, stream)) as pump:
+        async with StreamPump(
+            self._tasks, link, PRODUCE, "Produce", partial(_on_response, stream), may_break=False
+        ) as pump:
             pump.start_writer(stream.outbox)
             probe_at = 0.0
             checked: ClusterView | None = None

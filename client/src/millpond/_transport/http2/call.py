@@ -168,6 +168,11 @@ class Call:
         if not self.done():
             self._abort(StatusCode.CANCELLED)
 
+    def break_off(self) -> None:
+        """End the call as a lost connection would, unless it has ended."""
+        if not self.done():
+            self._abort(StatusCode.UNAVAILABLE, "connection closed")
+
     async def code(self) -> StatusCode | None:
         """Wait for the end, and return the status."""
         await self._until(self.done)

@@ -83,11 +83,6 @@ class Channel:
 
     unary_stream = stream_stream = unary_unary
 
-    def disconnect(self) -> None:
-        """Break the connections, so that their calls fail and are repeated."""
-        for session in self._sessions:
-            session.close("connection closed")
-
     async def close(self) -> None:
         """Close the connections, and cancel their calls."""
         for session in self._sessions:

@@ -237,7 +237,9 @@ class ProduceStreams:
     async def _pump_stream(self, link: Link, stream: _Stream) -> MillpondError | None:
         # Without answers, whatever the kernels buffer counts as sent, and is lost if the stream is cancelled.
         receive, may_move = partial(self._on_response, stream), self._sender.options.answered
-        async with StreamPump(self._tasks, link, PRODUCE, "Produce", receive, may_move=may_move) as pump:
+        async with StreamPump(
+            self._tasks, link, PRODUCE, "Produce", receive, may_move=may_move, may_break=may_move
+        ) as pump:
             if await self._wait_for_connection(pump.call, stream):
                 stream.connecting, stream.pump = None, pump
                 pump.start_writer(stream.outbox)
