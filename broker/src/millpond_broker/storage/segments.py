@@ -323,10 +323,14 @@ class Segments:
                 self._forget(segment)
             self._postponed.insist(partial(self._remove, dead))
 
-    def _remove(self, dead: Sequence[Segment]) -> None:
-        for segment in dead:
-            with suppress(FileNotFoundError):  # an earlier attempt got further
-                segment.remove()
+    def _remove(self, dead: list[Segment]) -> None:
+        """What cannot be deleted is left to the next start, so that it does not keep the log out of service."""
+        try:
+            for segment in dead:
+                with suppress(FileNotFoundError):
+                    segment.remove()
+        finally:
+            dead.clear()
         self._files.sync_directory(self._directory)
 
     def replace(self, new: Path, next_offset: int, size_bytes: int) -> bool:
