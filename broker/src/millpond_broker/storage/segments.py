@@ -324,7 +324,7 @@ class Segments:
             self._postponed.insist(partial(self._remove, dead))
 
     def _remove(self, dead: list[Segment]) -> None:
-        """What cannot be deleted is left to the next start, so that it does not keep the log out of service."""
+        """What cannot be deleted is left to the next start, and does not keep the log out of service."""
         try:
             for segment in dead:
                 with suppress(FileNotFoundError):
