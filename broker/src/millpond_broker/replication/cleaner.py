@@ -148,6 +148,8 @@ class Cleaner:
         BrokerNotReady if the log was truncated or closed meanwhile.
         """
         async with self._turn:
+            if partition.log is not None and (rules := partition.log.options.compaction) and rules.lag_ms_min:
+                await partition.warmth.wait_for_time(self._clock.now_ms() - rules.lag_ms_min)
             log = partition.log
             if log is None or not _is_compacted(partition):
                 if is_forced or is_dry:
