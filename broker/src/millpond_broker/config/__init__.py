@@ -127,7 +127,7 @@ class ClusterConfig:
     not use it."""
     peer_advertise: str | None = _setting(ADVERTISE, default=None)
     """The address that other brokers are told to connect to. By default, this broker's address in `voters`;
-    without one, it is derived from `peer_listen` as `broker.advertise` is from `listen`."""
+    else `discovery`; else it is derived from `peer_listen` as `broker.advertise` is from `listen`."""
     voters: tuple[Voter, ...] = _setting(VOTERS, default=())
     """The brokers that hold the cluster's metadata; the same list for every broker. Three voters tolerate the
     loss of one, five the loss of two. The listed brokers create the cluster at their first start. Any other
