@@ -1,7 +1,8 @@
 """A process that copies a topic in transactions: `ADDRESS TOPIC COPY ID`. It ends with standard input.
 
-It prints a line for each transaction that it has committed, and starts over after every error. It never
-closes its consumer: librdkafka can hang in that while a rebalance is pending.
+It prints a line for each transaction that it has committed, and starts over after every error. It also does
+so if a transaction hangs: `send_offsets_to_transaction` of librdkafka 2.16 can wait for ever, past its own
+time-out, after the group's coordinator has gone.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import threading
 from confluent_kafka import Consumer, KafkaException, Producer
 
 CALL_SECONDS = 30
+HANG_SECONDS = 12
 BATCH = 20
 
 
@@ -37,11 +39,18 @@ def main(address: str, topic: str, copy: str, transactional_id: str) -> None:
         consumer.subscribe([topic])
         while not ended.is_set():
             if messages := consumer.consume(BATCH, 0.2):
+                watchdog = threading.Timer(HANG_SECONDS, start_over, ["a transaction hangs"])
+                watchdog.start()
                 copy_all(consumer, producer, messages, copy)
+                watchdog.cancel()
     except KafkaException as error:
-        os.write(1, f"again: {error}\n".encode())
-        os.execv(sys.executable, sys.orig_argv)
+        start_over(str(error))
     os._exit(0)
+
+
+def start_over(reason: str) -> None:
+    os.write(1, f"again: {reason}\n".encode())
+    os.execv(sys.executable, sys.orig_argv)
 
 
 def copy_all(consumer: Consumer, producer: Producer, messages: list, copy: str) -> None:
