@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import select
 import signal
 import sys
 import time
@@ -18,7 +19,8 @@ def say(line: str) -> None:
 
 
 def until_stdin_ends() -> None:
-    while os.read(0, 100):
+    # Python runs the handler of a signal that comes just before a blocking call only after that call.
+    while not select.select([0], [], [], 0.1)[0] or os.read(0, 100):
         pass
 
 
