@@ -21,7 +21,8 @@ class Stream:
 
     def __init__(self, *script, code=grpc.StatusCode.OK):
         self.script, self._code = list(script), code
-        self.has_ended = self.is_cancelled = False
+        self.has_ended = self.is_cancelled = self.is_tunnelled = False
+        self.breakable = set()
 
     def raw_stream(self, _service, _method, **_):
         return self
