@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 
 import millpond
+from millpond._core.producer.accumulator import Preferred
 from millpond._streams.notices import SIGNS_KEY
 from millpond.backup import back_up
 from tests.sim.cluster import calls
@@ -197,3 +198,21 @@ def test_an_impatient_producer_waits_only_once_for_a_broker_that_does_not_greet(
             assert (await producer.send("t", LARGE[:50_000])).offset == 0
 
     play(story, brokers=1, voters=1)
+
+
+@pytest.mark.parametrize(("alias", "seconds"), [("", 0.3), ("alias-of-", 0.5)])
+def test_a_new_client_waits_only_once_for_a_silent_broker(alias, seconds, monkeypatch):
+    broker_of = calls.broker_of
+    monkeypatch.setattr(calls, "broker_of", lambda address: broker_of(address.removeprefix("alias-of-")))
+
+    async def story(world, client):
+        await client.admin.create_topic("t", partitions=3)
+        await asyncio.sleep(1)
+        world.network.link(100, state_of(world, "t").leader).is_cut = True
+        bootstrap = ",".join(alias + calls.client_address_of(each) for each in (1, 2, 3))
+        began = world.loop.time()
+        async with millpond.connect(bootstrap) as new, new.producer() as producer:
+            assert (await producer.send("t", b"job", partition=Preferred(lambda *_: 0))).partition != 0
+            assert world.loop.time() - began < seconds
+
+    play(story)

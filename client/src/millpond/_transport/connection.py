@@ -489,6 +489,11 @@ class Connection:
             return self.view.version < 0
         return all(is_permanent_failure(self._search.tried.get(each)) for each in self._known_addresses())
 
+    @property
+    def outrun(self) -> list[str]:
+        """As `Search.outrun`."""
+        return self._search.outrun
+
     def tried(self) -> dict[str, str]:
         """The last error of each known address."""
         return {address: self._search.tried.get(address, "no answer") for address in self._known_addresses()}

@@ -16,12 +16,13 @@ from functools import partial
 from typing import Any, Final
 
 from millpond._core.cluster_view import ClusterView
-from millpond._core.producer.sender import Attempt, Sender, Session
+from millpond._core.producer.sender import UNCONNECTED_SECONDS, Attempt, Sender, Session
 from millpond._streams.outbox import Messages, Outbox
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
 from millpond._transport.own_loop import clock_of
+from millpond._transport.search import COMPARE_SECONDS
 from millpond._transport.stream_pump import PROBE_SECONDS, StreamPump, until_ended
 from millpond._transport.tasks import Tasks
 from millpond.v1 import produce_pb2
@@ -193,6 +194,8 @@ class ProduceStreams:
                 self._sender.avoid_stuck_brokers(view, now)
                 self._sender.place_new(view)
                 sessions = self._sender.plan(view, now)
+                for session in sessions:
+                    self._deduct_search(session.broker, view)
                 self._wake_at = self._sender.wake_at()
                 if self._sender.accumulator.unsettled:
                     self._wake_at = min(self._wake_at, repair_at, now + self._look_seconds, *looks)
@@ -208,6 +211,16 @@ class ProduceStreams:
                     stream.stalled.set_result(None)
                 stream.outbox.flush()
             await _wait_for_event(self._wake, self._wake_at, self._loop)
+
+    def _deduct_search(self, broker: int, view: ClusterView) -> None:
+        """Do not wait again for a broker that the new client has just waited for in vain."""
+        if outrun := self._connection.outrun:
+            members = {each.address: its for its, each in view.brokers.items()}
+            silent = {members.get(address) for address in outrun}
+            if broker in silent:
+                self._sender.peers[broker].connect_by -= UNCONNECTED_SECONDS
+            elif None in silent:  # it may be this one, by another name
+                self._sender.peers[broker].connect_by -= COMPARE_SECONDS
 
     # --- one stream -------------------------------------------------------------------------------------
 
