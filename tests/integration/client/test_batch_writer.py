@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 
 import grpc
 import pytest
@@ -13,8 +14,10 @@ from millpond.errors import BrokerNotReady, ClusterUnavailable, NotLeader, Outco
 from millpond.testing import LocalCluster
 from millpond.v1.produce_pb2 import ProduceRequest
 from millpond.wire.batch import encode_batch
+from millpond_broker.broker import Broker
 from tests.support.scripted_broker import ScriptedBroker
-from tests.support.waiting import until
+from tests.support.served_broker import serving
+from tests.support.waiting import WAIT_SECONDS, until
 
 
 async def test_what_waits_for_a_broker_has_a_bound(millpond_cluster, millpond_topic, monkeypatch):
@@ -73,3 +76,20 @@ async def test_a_batch_does_not_wait_at_a_leader_that_was_replaced():
             assert kept.cancel(), "the other partition's leader may still answer"
     finally:
         await broker.stop()
+
+
+async def test_the_first_batch_waits_for_the_tunnel_that_it_needs(tmp_path, monkeypatch):
+    for limit in "http2.session.CONNECT_SECONDS", "detours.PROBE_SECONDS":
+        monkeypatch.setattr(f"millpond._transport.{limit}", WAIT_SECONDS)
+    batch, run = bytes(encode_batch([b"x"], 1_700_000_000_000).data), Broker.run
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        advertised = f"127.0.0.1:{closed.getsockname()[1]}"
+        monkeypatch.setattr(Broker, "run", lambda broker, _, *rest: run(broker, advertised, *rest))
+        async with serving(tmp_path) as served, asyncio.timeout(WAIT_SECONDS):
+            async with millpond.connect(served.address) as client:
+                await client.admin.create_topic("t", partitions=1)
+                await client.admin.describe_topic("t")  # its leader is ready
+            async with millpond.connect(served.address) as client:
+                writer, topic = writing.BatchWriter(client.connection), client.connection.view.topics["t"]
+                assert (await writer.write(topic, 0, batch, "all")).offset == 0

@@ -82,7 +82,9 @@ would add load.
 """
 STRETCH: Final = 4
 STRETCH_MAX: Final = 16
-"""By how much the limits of a call grow after each round in which every attempt has timed out, and in all."""
+"""By how much the limits of a call grow after each round in which all brokers within reach have timed out,
+and in all.
+"""
 DESCRIBE_SECONDS: Final = 5.0
 """How long one broker may take to describe its metadata before the next is tried."""
 OTHER_LOOP: Final = (
@@ -606,7 +608,7 @@ class Connection:
                     raise ClusterUnavailable(tried=tried)
                 rounds += 1
                 # If nobody has answered in time, the link may be slow, or the answer large.
-                is_slow = kinds == {OperationTimeout}
+                is_slow = kinds - {ClusterUnavailable} == {OperationTimeout}
                 stretch = min(STRETCH * stretch, STRETCH_MAX) if is_slow else 1
                 self._warn_unreachable(tried, began)
                 try:

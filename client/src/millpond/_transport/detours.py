@@ -12,15 +12,16 @@ from typing import Any, Final
 from google.protobuf.descriptor import ServiceDescriptor
 
 from millpond._core.cluster_view import ClusterView
-from millpond._streams.race import race
-from millpond._transport.channel import Dial, Link
+from millpond._streams.race import HANDSHAKE_SECONDS_MAX, race
+from millpond._transport.channel import Dial, Link, may_have_arrived
 from millpond._transport.tasks import Tasks
 from millpond._transport.tunnel import METADATA, call_through, call_through_now, open_tunnel
 from millpond.v1 import metadata_pb2
 from millpond.wire.errors import ClientClosed, ClusterUnavailable, MillpondError, OperationTimeout
 
 PROBE_SECONDS: Final = 3.0
-"""How long a broker may take to say who it is."""
+"""How long a broker may take to say who it is on the direct way, unless the link is known to be slow."""
+HANDSHAKE_POLL_SECONDS: Final = 0.25
 SEARCH_AGAIN_SECONDS: Final = 1.0
 DIRECT_AGAIN_SECONDS: Final = 5.0
 """The pause between attempts to reach a broker directly while a tunnel leads to it."""
@@ -41,14 +42,25 @@ class Detours:
     ) -> None:
         """`entry` returns the link to a broker that answers directly."""
         self._tasks, self._view, self._entry, self._new_link = tasks, view, entry, new_link
-        self._running: dict[Link, asyncio.Task[None]] = {}
+        self._running: dict[Link, asyncio.Event] = {}
+        """The links that a task looks after. The event is set once it has decided on a way."""
         self._is_told = False
 
     def unreached(self, link: Link) -> None:
         """Look for another way to the broker of a link that has failed to connect."""
         if link not in self._running:
-            task = self._running[link] = self._tasks.start(self._divert(link), "detour")
-            task.add_done_callback(lambda _: self._running.pop(link))
+            decided = self._running[link] = asyncio.Event()
+            task = self._tasks.start(self._divert(link, decided), "detour")
+            task.add_done_callback(lambda _: self._running.pop(link).set())
+
+    async def find_way(self, link: Link) -> None:
+        """Wait until the link has a tunnel if it needs one, for a caller that has only one attempt."""
+        try:
+            if not link.is_tunnelled and self._entry() is not None:
+                await link.call(METADATA, "Describe", _NO_TOPICS, PROBE_SECONDS)
+        except MillpondError:
+            if (decided := self._running.get(link)) is not None:
+                await decided.wait()  # each question of that task has a time limit
 
     async def ask(
         self, link: Link, service: ServiceDescriptor, method: str, request: Any, timeout: float
@@ -88,37 +100,42 @@ class Detours:
             return link.call_now(service, method, request, timeout)
         return call_through_now(entry, link, (service, method, request, timeout))
 
-    async def _divert(self, link: Link) -> None:
+    async def _divert(self, link: Link, decided: asyncio.Event) -> None:
         with suppress(ClientClosed):
             if (broker := self._member_of(link)) is None or self._entry() in (None, link):
                 return
             dial = partial(open_tunnel, self._entry, broker, self._tasks)
             # The tunnel is tried first, so that a broker that has just started gets no tunnel.
-            if await self._answers(link, broker, dial) and await self._is_out_of_reach(link, broker, dial):
+            clock = asyncio.get_running_loop().time
+            began = clock()
+            is_there = await self._answers(link, broker, dial)
+            # The direct way needs as many round trips, after a first handshake that may run out of time.
+            directly = partial(self._answers, link, broker, patience_s=2 * (clock() - began))
+            # The tunnel is asked again, since the broker itself may just have stalled or stopped.
+            if is_there and not await directly() and await self._answers(link, broker, dial):
                 link.go_through(dial)
                 self._tell(broker, link.address)
+            decided.set()
             await asyncio.sleep(SEARCH_AGAIN_SECONDS)
             while link.is_tunnelled:
                 await asyncio.sleep(DIRECT_AGAIN_SECONDS)
-                if self._member_of(link) != broker or await self._answers(link, broker):
+                if self._member_of(link) != broker or await directly():
                     link.go_through(None)
-
-    async def _is_out_of_reach(self, link: Link, broker: int, dial: Dial) -> bool:
-        """Whether the direct way fails, and not because the broker itself has just stalled or stopped."""
-        return not await self._answers(link, broker) and await self._answers(link, broker, dial)
 
     def _member_of(self, link: Link) -> int | None:
         there = (its for its, each in self._view().brokers.items() if each.address == link.address)
         return next((its for its in there if link.broker_id in (0, its)), None)
 
-    async def _answers(self, link: Link, broker: int, dial: Dial | None = None) -> bool:
+    async def _answers(
+        self, link: Link, broker: int, dial: Dial | None = None, *, patience_s: float = 0.0
+    ) -> bool:
         # Where a balancer chooses, a new connection says nothing about the one that calls would take.
         is_new = dial is not None or not link.is_misled
         probe = self._new_link(link.address) if is_new else link.untunnelled()
         probe.cluster_id = self._view().cluster_id
         try:
             probe.go_through(dial)
-            answer = await probe.call(METADATA, "Describe", _NO_TOPICS, PROBE_SECONDS)
+            answer = await _describe(probe, HANDSHAKE_SECONDS_MAX if dial else PROBE_SECONDS, patience_s)
         except ClientClosed:
             raise
         except MillpondError:
@@ -137,3 +154,16 @@ class Detours:
                 broker,
                 address,
             )
+
+
+async def _describe(link: Link, seconds: float, patience_s: float) -> Any:
+    """Ask who is there. Unless that is refused, ask again for `patience_s`, while a handshake goes on."""
+    clock = asyncio.get_running_loop().time
+    until = clock() + patience_s
+    while True:
+        try:
+            return await link.call(METADATA, "Describe", _NO_TOPICS, max(seconds, until - clock()))
+        except ClusterUnavailable as error:
+            if not may_have_arrived(error) or clock() + HANDSHAKE_POLL_SECONDS >= until:
+                raise
+        await asyncio.sleep(HANDSHAKE_POLL_SECONDS)

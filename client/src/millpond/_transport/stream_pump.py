@@ -156,12 +156,12 @@ class StreamPump:
         """Whether the stream leads to a broker that answers probes."""
         return self._greeted.is_set()
 
-    def probe(self) -> bool:
+    def probe(self, direct_max: int = PROBES_MAX) -> bool:
         """Ask for a sign of life, every PROBE_SECONDS while answers are due. False: too many had none."""
         self._tell(PROBE)
         self._probes = 1 if self.progress_at > self._probed_at else self._probes + 1
         self._probed_at = self._loop.time()
-        return self._probes <= (PROBES_MAX if self._direct_ended else GRPC_PROBES_MAX)
+        return self._probes <= (direct_max if self._direct_ended else GRPC_PROBES_MAX)
 
     def _tell(self, notice: bytes) -> None:
         if self._outbox is not None:

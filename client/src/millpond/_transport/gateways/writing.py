@@ -17,7 +17,7 @@ from millpond._transport.channel import Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
 from millpond._transport.producer.stream import ACKS, HALF_CLOSE_SECONDS, PRODUCE, UNREAD_SECONDS
-from millpond._transport.stream_pump import StreamPump, until_ended
+from millpond._transport.stream_pump import GRPC_PROBES_MAX, PROBE_SECONDS, StreamPump, until_ended
 from millpond._transport.tasks import Tasks
 from millpond.v1 import produce_pb2 as pb
 from millpond.wire.batch import MESSAGE_BATCHES_MAX
@@ -36,8 +36,6 @@ MESSAGE_BYTES: Final = 2 << 20
 """With this many bytes, a message gets no further batches."""
 WAITING_BYTES_MAX: Final = 256 << 20
 """The most bytes queued for one broker. While it hangs, callers time out and would queue more for ever."""
-PROBE_SECONDS: Final = 1.0
-"""Longer than a producer's, since a sender without sequence numbers may write a failed batch twice."""
 REPLACED_SECONDS: Final = 1.0
 """How long a replaced leader may still answer. One that hands over does so at once, and its answer saves a
 retry, which a producer without sequence numbers would write twice. One that is cut off never answers.
@@ -106,6 +104,7 @@ class BatchWriter:
         self._loop = asyncio.get_running_loop()
         self._tasks = Tasks("writer")
         self._streams: dict[int, _Stream] = {}
+        self._used: set[Link] = set()
         self._last_id = 0
         self._is_closing = False
         self._ended = asyncio.Event()
@@ -174,6 +173,9 @@ class BatchWriter:
     async def _run(self, broker: int, link: Link, stream: _Stream) -> None:
         error: MillpondError = BrokerNotReady(reason="the stream has ended", outcome=Outcome.UNKNOWN)
         try:
+            if link not in self._used:
+                self._used.add(link)
+                await self._find_way(broker, link, stream)
             error = await self._pump_stream(broker, link, stream) or error
         except MillpondError as failed:
             error = failed
@@ -181,6 +183,14 @@ class BatchWriter:
             del self._streams[broker]
             stream.fail(error)
             self._ended.set()
+
+    async def _find_way(self, broker: int, link: Link, stream: _Stream) -> None:
+        """Hold the first batches back, which would otherwise be spent on learning that a tunnel is needed."""
+        finding = self._tasks.start(self._connection.detours.find_way(link), "way")
+        while not finding.done():
+            view = self._connection.view
+            await asyncio.wait((finding,), timeout=REPLACED_SECONDS)
+            stream.fail_moved(broker, (view, self._connection.view))
 
     async def _pump_stream(self, broker: int, link: Link, stream: _Stream) -> MillpondError | None:
         async with StreamPump(
@@ -202,7 +212,8 @@ class BatchWriter:
                 is_owed = any(each.acks != "none" for each in stream.unanswered.values())
                 if is_owed and pump.can_probe and self._loop.time() >= probe_at:
                     probe_at = self._loop.time() + PROBE_SECONDS * 0.9  # timers may be early
-                    if not pump.probe():
+                    # No sooner on a direct connection: a sender without sequence numbers may write twice.
+                    if not pump.probe(direct_max=GRPC_PROBES_MAX):
                         return BrokerNotReady(reason=f"broker {broker} is silent", outcome=Outcome.UNKNOWN)
             return await pump.result(
                 timeout=stream.close_seconds if stream.is_closing else HALF_CLOSE_SECONDS

@@ -1,0 +1,69 @@
+"""The time limits of single calls on a slow link (rules N3 and N4). In virtual time."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from millpond._core.cluster_view import Unreached
+from millpond._transport.connection import METADATA, Connection
+from millpond._transport.detours import Detours
+from millpond._transport.tasks import Tasks
+from millpond.errors import ClusterUnavailable, OperationTimeout
+from tests.sim.loop import SimLoop, simulated
+
+ANSWER = SimpleNamespace(cluster_id=b"c", told_by=1)
+
+
+class FarLink:
+    """An answer takes `seconds`. The direct way fails for `why` during the first `opening_s`."""
+
+    address, broker_id, is_misled, is_tunnelled, progress_at = "far:1", 1, False, False, 0.0
+
+    def __init__(self, seconds, opening_s=0.0, why="connection timed out"):
+        self.seconds, self.why, self.now = seconds, why, asyncio.get_running_loop().time
+        self.open_at = self.now() + opening_s
+
+    def go_through(self, dial):
+        self.is_tunnelled = dial is not None
+
+    async def call(self, _service, method, _request, timeout):
+        if not self.is_tunnelled and self.now() < self.open_at:
+            raise ClusterUnavailable(tried={self.address: self.why})
+        await asyncio.sleep(min(timeout, self.seconds))
+        if timeout < self.seconds:
+            raise OperationTimeout(what=method, timeout=timeout)
+        return ANSWER
+
+    async def close(self):
+        pass
+
+
+def run(story):
+    with simulated(SimLoop()) as loop:
+        return loop.run_for(story(), 2000)
+
+
+@pytest.mark.parametrize(("opening_s", "is_tunnelled"), [(5, False), (1000, True)])
+def test_a_far_broker_gets_a_tunnel_unless_the_direct_way_is_only_slow_too(opening_s, is_tunnelled):
+    async def story():
+        link, entry, tasks = FarLink(6, opening_s), FarLink(6), Tasks("tests")
+        view = SimpleNamespace(cluster_id=b"c", brokers={1: link})
+        detours = Detours(tasks, lambda: view, lambda: entry, lambda _: FarLink(6, opening_s))
+        detours.unreached(link)
+        await detours.find_way(link)
+        await tasks.stop()
+        return link.is_tunnelled
+
+    assert run(story) is is_tunnelled
+
+
+@pytest.mark.parametrize("seconds", [6, 30])
+def test_a_slow_answer_arrives_although_another_broker_is_down(seconds):
+    async def story():
+        connection = Connection(("far:1", "down:1"), "tests", 1000.0)
+        far, down = FarLink(seconds), FarLink(0, 10_000, Unreached.REFUSED)
+        connection.link = lambda where: down if where == "down:1" else far
+        assert await connection.call_any(METADATA, "M", None, connection.deadline(None)) is ANSWER
+
+    run(story)
