@@ -13,6 +13,7 @@ from millpond.admin import BrokerDescription, ClusterStatus, PartitionDescriptio
 from millpond.cli import main as command
 from millpond.cli.commands import cluster
 from millpond.cli.health import LATER, NAMED_MAX, problems_of
+from millpond_broker.core.cluster import troubles
 
 WELL = PartitionDescription(partition=0, leader=1, leader_epoch=3, replicas=(1, 2, 3), isr=(1, 2, 3), elr=())
 
@@ -339,3 +340,11 @@ def test_a_command_that_is_advised_reaches_the_same_cluster(
         assert command(["cluster", "status", "-o", "json", *words]) == 0
         (problem,) = json.loads(capsys.readouterr().out)["problems"]
         assert problem["do"].endswith(f"elect-leaders{reach}")
+
+
+def test_unreachable_addresses_are_explained_once():
+    kind = troubles.TroubleKind.ADDRESS_UNREACHABLE
+    (own,) = troubles.summary([troubles.Problem(kind=kind, partition="", reason="far:1: refused")])
+    reported = dict.fromkeys((1, 2), (Trouble(kind.value, own.text, 0),))
+    (problem,) = problems_of(replace(told(THREE, topic(WELL)), troubles=reported))
+    assert problem.line.endswith("they advertise: broker 1: far:1: refused, broker 2: far:1: refused")

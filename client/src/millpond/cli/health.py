@@ -422,6 +422,8 @@ _DUPLICATE_TROUBLE: Final = "too_few_in_sync"
 """A kind of trouble that is not printed, because it is also reported as `under_min_insync`."""
 _POSSIBLY_HARMLESS_TROUBLE: Final = "address_unreachable"
 """A kind of trouble that may be harmless, as clients may use another route than the broker itself."""
+_SAID_BY_THE_HEADING: Final = "the address given to clients does not lead to this broker: "
+"""Behind mapped ports every broker reports this, and only the rest differs."""
 
 
 def _problems_reported_by_brokers(status: ClusterStatus) -> Iterable[Problem]:
@@ -430,7 +432,8 @@ def _problems_reported_by_brokers(status: ClusterStatus) -> Iterable[Problem]:
     for broker, troubles in sorted(status.troubles.items()):
         for trouble in troubles:
             if trouble.kind != _DUPLICATE_TROUBLE:
-                found.setdefault(trouble.kind, []).append(f"broker {broker}: {trouble.text}")
+                text = trouble.text.removeprefix(_SAID_BY_THE_HEADING)
+                found.setdefault(trouble.kind, []).append(f"broker {broker}: {text}")
     for kind, told in found.items():
         says, do = _TROUBLE_TEXTS.get(kind, ("with a problem", "see the log of that broker"))
         says = f"{counted(len(told), 'broker')} {says}"
