@@ -102,3 +102,14 @@ def test_a_name_with_too_many_addresses_is_refused(names):
 
 def test_without_a_name_server_the_machine_resolves_the_name():
     assert "127.0.0.1:7071" in look_up("dns+localhost:7071", None)
+
+
+def test_a_name_without_addresses_says_what_is_missing(names, listed):
+    discovery, _ = listed(1)
+    names.services[SERVICE], names.hosts["gone.test"] = [], []
+    assert why_not(discovery, 2) == f"no address of {NAME} is known: DNS has not answered yet"
+    block_until(lambda: f"add the peer port: {NAME}:PORT" in why_not(discovery, 2))
+    names.services[SERVICE] = [("gone.test", 1)]
+    block_until(lambda: "has an address, such as gone.test" in why_not(discovery, 2))
+    with pytest.raises(OSError, match="no A or AAAA record"):
+        look_up("dns+gone.test:7071", ("127.0.0.1", names.port))

@@ -98,6 +98,9 @@ class Discovery:
             self._changed.wait_for(is_settled, seconds)
             if found := known.address_of(broker_id):
                 return Route(found, address)
+            if not known.brokers:
+                why = known.trouble or "DNS has not answered yet"
+                raise LinkRefused(Reason.UNREACHABLE, f"no address of {address} is known: {why}")
             detail = f"broker {broker_id} is at none of the {len(known.brokers)} addresses of {address}"
             raise LinkRefused(Reason.UNREACHABLE, f"{detail}; {known.trouble}" if known.trouble else detail)
 

@@ -37,13 +37,17 @@ def look_up(name: str, name_server: tuple[str, int] | None) -> list[str]:
         found = _addresses(host, int(port), name_server)
     else:
         found, until = [], time.monotonic() + TARGETS_SECONDS_MAX
+        why_none = f"it has no SRV record; for its A and AAAA records, add the peer port: {name}:PORT"
         for record in _query(host, "SRV", name_server):
             if time.monotonic() > until:
                 raise TimeoutError(f"its hosts were not resolved within {TARGETS_SECONDS_MAX:g} s")
+            why_none = f"no host of its SRV records has an address, such as {record.target}"
             with suppress(OSError):  # a machine that has lost its name must not hide the others
                 found += _addresses(record.target.to_text(), record.port, name_server)
     found = list(dict.fromkeys(found))
-    if not 0 < len(found) <= ADDRESSES_MAX:
+    if not found:
+        raise OSError("it has no A or AAAA record" if colon else why_none)
+    if len(found) > ADDRESSES_MAX:
         raise OSError(f"it has {len(found)} addresses, not 1 to {ADDRESSES_MAX}")
     return found
 
