@@ -12,8 +12,7 @@ import pytest_asyncio
 
 import millpond
 from millpond._core.cluster_view import Unreached
-from millpond._transport import channel, process, search, sign_in
-from millpond._transport import connection as connection_module
+from millpond._transport import channel, process, search, sign_in, watch
 from millpond._transport.admin.topics import ADMIN
 from millpond._transport.channel import Link, may_have_arrived
 from millpond._transport.connection import METADATA, NOTHING
@@ -42,7 +41,7 @@ def _carrier(request, monkeypatch):
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch):
-    monkeypatch.setattr(connection_module, "WATCH_FIRST_SECONDS", FOR_EVER)
+    monkeypatch.setattr(watch, "WATCH_FIRST_SECONDS", FOR_EVER)
 
 
 @pytest_asyncio.fixture
@@ -149,7 +148,7 @@ async def test_another_cluster_at_a_learnt_address_is_neither_followed_nor_calle
 
 @pytest.mark.parametrize("refusal", [BrokerNotReady(reason="it starts"), Unauthenticated(reason="expired")])
 async def test_a_new_cluster_is_not_followed_while_a_broker_may_be_of_the_old_one(pair, refusal, monkeypatch):
-    monkeypatch.setattr(connection_module, "REFUSED_AGAIN_SECONDS", 0.05)
+    monkeypatch.setattr(watch, "REFUSED_AGAIN_SECONDS", 0.05)
     one, two = pair
     two.refuses, two.version = refusal, 2
     async with connect(one.address) as client:

@@ -11,6 +11,7 @@ import pytest_asyncio
 
 import millpond
 from millpond._transport import connection as connection_module
+from millpond._transport import watch
 from millpond.errors import ClusterUnavailable, InvalidRequest
 from millpond.v1 import metadata_pb2
 from tests.support.awake import awake
@@ -46,7 +47,7 @@ async def test_a_broker_that_falls_silent_is_left_within_three_of_its_signs_of_l
         await until(lambda: client.connection.view.version == 7)
         assert time.monotonic() - began > 0.2
         await asyncio.sleep(3.5 * other.idle_ms / 1000)
-        await until(lambda: client.connection._watched == other.address)  # it gives its signs
+        await until(lambda: client.connection.watch.address == other.address)  # it gives its signs
 
 
 async def test_a_broker_that_never_promised_a_sign_of_life_may_be_silent(
@@ -55,21 +56,21 @@ async def test_a_broker_that_never_promised_a_sign_of_life_may_be_silent(
     quiet, other = brokers
     async with millpond.connect(addresses(quiet, other)) as client:
         await asyncio.sleep(0.5)
-        assert client.connection._watched == quiet.address
+        assert client.connection.watch.address == quiet.address
 
 
 async def test_a_broker_whose_metadata_stay_behind_is_left(
     brokers: tuple[ScriptedBroker, ScriptedBroker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection_module, "WATCH_BEHIND_SECONDS", 0.3)
+    monkeypatch.setattr(watch, "WATCH_BEHIND_SECONDS", 0.3)
     ahead, behind = brokers
     ahead.idle_ms = behind.idle_ms = 50
     ahead.version = 5
     async with millpond.connect(addresses(ahead, behind)) as client:
         await ahead.stop()
-        await until(lambda: client.connection._watched == behind.address)
+        await until(lambda: client.connection.watch.address == behind.address)
         assert client.connection.view.version == 5, "what was known is not forgotten"
-        await until(lambda: client.connection._watched is None)
+        await until(lambda: client.connection.watch.address is None)
         behind.version = 6
         behind.changed()
         await until(lambda: client.connection.view.version == 6)

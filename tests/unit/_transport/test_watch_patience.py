@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from millpond._transport.connection import IDLE_MS, patience_s
+from millpond._transport.watch import IDLE_MS, patience_s
 
 
 @pytest.mark.parametrize(

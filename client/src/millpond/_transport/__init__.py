@@ -4,7 +4,7 @@
 to leaders and coordinators, and `stream_pump` runs a stream. `convert` turns messages into the types of
 `_core` and back. `tasks` owns background tasks, `opening` and `leaving` implement `async with`. `process`
 checks for forks and patched modules, and `at_exit` delivers records when the program ends. `http2` replaces
-gRPC's core in forked processes.
+gRPC's core in forked processes. `watch` keeps the view of the cluster up to date.
 """
 
 import os

@@ -1,9 +1,4 @@
-"""The state of one client: channels to brokers, an up-to-date view of the cluster, and background tasks.
-
-One watch stream keeps the view up to date. It is the view's only writer, so within a cluster versions never
-decrease. When the stream breaks, the client searches all known addresses, with growing pauses after each
-search without success.
-"""
+"""The state of one client: channels to brokers, a view of the cluster, and background tasks."""
 
 from __future__ import annotations
 
@@ -14,26 +9,24 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sized
 from contextlib import contextmanager, suppress
 from typing import Any, Final, NoReturn, Protocol, TypeVar
 
-import grpc.aio
 from google.protobuf.descriptor import ServiceDescriptor
-from google.protobuf.message import DecodeError
 
 from millpond._core.addresses import addresses_of
-from millpond._core.cluster_view import ClusterView, NotReady, TopicView, Unreached, is_permanent_failure
+from millpond._core.cluster_view import ClusterView, NotReady, TopicView, Unreached
 from millpond._core.counters import Telemetry
 from millpond._core.durations import Duration, in_seconds
-from millpond._core.retry import Backoff, Deadline
-from millpond._streams.notices import ALIVE, GREETING_METHODS
+from millpond._core.retry import Deadline
+from millpond._streams.notices import GREETING_METHODS
 from millpond._transport import at_exit, process
 from millpond._transport.authorization import Authorization, with_certificate_hint
 from millpond._transport.channel import Link, may_have_arrived
 from millpond._transport.convert import update_of
 from millpond._transport.detours import Detours
 from millpond._transport.own_loop import OwnLoop
-from millpond._transport.patience import WholeMessages, silence_limit
-from millpond._transport.search import Found, Search
+from millpond._transport.patience import silence_limit
 from millpond._transport.tasks import Tasks
 from millpond._transport.tls import ClientTls
+from millpond._transport.watch import METADATA, NOTHING, RETRY, Watch
 from millpond.v1 import metadata_pb2
 from millpond.wire.errors import (
     BrokerNotReady,
@@ -53,20 +46,6 @@ from millpond.wire.errors import (
 
 T = TypeVar("T")
 
-METADATA: Final = metadata_pb2.DESCRIPTOR.services_by_name["MetadataService"]
-
-IDLE_MS: Final = 2000
-"""How often a broker is asked for an update if nothing changes. Hundreds of clients may watch one broker,
-and each message costs it more than a tenth of a millisecond.
-"""
-SILENCES: Final = 3
-"""How many of these updates a broker may miss before the client tries the next address."""
-LATE_SECONDS: Final = 2.0
-"""How late one of these updates may be."""
-WATCH_FIRST_SECONDS: Final = 3.0
-"""How long a broker may take to answer a search, and for the first message of a watch."""
-WATCH_BEHIND_SECONDS: Final = 3.0
-"""How long a broker's metadata may be older than the client's before the client tries the next address."""
 TOO_LATE_SECONDS: Final = 0.05
 """With less time than this left, no further attempt is made, since it would only hide why the previous one
 failed.
@@ -91,26 +70,10 @@ OTHER_LOOP: Final = (
     "a client can only be used in the event loop in which it was opened; open one in each loop (with "
     "pytest-asyncio, give fixtures and tests the same loop_scope)"
 )
-WARN_AFTER_SECONDS: Final = 1.0
-"""How long brokers are unreachable, while calls wait for them, before a warning is logged."""
-RETRY: Final = Backoff(first_s=0.05, factor=2.0, max_s=1.0)
-"""Pauses between rounds over all addresses. A restarted broker is found within a second."""
-REFUSED_AGAIN_SECONDS: Final = 5.0
-"""The pause before a client asks again for metadata after a broker refused its credentials."""
-
-NOTHING: Final = metadata_pb2.DescribeRequest(topics=["."])
-"""Asks for a topic with an invalid name, so that the answer has brokers but no topics."""
-_WATCH: Final = metadata_pb2.WatchRequest(idle_ms=IDLE_MS).SerializeToString()
-
 _running_loop: Final = asyncio._get_running_loop  # noqa: SLF001 - documented, and raises nothing
 """Returns the running loop, or None. Without one, the program may still start the client's loop again."""
 
 _log: Final = logging.getLogger("millpond")
-
-
-def patience_s(idle_s: float) -> float | None:
-    """The silence after which a broker is considered hung. `idle_s`: how often it sends; 0 means never."""
-    return min(SILENCES * idle_s, idle_s + LATE_SECONDS) if idle_s else None
 
 
 @contextmanager
@@ -122,10 +85,6 @@ def _unknown_outcome_if_unanswered(unanswered: Sized) -> Iterator[None]:
         if unanswered:
             error.outcome = Outcome.UNKNOWN
         raise
-
-
-async def _ask_cluster_id(link: Link) -> bytes:
-    return bytes((await link.call(METADATA, "Describe", NOTHING, WATCH_FIRST_SECONDS)).cluster_id)
 
 
 class Child(Protocol):
@@ -167,7 +126,6 @@ class Connection:
         """The default timeout of calls in seconds."""
         self.view = ClusterView()
         self.telemetry = Telemetry()
-        self._addresses = addresses
         self.links: dict[str, Link] = {}
         self._tasks = Tasks("client")
         self.children: dict[int, Child] = {}
@@ -185,16 +143,21 @@ class Connection:
         self._guard: AsyncGenerator[None, None] | None = self._close_when_loop_ends()
         self._changed: asyncio.Future[None] = self._loop.create_future()
         """Completed at the next change of the view, and on close."""
-        self._search = Search(addresses, self._tasks, self.link, self._new_link, _ask_cluster_id)
+        self.watch = Watch(
+            addresses,
+            self._tasks,
+            self.link,
+            self._new_link,
+            view=lambda: self.view,
+            on_update=self._apply_update,
+            on_greeting=self._expect_greetings,
+            on_misdirected=self._wake_view_waiters,
+        )
         self._greeting: frozenset[str] = frozenset()
         self._shared: set[str] = set()
         """Addresses that lead to several members. Each has its own link there, beside the one for any."""
         self._entry_address = addresses[0]
         self.detours = Detours(self._tasks, lambda: self.view, self._entry, self._new_link)
-        self._watched: str | None = None
-        """The address of the current watch."""
-        self._is_warned = False
-        """Whether the current loss of all brokers was logged."""
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
@@ -226,10 +189,10 @@ class Connection:
             assert connection._guard is not None, "a new connection has its guard"
             await anext(connection._guard)
             at_exit.opened(connection)
-            connection._tasks.keep(connection._keep_watching, "watch")
+            connection._tasks.keep(connection.watch.run, "watch")
             with suppress(OperationTimeout):  # the error below tells more
                 await connection.until(
-                    lambda view: view.version >= 0 or connection.is_misdirected,
+                    lambda view: view.version >= 0 or connection.watch.is_misdirected,
                     connection.deadline(timeout),
                     "waiting for metadata",
                 )
@@ -241,10 +204,10 @@ class Connection:
         return connection
 
     def _why_not_open(self) -> MillpondError:
-        if isinstance(refusal := self._search.refusal, Unauthenticated):
+        if isinstance(refusal := self.watch.search.refusal, Unauthenticated):
             has_certificate = self._tls is not None and self._tls.files.certificate is not None
             return with_certificate_hint(refusal, self._authorization, has_certificate=has_certificate)
-        return refusal or ClusterUnavailable(tried=self.tried())
+        return refusal or ClusterUnavailable(tried=self.watch.tried())
 
     # --- the process, the loop, the end --------------------------------------------------------------
 
@@ -415,8 +378,8 @@ class Connection:
             if isinstance(error, MillpondError):
                 raise
             late = OperationTimeout(what=what, timeout=deadline.timeout)
-            is_lost = self._watched is None and self._search.tried
-            raise caused(late, ClusterUnavailable(tried=self.tried()) if is_lost else None)  # noqa: B904 - it has a cause already
+            is_lost = self.watch.address is None and self.watch.search.tried
+            raise caused(late, ClusterUnavailable(tried=self.watch.tried()) if is_lost else None)  # noqa: B904 - it has a cause already
 
     async def pause(self, failures: int, deadline: Deadline, what: str) -> None:
         """Wait before the next attempt, after this many failures. Raises OperationTimeout at the deadline."""
@@ -476,35 +439,13 @@ class Connection:
         """
         try:
             link = self.link(broker)
-            if link is self.links.get(self._watched or ""):
+            if link is self.links.get(self.watch.address or ""):
                 return None
             seconds = min(DESCRIBE_SECONDS, self.left_s(deadline))
             return await link.call(METADATA, "Describe", request, seconds)
         except MillpondError:
             self.check()
             return None
-
-    @property
-    def is_misdirected(self) -> bool:
-        """Whether no known address can ever be used with the settings of this client."""
-        if self.view.version >= 0 or self._search.refusal is not None:
-            return self.view.version < 0
-        return all(is_permanent_failure(self._search.tried.get(each)) for each in self._known_addresses())
-
-    @property
-    def outrun(self) -> list[str]:
-        """As `Search.outrun`."""
-        return self._search.outrun
-
-    def tried(self) -> dict[str, str]:
-        """The last error of each known address."""
-        return {address: self._search.tried.get(address, "no answer") for address in self._known_addresses()}
-
-    def _warn_unreachable(self, tried: dict[str, str], since: float) -> None:
-        """Log once that callers wait for unreachable brokers, WARN_AFTER_SECONDS after that began."""
-        if not self._is_warned and self._loop.time() - since >= WARN_AFTER_SECONDS:
-            self._is_warned = True
-            _log.warning("%s; trying again", ClusterUnavailable(tried=tried))
 
     # --- calls -----------------------------------------------------------------------------------------
 
@@ -547,10 +488,10 @@ class Connection:
 
     def _entry(self) -> Link | None:
         """The link on which tunnels begin: the watched one, or the one that carries the watch."""
-        if self._watched is None:
+        if self.watch.address is None:
             return None
-        if not self.link(self._watched).is_tunnelled:
-            self._entry_address = self._watched
+        if not self.link(self.watch.address).is_tunnelled:
+            self._entry_address = self.watch.address
         return self.link(self._entry_address)
 
     def _new_link(self, address: str) -> Link:
@@ -585,9 +526,12 @@ class Connection:
         with _unknown_outcome_if_unanswered(unanswered if service is not METADATA else ()):
             while True:
                 kinds: set[type] = set()
-                for address in self._known_addresses():
+                for address in self.watch.known_addresses():
                     self._check_call(deadline)
-                    if self._watched is None and self._search.tried.get(address) is Unreached.OTHER_CLUSTER:
+                    if (
+                        self.watch.address is None
+                        and self.watch.search.tried.get(address) is Unreached.OTHER_CLUSTER
+                    ):
                         tried[address] = Unreached.OTHER_CLUSTER  # an old broker would not refuse the call
                         continue
                     link, seconds = self.link(address), min(self.left_s(deadline), attempt_s * stretch)
@@ -610,7 +554,7 @@ class Connection:
                 # If nobody has answered in time, the link may be slow, or the answer large.
                 is_slow = kinds - {ClusterUnavailable} == {OperationTimeout}
                 stretch = min(STRETCH * stretch, STRETCH_MAX) if is_slow else 1
-                self._warn_unreachable(tried, began)
+                self.watch.warn_unreachable(tried, began)
                 try:
                     await self.pause(rounds, deadline, method)
                 except OperationTimeout:
@@ -671,86 +615,7 @@ class Connection:
             except MillpondError:
                 self.check()  # any other error is an answer
 
-    def _known_addresses(self) -> tuple[str, ...]:
-        """All known addresses without duplicates: the watched one, the cluster's, and the bootstrap ones."""
-        first = () if self._watched is None else (self._watched,)
-        brokers = (broker.address for broker in self.view.brokers.values())
-        return tuple(dict.fromkeys((*first, *brokers, *self._addresses)))
-
-    # --- the watch -------------------------------------------------------------------------------------
-
-    async def _keep_watching(self) -> None:
-        """Keep a watch open to some broker until cancelled."""
-        failures, began = 0, self._loop.time()
-        last: str | None = None
-        search = self._search
-        with suppress(ClientClosed):  # a closing client stops its tasks a moment later
-            while True:
-                known = self._known_addresses()
-                # The broker that failed last comes last.
-                at = known.index(last) + 1 if last in known else 0
-                known = known[at:] + known[:at]
-                if self.view.version < 0:
-                    found = await search.first(known)
-                else:
-                    found = await search.again(known, self.view.cluster_id)
-                before, last = last, last if found is None else found.address
-                if found is not None and await self._watch(found):
-                    failures, self._is_warned, search.refusal = 0, False, None
-                    search.tried.clear()
-                    if last != before and len(self._known_addresses()) > 1:
-                        continue
-                elif search.refusal is None and (found is None or len(known) == 1):
-                    await search.diagnose()
-                failures += 1
-                if self.is_misdirected:
-                    self._wake_view_waiters()
-                elif self.view.version < 0:  # while `open` waits; later, waiting calls log their own warning
-                    self._warn_unreachable(self.tried(), began)
-                delay_s = RETRY.delay_s(failures, random.random())  # noqa: S311 - only jitter
-                await asyncio.sleep(delay_s if search.refusal is None else REFUSED_AGAIN_SECONDS)
-
-    async def _watch(self, found: Found) -> bool:
-        """Watch one broker until the stream ends. Returns whether it sent anything."""
-        address, heard = found.address, False
-        patience: float | None = WATCH_FIRST_SECONDS
-        version, current_at = -1, self._loop.time()
-        link = self.link(address)
-        call = link.raw_watch(METADATA, "Watch", _WATCH)
-        updates = WholeMessages(call, link, can_write=False)
-        try:
-            while (data := await updates.read(patience)) is not grpc.aio.EOF:
-                if data == ALIVE:
-                    self._expect_greetings()
-                    continue
-                update = metadata_pb2.MetadataUpdate.FromString(data)
-                if not heard:
-                    patience = patience_s(update.idle_ms / 1000)
-                if update.HasField("changed"):
-                    if found.cluster_id not in (update.changed.cluster_id, b""):
-                        self._search.tried[address] = Unreached.OTHER_CLUSTER
-                        break
-                    self._apply_update(update, address, whole=not heard)
-                    version = update.changed.version
-                heard, self._watched = True, address
-                if version >= self.view.version:
-                    current_at = self._loop.time()
-                elif self._loop.time() - current_at >= WATCH_BEHIND_SECONDS:
-                    self._search.tried[address] = "its metadata is behind"
-                    break
-            else:
-                self._search.tried[address] = "the broker ended the metadata watch"
-        except TimeoutError:
-            self._search.tried[address] = f"connected, but no answer within {patience:g} s"
-        except grpc.aio.AioRpcError as error:
-            self._search.failed(link, link.error_of(error, "Watch"))
-        except (ValueError, TypeError, DecodeError, InvalidRequest) as error:  # only of this broker
-            self._search.tried[address] = f"invalid metadata: {error}"
-            _log.warning("%s sent invalid metadata: %s", address, error)
-        finally:
-            self._watched = None
-            call.cancel()
-        return heard
+    # --- what the watch tells--------------------------------------------------------------------------
 
     def _expect_greetings(self) -> None:
         """One broker takes pieces, so even the first large request to any waits to learn if that one does."""

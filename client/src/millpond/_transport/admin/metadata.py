@@ -10,7 +10,8 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from millpond._core.retry import Deadline
-from millpond._transport.connection import DESCRIBE_SECONDS, METADATA, NOTHING, Connection
+from millpond._transport.connection import DESCRIBE_SECONDS, Connection
+from millpond._transport.watch import METADATA, NOTHING
 from millpond.v1.metadata_pb2 import ClusterMetadata, DescribeRequest
 from millpond.wire.errors import ClusterUnavailable
 

@@ -8,7 +8,8 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from millpond._core.retry import Deadline
-from millpond._transport.connection import METADATA, NOTHING, Connection
+from millpond._transport.connection import Connection
+from millpond._transport.watch import METADATA, NOTHING
 from millpond.v1 import rights_pb2 as pb
 from millpond.wire.errors import InvalidRequest, MillpondError
 

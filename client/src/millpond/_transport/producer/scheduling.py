@@ -15,10 +15,11 @@ from millpond._core.cluster_view import ClusterView
 from millpond._core.producer.partition_queue import Identity
 from millpond._core.retry import Deadline
 from millpond._core.schedule_times import When
-from millpond._transport.connection import RETRY, Connection
+from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
 from millpond._transport.producer import pipeline
 from millpond._transport.retry import ATTEMPT_SECONDS, Retry, find_coordinator, is_transient
+from millpond._transport.watch import RETRY
 from millpond.v1 import schedules_pb2 as pb
 from millpond.wire.companions import PRIORITIES
 from millpond.wire.errors import (

@@ -214,7 +214,7 @@ class ProduceStreams:
 
     def _deduct_search(self, broker: int, view: ClusterView) -> None:
         """Do not wait again for a broker that the new client has just waited for in vain."""
-        if outrun := self._connection.outrun:
+        if outrun := self._connection.watch.search.outrun:
             members = {each.address: its for its, each in view.brokers.items()}
             silent = {members.get(address) for address in outrun}
             if broker in silent:

@@ -1,0 +1,202 @@
+"""Follows the metadata of one broker after another.
+
+One watch stream keeps the view up to date. It is the view's only writer, so within a cluster versions never
+decrease. When the stream breaks, the client searches all known addresses, with growing pauses after each
+search without success.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, Protocol
+
+import grpc.aio
+from google.protobuf.message import DecodeError
+
+from millpond._core.cluster_view import ClusterView, Unreached, is_permanent_failure
+from millpond._core.retry import Backoff
+from millpond._streams.notices import ALIVE
+from millpond._transport.channel import Link
+from millpond._transport.patience import WholeMessages
+from millpond._transport.search import Found, Search
+from millpond._transport.tasks import Tasks
+from millpond.v1 import metadata_pb2
+from millpond.wire.errors import (
+    ClientClosed,
+    ClusterUnavailable,
+    InvalidRequest,
+)
+
+METADATA: Final = metadata_pb2.DESCRIPTOR.services_by_name["MetadataService"]
+
+IDLE_MS: Final = 2000
+"""How often a broker is asked for an update if nothing changes. Hundreds of clients may watch one broker,
+and each message costs it more than a tenth of a millisecond.
+"""
+SILENCES: Final = 3
+"""How many of these updates a broker may miss before the client tries the next address."""
+LATE_SECONDS: Final = 2.0
+"""How late one of these updates may be."""
+WATCH_FIRST_SECONDS: Final = 3.0
+"""How long a broker may take to answer a search, and for the first message of a watch."""
+WATCH_BEHIND_SECONDS: Final = 3.0
+"""How long a broker's metadata may be older than the client's before the client tries the next address."""
+WARN_AFTER_SECONDS: Final = 1.0
+"""How long brokers are unreachable, while calls wait for them, before a warning is logged."""
+RETRY: Final = Backoff(first_s=0.05, factor=2.0, max_s=1.0)
+"""Pauses between rounds over all addresses. A restarted broker is found within a second."""
+REFUSED_AGAIN_SECONDS: Final = 5.0
+"""The pause before a client asks again for metadata after a broker refused its credentials."""
+
+NOTHING: Final = metadata_pb2.DescribeRequest(topics=["."])
+"""Asks for a topic with an invalid name, so that the answer has brokers but no topics."""
+_WATCH: Final = metadata_pb2.WatchRequest(idle_ms=IDLE_MS).SerializeToString()
+
+_log: Final = logging.getLogger("millpond")
+
+
+def patience_s(idle_s: float) -> float | None:
+    """The silence after which a broker is considered hung. `idle_s`: how often it sends; 0 means never."""
+    return min(SILENCES * idle_s, idle_s + LATE_SECONDS) if idle_s else None
+
+
+async def _ask_cluster_id(link: Link) -> bytes:
+    return bytes((await link.call(METADATA, "Describe", NOTHING, WATCH_FIRST_SECONDS)).cluster_id)
+
+
+class OnUpdate(Protocol):
+    """Changes the view."""
+
+    def __call__(self, update: metadata_pb2.MetadataUpdate, address: str, *, whole: bool) -> None:
+        """Apply what `address` has sent. `whole`: it replaces the view."""
+
+
+class Watch:
+    """The metadata watch of one client. `link` and `new_link` are as for `Search`.
+
+    on_greeting: called when a broker says that it takes pieces.
+    on_misdirected: called after each search that ends with `is_misdirected`.
+    """
+
+    def __init__(
+        self,
+        addresses: tuple[str, ...],
+        tasks: Tasks,
+        link: Callable[[str], Link],
+        new_link: Callable[[str], Link],
+        *,
+        view: Callable[[], ClusterView],
+        on_update: OnUpdate,
+        on_greeting: Callable[[], None],
+        on_misdirected: Callable[[], None],
+    ) -> None:
+        self._addresses, self._link, self._view = addresses, link, view
+        self._on_update, self._on_greeting, self._on_misdirected = on_update, on_greeting, on_misdirected
+        self._loop = asyncio.get_running_loop()
+        self.search = Search(addresses, tasks, link, new_link, _ask_cluster_id)
+        self.address: str | None = None
+        """The address of the current watch."""
+        self._is_warned = False
+        """Whether the current loss of all brokers was logged."""
+
+    def known_addresses(self) -> tuple[str, ...]:
+        """All known addresses without duplicates: the watched one, the cluster's, and the bootstrap ones."""
+        first = () if self.address is None else (self.address,)
+        brokers = (broker.address for broker in self._view().brokers.values())
+        return tuple(dict.fromkeys((*first, *brokers, *self._addresses)))
+
+    @property
+    def is_misdirected(self) -> bool:
+        """Whether no known address can ever be used with the settings of this client."""
+        if self._view().version >= 0 or self.search.refusal is not None:
+            return self._view().version < 0
+        return all(is_permanent_failure(self.search.tried.get(each)) for each in self.known_addresses())
+
+    def tried(self) -> dict[str, str]:
+        """The last error of each known address."""
+        return {address: self.search.tried.get(address, "no answer") for address in self.known_addresses()}
+
+    def warn_unreachable(self, tried: dict[str, str], since: float) -> None:
+        """Log once that callers wait for unreachable brokers, WARN_AFTER_SECONDS after that began."""
+        if not self._is_warned and self._loop.time() - since >= WARN_AFTER_SECONDS:
+            self._is_warned = True
+            _log.warning("%s; trying again", ClusterUnavailable(tried=tried))
+
+    async def run(self) -> None:
+        """Keep a watch open to some broker until cancelled."""
+        failures, began = 0, self._loop.time()
+        last: str | None = None
+        search = self.search
+        with suppress(ClientClosed):  # a closing client stops its tasks a moment later
+            while True:
+                known = self.known_addresses()
+                # The broker that failed last comes last.
+                at = known.index(last) + 1 if last in known else 0
+                known = known[at:] + known[:at]
+                if self._view().version < 0:
+                    found = await search.first(known)
+                else:
+                    found = await search.again(known, self._view().cluster_id)
+                before, last = last, last if found is None else found.address
+                if found is not None and await self._watch(found):
+                    failures, self._is_warned, search.refusal = 0, False, None
+                    search.tried.clear()
+                    if last != before and len(self.known_addresses()) > 1:
+                        continue
+                elif search.refusal is None and (found is None or len(known) == 1):
+                    await search.diagnose()
+                failures += 1
+                if self.is_misdirected:
+                    self._on_misdirected()
+                elif (
+                    self._view().version < 0
+                ):  # while `open` waits; later, waiting calls log their own warning
+                    self.warn_unreachable(self.tried(), began)
+                delay_s = RETRY.delay_s(failures, random.random())  # noqa: S311 - only jitter
+                await asyncio.sleep(delay_s if search.refusal is None else REFUSED_AGAIN_SECONDS)
+
+    async def _watch(self, found: Found) -> bool:
+        """Watch one broker until the stream ends. Returns whether it sent anything."""
+        address, heard = found.address, False
+        patience: float | None = WATCH_FIRST_SECONDS
+        version, current_at = -1, self._loop.time()
+        link = self._link(address)
+        call = link.raw_watch(METADATA, "Watch", _WATCH)
+        updates = WholeMessages(call, link, can_write=False)
+        try:
+            while (data := await updates.read(patience)) is not grpc.aio.EOF:
+                if data == ALIVE:
+                    self._on_greeting()
+                    continue
+                update = metadata_pb2.MetadataUpdate.FromString(data)
+                if not heard:
+                    patience = patience_s(update.idle_ms / 1000)
+                if update.HasField("changed"):
+                    if found.cluster_id not in (update.changed.cluster_id, b""):
+                        self.search.tried[address] = Unreached.OTHER_CLUSTER
+                        break
+                    self._on_update(update, address, whole=not heard)
+                    version = update.changed.version
+                heard, self.address = True, address
+                if version >= self._view().version:
+                    current_at = self._loop.time()
+                elif self._loop.time() - current_at >= WATCH_BEHIND_SECONDS:
+                    self.search.tried[address] = "its metadata is behind"
+                    break
+            else:
+                self.search.tried[address] = "the broker ended the metadata watch"
+        except TimeoutError:
+            self.search.tried[address] = f"connected, but no answer within {patience:g} s"
+        except grpc.aio.AioRpcError as error:
+            self.search.failed(link, link.error_of(error, "Watch"))
+        except (ValueError, TypeError, DecodeError, InvalidRequest) as error:  # only of this broker
+            self.search.tried[address] = f"invalid metadata: {error}"
+            _log.warning("%s sent invalid metadata: %s", address, error)
+        finally:
+            self.address = None
+            call.cancel()
+        return heard
