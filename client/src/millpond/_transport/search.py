@@ -66,12 +66,8 @@ class Search:
         """What was wrong with the client's settings since then."""
         self._ours = set(bootstrap if len(bootstrap) == 1 else ())
         """The addresses at which the client's cluster has answered. Only there can it be made anew."""
-        self._asking: dict[str, asyncio.Task[None]] = {}
-
-    @property
-    def outrun(self) -> list[str]:
+        self.outrun: set[str] = set()
         """The bootstrap addresses that a new client has stopped waiting for, until they answer or fail."""
-        return [address for address, task in self._asking.items() if not task.done()]
 
     async def first(self, addresses: Sequence[str]) -> Found | None:
         """Ask all addresses at once, and return the first in their order that answers, if all agree."""
@@ -92,7 +88,7 @@ class Search:
         while not (ids or self.refusal) and (waiting := [task for task in asking if not task.done()]):
             await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         await asyncio.wait(asking, timeout=COMPARE_SECONDS)
-        self._asking = dict(zip(addresses, asking, strict=True))
+        self.outrun = {address for address, task in zip(addresses, asking, strict=True) if not task.done()}
         if len(set(ids.values())) > 1:
             self.refusal = _conflict(ids)
             return None
@@ -141,6 +137,8 @@ class Search:
         except MillpondError as error:
             self.failed(link, error)
             return error.with_traceback(None)
+        finally:
+            self.outrun.discard(link.address)
 
     def failed(self, link: Link, error: MillpondError) -> None:
         """Note why an address gave no metadata."""
