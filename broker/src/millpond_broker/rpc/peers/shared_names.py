@@ -35,6 +35,7 @@ def look_up(name: str, name_server: tuple[str, int] | None) -> list[str]:
     host, colon, port = name.removeprefix(PREFIX).partition(":")
     if colon:
         found = _addresses(host, int(port), name_server)
+        why_none = "it has no A or AAAA record"
     else:
         found, until = [], time.monotonic() + TARGETS_SECONDS_MAX
         why_none = f"it has no SRV record; for its A and AAAA records, add the peer port: {name}:PORT"
@@ -46,7 +47,7 @@ def look_up(name: str, name_server: tuple[str, int] | None) -> list[str]:
                 found += _addresses(record.target.to_text(), record.port, name_server)
     found = list(dict.fromkeys(found))
     if not found:
-        raise OSError("it has no A or AAAA record" if colon else why_none)
+        raise OSError(why_none)
     if len(found) > ADDRESSES_MAX:
         raise OSError(f"it has {len(found)} addresses, not 1 to {ADDRESSES_MAX}")
     return found
