@@ -166,3 +166,18 @@ def test_a_slow_replica_stands_in_for_a_leader_that(fault):
         assert all(3 in isr for isr in isrs(world))
 
     play(story)
+
+
+def test_a_reassignment_that_needs_a_slow_replica_ends_under_steady_writes():
+    async def story(world: World, client: Client) -> None:
+        await client.admin.create_topic("orders", partitions=3)
+        (unmoved,) = (at for at in range(3) if state_of(world, "orders", at).leader == 2)
+        world.hosts[3].speed.stall = 0.6
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(send_for(client, 20, [unmoved]))
+            await asyncio.sleep(12)
+            assert isrs(world) == {(1, 2)}
+            await client.admin.reassign("orders", {unmoved: [2, 3]}, wait=False)
+            await within(6, lambda: state_of(world, "orders", unmoved).replicas == (2, 3))
+
+    play(story)

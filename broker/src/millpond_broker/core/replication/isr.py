@@ -48,7 +48,9 @@ class Committed:
     has_elr: bool = False
     """Whether replicas outside the ISR may be elected, so that nothing may be committed (rule 13)."""
     slow: frozenset[int] = frozenset()
-    """The replicas with slow disks, which are in the ISR only while it needs them (rule 54)."""
+    """The replicas with slow disks, which can join the ISR only if commits wait for them (rule 54)."""
+    avoided: frozenset[int] = frozenset()
+    """Those of them that are in the ISR only while it needs them. A reassignment needs all of its target."""
     unfit: frozenset[int] = frozenset()
     """The brokers that do not make a slow replica needless: they are slow too, stopping or unable to write.
     """
@@ -69,9 +71,8 @@ class Committed:
         unfit: frozenset[int] = frozenset(),
     ) -> Committed:
         """Return the metadata of one partition from an image. `slow`: the brokers with slow disks."""
-        if slow:  # a reassignment ends only when its target is in sync
-            spared = state.removing if state.adding or state.removing else state.replicas
-            slow = slow.intersection(spared if topic.config.flush == "commit" else ())
+        if slow:
+            slow = slow.intersection(state.replicas if topic.config.flush == "commit" else ())
         brokers = {
             member: IsrEligibility(broker.epoch, may_join=broker.state is BrokerState.RUNNING)
             for member in state.replicas
@@ -85,6 +86,7 @@ class Committed:
             brokers=brokers,
             has_elr=bool(state.elr),
             slow=slow,
+            avoided=slow.intersection(state.removing) if state.adding or state.removing else slow,
             unfit=unfit,
             adding=len(state.adding) if slow else 0,
         )
@@ -173,7 +175,7 @@ class InSync:
     def shuns(self, broker_id: int) -> bool:
         """Whether a replica is slow, and the ISR is large enough without it (rule 54)."""
         committed = self.committed
-        return broker_id in committed.slow and committed.is_enough(committed.isr)
+        return broker_id in committed.avoided and committed.is_enough(committed.isr)
 
     def commit(self, committed: Committed) -> None:
         """Apply newer metadata."""

@@ -158,7 +158,7 @@ class Leader(Generic[W]):
         """Whether `tick` would change nothing: no member lags, no replica is joining, and no request is in
         progress.
         """
-        if self.in_sync.is_asking or (self.in_sync.committed.slow and self._slow_to_spare(set())):
+        if self.in_sync.is_asking or (self.in_sync.committed.avoided and self._slow_to_spare(set())):
             return False
         isr, log_end = self.in_sync.committed.isr, self._ends.log_end
         for (
@@ -461,7 +461,7 @@ class Leader(Generic[W]):
                     or (is_tick and self._is_lagging(follower, now_ms))
                 ):
                     leaving.add(broker_id)
-        if is_tick and self.in_sync.committed.slow:
+        if is_tick and self.in_sync.committed.avoided:
             leaving.update(self._slow_to_spare(leaving))
         return self.in_sync.want(joining, leaving, unseated, now_ms)
 
@@ -473,7 +473,9 @@ class Leader(Generic[W]):
         connected = {each.broker_id for each in self._followers.all if each.has_session}
         staying, me = committed.isr - leaving, {self.term.broker_id}
         return (
-            sorted(staying & committed.slow - me) if committed.is_enough(staying & (connected | me)) else []
+            sorted(staying & committed.avoided - me)
+            if committed.is_enough(staying & (connected | me))
+            else []
         )
 
     def _committed_end(self) -> int:
