@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from millpond.errors import MillpondError
+from millpond_broker.core.cluster.comparison import EPOCHS_MAX
 from millpond_broker.core.metadata.partition_transitions import has_last_copy
 from millpond_broker.replication import follower_stream
 from millpond_broker.storage.directory import remove_log
@@ -413,6 +414,48 @@ def test_a_last_member_whose_log_opens_late_and_torn_needs_no_restart():
         start(world, 4, 5, 6)
         await asyncio.sleep(10)
         disk.heal()
+        await nothing_is_lost(world, client)
+
+    play(story, brokers=6)
+
+
+def test_a_last_member_that_is_back_from_an_old_snapshot_does_not_lead():
+    async def story(world, client):
+        await placed(world, client, [4, 5, 6])
+        await client.admin.alter_topic("orders", min_insync=1)
+        await send(client, *VALUES[:2])
+        snapshot, later = world.hosts[4].disk.clone(Random(1)), [b"later"] * (EPOCHS_MAX + 2)
+        for turn, value in enumerate(later):
+            await client.admin.reassign("orders", {0: [4, 5, 6] if turn % 2 else [5, 4, 6]}, wait=True)
+            await client.admin.elect_leaders()
+            await asyncio.sleep(0.5)
+            await send(client, value)
+        for broker in 5, 6, 4:
+            world.hosts[broker].kill()
+            await asyncio.sleep(1)
+        snapshot.crash()
+        world.hosts[4].disk = snapshot
+        start(world, 4, 5, 6)
+        await within(90, world.is_whole)
+        assert await values_of(client, "orders") == VALUES[:2] + later
+
+    play(story, brokers=6)
+
+
+def test_a_last_member_that_lost_records_in_its_mending_waits_for_the_other_logs():
+    async def story(world, client):
+        await placed(world, client, [4, 5, 6])
+        await client.admin.alter_topic("orders", min_insync=1)
+        await send(client, *VALUES)
+        for broker in 5, 6:
+            world.hosts[broker].kill()
+        await within(15, lambda: state_of(world, "orders").isr == (4,))
+        last = replica(world, 4, "orders")
+        last.mended_at, last.has_lost = 0, True
+        world.hosts[4].broker._running_replicas().give_up(last, leaves=True)
+        await asyncio.sleep(10)
+        assert state_of(world, "orders").is_offline
+        start(world, 5, 6)
         await nothing_is_lost(world, client)
 
     play(story, brokers=6)

@@ -229,6 +229,8 @@ class Partition:
         # The log lost records when it was opened, and this broker had already registered without reporting
         # it.
         self.has_lost = False
+        # The leader epoch in which the partition was offline after such a loss.
+        self.lost_in: int | None = None
         # The records that are missing in the log, until they are copied from another replica or given up.
         self.missing: Missing | None = None
         # Records that no replica has any more. Kept until an administrator trims the log past them.

@@ -61,10 +61,15 @@ class ReplicaRepair:
             self._requests.give_up(partition, leaves=True)
         return True
 
-    def lead_again_if_mended(self, partition: Partition, log: Log, state: PartitionImage) -> None:
+    def lead_again_if_mended(
+        self, partition: Partition, log: Log, state: PartitionImage, *, is_compared: bool
+    ) -> None:
         """Request the leadership of a partition that went offline with this replica, if its log has been
-        mended. After an unclean stop, the controller compares the logs instead (rule 50).
+        mended. After an unclean stop or a loss of records, the controller compares the logs instead (rule
+        50).
         """
+        if is_compared and partition.lost_in == state.leader_epoch:
+            return
         is_trusted = log.corruption is None and log.failure is None and not state.unverified
         if is_trusted and self._is_last_and_mended(partition, state):
             self._requests.lead_again(partition, state.partition_epoch)
@@ -113,7 +118,8 @@ class ReplicaRepair:
         """
         me = self._broker_id
         partition.has_lost &= (me in state.isr or me in state.elr) and set(state.replicas) != {me}
-        partition.has_lost &= not state.is_offline
+        if partition.has_lost and state.is_offline:
+            partition.has_lost, partition.lost_in = False, state.leader_epoch
         if not partition.has_lost:
             return False
         if not self.gives_up(partition, state):

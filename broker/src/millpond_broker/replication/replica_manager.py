@@ -495,7 +495,9 @@ class ReplicaManager:
         else:
             self._stand_by(partition, state)
             self._repair.give_up_if_corrupt(partition, state)
-            self._repair.lead_again_if_mended(partition, partition.log, state)
+            self._repair.lead_again_if_mended(
+                partition, partition.log, state, is_compared=partition in self._compared
+            )
 
     def _is_being_mended(self, partition: Partition, log: Log, state: PartitionImage) -> bool:
         me = self._options.broker_id

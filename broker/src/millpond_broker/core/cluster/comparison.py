@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from millpond_broker.core.metadata.image import PartitionImage
 
 EPOCHS_MAX: Final = 8
-"""How many of its latest leader epochs a replica reports. A disk's cache holds seconds of writes."""
+"""How many of its latest leader epochs a replica reports."""
 
 
 class LogReport(NamedTuple):
@@ -41,8 +41,12 @@ class LogReport(NamedTuple):
         return (dict(self.epoch_ends).get(epoch, -1) if other.epoch_ends else self.log_end) >= end
 
     def continues(self, other: LogReport) -> bool:
-        """Whether this log has all of the other and more, and no record that the other has deleted."""
-        return self.has_all_of(other) and self.log_end > other.log_end and self.log_start >= other.log_start
+        """Whether this log has all of the other and more, and no record that the other has deleted. An
+        eligible log that ends before all epochs of a full report has lost them, as by an old snapshot.
+        """
+        is_far_ahead = len(self.epoch_ends) >= EPOCHS_MAX and self.epoch_ends[0][0] > other.rank[0]
+        is_longer = self.log_end > other.log_end and self.log_start >= other.log_start
+        return is_longer and (is_far_ahead or self.has_all_of(other))
 
 
 def is_complete(partition: PartitionImage, reports: Mapping[int, LogReport]) -> bool:
