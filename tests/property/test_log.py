@@ -26,7 +26,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 from millpond.wire.batch import Batch, decode_batch, encode_batch
-from millpond.wire.errors import StorageFailed, StorageFull
+from millpond.wire.errors import Outcome, StorageFailed, StorageFull
 from millpond.wire.record import TopicPartition
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.log import Log, LogOptions, PendingSync
@@ -522,8 +522,13 @@ class LogMachine(RuleBasedStateMachine):
             try:
                 batches = [[(size, 1)], [(900, 1)]]  # of which the first may fit
                 self.append(batches) if steps is None else self.push(batches, steps)
-            except StorageFull:  # its outcome, "not written", is what the model goes by
+            except StorageFull as error:  # its outcome, "not written", is what the model goes by
                 self.records = held
+                if error.outcome is Outcome.UNKNOWN:  # until another thread has synced (rule 70)
+                    assert self.postpones
+                    capacity, self.disk.capacity_bytes = self.disk.capacity_bytes, None
+                    self.catch_up()
+                    self.disk.capacity_bytes = capacity
                 assert self.log.log_end == self.end
                 self.confirmed = self.log.durable_end
                 if trims:

@@ -115,8 +115,7 @@ class BrokerHost:
         replicas = None if self.broker is None else self.broker._partitions
         if self.is_ready and replicas is not None and replicas._image.feature_level >= COMPARISON_LEVEL:
             calls = [frame.f_code.co_name for frame, _ in traceback.walk_stack(None)]
-            if "_undo_partial_write" not in calls:
-                self.world.synced_on_loop(f"{owner} syncs {path} in {' < '.join(calls[:14])}")
+            self.world.synced_on_loop(f"{owner} syncs {path} in {' < '.join(calls[:14])}")
 
     # --- its life ---------------------------------------------------------------------------------------
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 from contextlib import suppress
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
@@ -430,3 +432,55 @@ def test_a_full_disk_at_close_still_closes_the_files_and_the_next_start_verifies
     with opened(files) as log:
         assert log.recovery.clean_epoch is None
         assert contents(log) == expected(0, 3)
+
+
+def refused_without_a_sync(files: SimFiles, count: int, room_bytes: int) -> tuple[Log, Outcome]:
+    log = open_log(files, LogOptions(postpones_files=True))
+    fill(log, 2)
+    sync(log)
+    log.postponed.catch_up()
+    leave_room(files, room_bytes)
+    with patch.object(files, "on_sync", pytest.fail):
+        with pytest.raises(StorageFull) as raised:
+            log.append([batch(b"refused!")] * count, EPOCH)
+        files.capacity_bytes = None
+        with pytest.raises(StorageFull):
+            fill(log, 1)
+    return log, raised.value.outcome
+
+
+@pytest.mark.parametrize(("count", "room_bytes"), [(1, 1), (1, BATCH_BYTES - 1), (2, BATCH_BYTES + 1)])
+def test_another_thread_syncs_the_removal_before_the_next_append(
+    files: SimFiles, count: int, room_bytes: int
+) -> None:
+    """Rule 70."""
+
+    def check_power_losses() -> None:
+        for seed in range(40):
+            (machine := files.clone(Random(seed))).crash()
+            with opened(machine) as found:
+                assert found.corruption is None
+                assert contents(found) == expected(0, max(2, found.log_end))
+
+    log, outcome = refused_without_a_sync(files, count, room_bytes)
+    assert outcome is (Outcome.NOT_WRITTEN if count == 1 else Outcome.UNKNOWN)
+    if count == 1:
+        check_power_losses()
+    log.postponed.catch_up()
+    check_power_losses()
+    fill(log, 1)
+    check_power_losses()
+
+
+def test_a_failed_sync_of_the_removal_takes_the_log_out_of_service(files: SimFiles) -> None:
+    log, _ = refused_without_a_sync(files, 1, 1)
+    with (
+        patch.object(files, "on_sync", side_effect=OSError(errno.ENOSPC, "pages are lost")),
+        pytest.raises(OSError, match="pages are lost") as raised,
+    ):
+        log.postponed.catch_up()
+    with pytest.raises(StorageFailed):
+        log.note_written(raised.value)
+    log.reopen()
+    fill(log, 1)
+    assert contents(log) == expected(0, 3)

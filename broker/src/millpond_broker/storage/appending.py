@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Sequence
+from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Final, Self
 
@@ -35,7 +37,7 @@ from millpond_broker.storage.health import Health
 from millpond_broker.storage.options import LogOptions
 from millpond_broker.storage.page_cache import PageCache
 from millpond_broker.storage.postponed import Postponed
-from millpond_broker.storage.prepared import PAGE_BYTES, Demand
+from millpond_broker.storage.prepared import FILLER, PAGE_BYTES, Demand
 from millpond_broker.storage.reading import LogReader, Readable
 from millpond_broker.storage.recovery import Recovery, recover
 from millpond_broker.storage.replica import PushedBatches
@@ -62,6 +64,8 @@ class AppendingLog(Health):
     _append_after = _copy_after = 0
     """The numbers of the postponed writes that must be done before any append, and before `append_replica`.
     """
+    _full_until = 0
+    """The number of the postponed sync that makes the removal of a partial write durable."""
 
     def __init__(self, files: Files, directory: Path, partition: TopicPartition, options: LogOptions) -> None:
         """Open the log in an existing directory. Use `open`, which creates it and translates errors."""
@@ -310,9 +314,9 @@ class AppendingLog(Health):
     def append(self, batches: Sequence[Batch], leader_epoch: int) -> Appended:
         """Append the batches in one write, under `leader_epoch`. The caller has validated them.
 
-        Either all or none are appended: after StorageFull, none is in the log, not even after a crash. Raises
-        StorageFailed or CorruptBatch if the log does not accept appends. The batches are durable once a sync
-        has confirmed `next_offset`.
+        Either all or none are appended: after StorageFull, none is in the log, and unless its outcome is
+        unknown, not even after a crash. Raises StorageFailed or CorruptBatch if the log does not accept
+        appends. The batches are durable once a sync has confirmed `next_offset`.
         """
         if self.failure or self.corruption:
             self.check_writable()
@@ -381,6 +385,9 @@ class AppendingLog(Health):
         """Write what must be on disk before an append. After an error, its batches are not written."""
         if added_bytes > APPEND_BYTES_MAX:
             raise RecordTooLarge(size_bytes=added_bytes, limit_bytes=APPEND_BYTES_MAX)
+        if self.postponed.done < self._full_until:
+            self.postponed.on_added()  # an earlier write may have lacked room, and needs another try
+            raise StorageFull(path=str(self.directory))
         try:
             try:
                 if self._segments.last.open_file is None:
@@ -449,9 +456,16 @@ class AppendingLog(Health):
                 raise self.fail(error) from error
             written = 0
         if written < added_bytes:
+            outcome = Outcome.NOT_WRITTEN
             if written or len(buffers) > BUFFERS_PER_WRITE_MAX or not self.options.postpones_files:
+                # A part of one batch is invalid, unless prepared space happens to hold the rest.
+                may_be_whole = len(headers) > 1 or (
+                    last.prepared_to >= last.size_bytes + added_bytes and buffers[-1][-1:] == FILLER
+                )
+                if may_be_whole and self.options.postpones_files:
+                    outcome = Outcome.UNKNOWN
                 self._undo_partial_write()
-            raise StorageFull(path=str(self.directory))
+            raise StorageFull(path=str(self.directory), outcome=outcome)
         try:
             for header in headers:
                 last.note(header)
@@ -467,13 +481,28 @@ class AppendingLog(Health):
         assert self.log_start <= self.durable_end < self.log_end, "appended records are not durable yet"
 
     def _undo_partial_write(self) -> None:
-        """Remove an incomplete write durably: it is reported as not written, and must not reappear."""
+        """Remove an incomplete write. Nothing is appended until that is durable, or a power loss could mix
+        its bytes with those of later batches (rule 70).
+        """
         last = self._segments.last
         try:
             last.truncate(last.size_bytes)
         except OSError as error:
             raise self.fail(error) from error
-        self._sync(last)
+        if self.options.postpones_files:
+            self.postponed.add(partial(self._sync_removal, last.path))
+            self._full_until = self._copy_after = self.postponed.added
+        else:
+            self._sync(last)
+
+    def _sync_removal(self, path: Path) -> None:
+        """Runs in any thread, with a descriptor that the owner cannot close. It confirms no records."""
+        if self._files.exists(path):  # else the log's own next sync fails
+            with closing(self._files.open(path)) as file:
+                try:
+                    file.sync()
+                except OSError as error:  # even a full disk has lost pages if a sync reports it
+                    raise OSError(errno.EIO, str(error)) from error
 
     # --- durability -----------------------------------------------------------------------------------
 
