@@ -10,6 +10,7 @@ import ctypes
 import errno
 import fcntl
 import logging
+import mmap
 import os
 import platform
 import re
@@ -179,26 +180,49 @@ def _syncfs_reports_errors() -> bool:
 
 _preadv2: Final = getattr(ctypes.CDLL(None, use_errno=True), "preadv64v2", None)
 _RWF_NOWAIT: Final = 8
+_mmap: Final = ctypes.CFUNCTYPE(
+    ctypes.c_ssize_t, ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long
+)(("mmap", ctypes.CDLL(None)))
+_mincore: Final = ctypes.CDLL(None).mincore
+_munmap: Final = ctypes.CDLL(None).munmap
 
 
-def _is_cached_by_libc(descriptor: int, position: int, size: int) -> bool:
-    """For a Python that was built against an old C library, as conda's is."""
+def _read_without_waiting(descriptor: int, position: int, size: int) -> int:
+    """Return how many of these bytes can be read at once. Raises OSError, NotImplementedError."""
+    if (no_wait := getattr(os, "RWF_NOWAIT", None)) is not None:
+        return os.preadv(descriptor, [bytearray(size)], position, no_wait)
     if _preadv2 is None:
-        return True
+        raise NotImplementedError
+    # This Python was built against an old C library, as conda's is.
     buffer = bytearray(size or 1)
     vector = struct.pack("PN", ctypes.addressof(ctypes.c_char.from_buffer(buffer)), size)
     done: int = _preadv2(descriptor, vector, 1, ctypes.c_int64(position), _RWF_NOWAIT)
-    return done == size or (done < 0 and ctypes.get_errno() != errno.EAGAIN)
+    if done < 0:
+        raise OSError(ctypes.get_errno(), "preadv2")
+    return done
+
+
+def _is_resident(descriptor: int, position: int, size: int) -> bool:
+    """Ask `mincore` about a mapping that is never touched. True if that fails."""
+    before = position % mmap.PAGESIZE
+    length = ctypes.c_size_t(before + size)
+    if (address := _mmap(None, length, mmap.PROT_READ, mmap.MAP_SHARED, descriptor, position - before)) == -1:
+        return True
+    try:
+        pages = ctypes.create_string_buffer(-(-length.value // mmap.PAGESIZE))
+        return _mincore(ctypes.c_void_p(address), length, pages) != 0 or all(page & 1 for page in pages.raw)
+    finally:
+        _munmap(ctypes.c_void_p(address), length)
 
 
 def is_cached(descriptor: int, position: int, size: int) -> bool:
     """Whether these bytes of a file can be read without waiting for the disk; True if that is unknown."""
-    if (no_wait := getattr(os, "RWF_NOWAIT", None)) is None:
-        return _is_cached_by_libc(descriptor, position, size)
     try:
-        return os.preadv(descriptor, [bytearray(size)], position, no_wait) == size
-    except (OSError, NotImplementedError) as error:
-        return not isinstance(error, BlockingIOError)
+        return _read_without_waiting(descriptor, position, size) == size
+    except BlockingIOError:
+        return False
+    except (OSError, NotImplementedError):  # macOS, and file systems without RWF_NOWAIT
+        return _is_resident(descriptor, position, size)
 
 
 def dirty_bytes() -> int:
