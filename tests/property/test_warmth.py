@@ -1,11 +1,17 @@
 """No reader lets the event loop of a simulated broker wait for pages that were evicted (rule 70)."""
 
 import asyncio
+from contextlib import suppress
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
-from millpond_broker.replication.warmth import COMING_MAX, FRESH_SECONDS
+from millpond.wire.errors import BrokerNotReady, OperationTimeout
+from millpond_broker.queues import message_keys
+from millpond_broker.queues.backup import Restoring
+from millpond_broker.queues.message_keys import KEEP_SECONDS
+from millpond_broker.replication.warmth import COMING_MAX, FRESH_SECONDS, WAIT_SECONDS_MAX, Warmth
 from millpond_broker.storage.page_cache import BLOCK_BYTES
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
 from tests.sim.disk import _SimFile
@@ -48,6 +54,22 @@ async def backlog_and_redelivery(world, client):
             elif len(seen) == 2 * len(VALUES):
                 break
     assert sorted(seen) == sorted(2 * VALUES)
+
+
+async def parked_behind_their_key(world, client):
+    await client.admin.create_topic("t", partitions=1)
+    async with client.producer() as producer:
+        for number, value in enumerate(VALUES[:6]):
+            await producer.send("t", value, key=KEYS[number % 2])
+    async with client.worker("t", group="g", order="key", retries=[1000], concurrency=50) as worker:
+        messages = aiter(worker)
+        (await anext(messages)).nack()
+        await anext(messages)
+        await evict(world)
+        await asyncio.sleep(3 * KEEP_SECONDS)
+        await evict(world)
+        described = await client.admin.describe_queue("t", "g")
+        assert (described.waiting, described.leased) == (3, 3)
 
 
 async def receipts(world, client):
@@ -101,6 +123,46 @@ async def times_and_lag(world, client):
     await client.admin.reset_offsets("g", "t", to=14)
     await evict(world)
     assert [each.lag_records for each in (await client.admin.describe_group("g")).offsets] == [10]
+
+
+async def lag_behind_aborted(world, client):
+    await client.admin.create_topic("t", partitions=1)
+    async with client.producer(transactional_id="p") as producer:
+        with suppress(LookupError):
+            async with producer.transaction():
+                for value in VALUES[:8]:
+                    await producer.send("t", value)
+                raise LookupError
+        async with producer.transaction():
+            await producer.send("t", VALUES[0])
+    await consume(client, "t", "g")
+    await client.admin.reset_offsets("g", "t", to=0)
+    await evict(world)
+    assert [each.lag_records for each in (await client.admin.describe_group("g")).offsets] == [1]
+
+
+async def committed_schedules(world, client):
+    await client.admin.create_topic("t", partitions=1)
+    async with client.producer() as producer:
+        await producer.schedule("t", VALUES[0], delay=100, id="gone")
+    async with client.producer(transactional_id="p") as producer, producer.transaction():
+        for value in VALUES[1:6]:
+            await producer.schedule("t", value, delay=100, id="kept")
+        await producer.cancel("t", "gone")
+        await evict(world)
+    assert [each.id for each in await client.admin.list_scheduled("t")] == ["kept"]
+
+
+async def schedules_sent_again(world, client):
+    await client.admin.create_topic("t", partitions=1)
+    async with client.producer() as producer:
+        await producer.schedule("t", VALUES[0], delay=1)
+    with patch.object(replica(world, 1, "t"), "_append", side_effect=BrokerNotReady(reason="not yet")):
+        await asyncio.sleep(2)
+        await evict(world)
+        await asyncio.sleep(2)
+    await within(30, lambda: replica(world, 1, "t").high_watermark)
+    assert await values_of(client, "t") == VALUES[:1]
 
 
 async def retention(world, client):
@@ -158,11 +220,15 @@ async def fail_over_and_catching_up(world, client):
     "reader",
     [
         backlog_and_redelivery,
+        parked_behind_their_key,
         receipts,
         dead_letters,
         single_messages,
         keys,
         times_and_lag,
+        lag_behind_aborted,
+        committed_schedules,
+        schedules_sent_again,
         retention,
         lost_indexes,
         schedules,
@@ -179,6 +245,15 @@ def test_a_reader_gets_cold_pages_through_a_thread(reader, stays_cold):
 
     size = 3 if reader is fail_over_and_catching_up else 1
     play(story, brokers=size, voters=size)
+
+
+def test_keys_beyond_those_that_are_kept_are_read_when_they_are_needed(monkeypatch):
+    async def story(world, client):
+        await parked_behind_their_key(world, client)
+        assert world.hosts[1].cold_reads_on_loop
+
+    monkeypatch.setattr(message_keys, "KEPT_MAX", 2)
+    play(story, brokers=1, voters=1)
 
 
 def test_a_reader_that_does_not_ask_stops_the_loop():
@@ -222,5 +297,77 @@ def test_fresh_batches_need_no_probe_and_others_one_for_a_block(monkeypatch):
         partition = replica(world, 1, "t")
         assert all(map(partition.is_warm, range(len(VALUES))))
         assert 0 < len(probes) <= partition.log.size_bytes // BLOCK_BYTES + 1
+
+    play(story, brokers=1, voters=1)
+
+
+class Hung:
+    """Holds up the threads of one part of a broker, until `go_on` is set."""
+
+    def __init__(self, part):
+        self.disk, part._disk = part._disk, self
+        self.calls, self.go_on = 0, asyncio.Event()
+
+    async def run(self, call):
+        self.calls += 1
+        await self.go_on.wait()
+        return await self.disk.run(call)
+
+
+def test_a_read_that_hangs_holds_up_only_the_retention_of_its_partition():
+    async def story(world, client):
+        await fill(client)
+        await client.admin.create_topic("u", partitions=1)
+        await evict(world)
+        hung, partition = Hung(world.hosts[1].broker._partitions.cold_reads), replica(world, 1, "t")
+        await client.admin.alter_topic("t", config={"retention_bytes": 250_000})
+        await within(100, lambda: hung.calls)
+        with patch.object(replica(world, 1, "u"), "retain") as retain:
+            await within(100, lambda: retain.call_count >= 3)
+        assert (hung.calls, partition.log.log_start) == (1, 0)
+        with pytest.raises(BrokerNotReady, match="disk has not answered"):
+            await asyncio.wait_for(partition.warmth.wait(0), 2 * WAIT_SECONDS_MAX)
+        hung.go_on.set()
+        await within(100, lambda: partition.log.log_start >= 12)
+        assert world.hosts[1].cold_reads_on_loop == []
+
+    play(story, brokers=1, voters=1)
+
+
+def test_a_restore_stops_waiting_for_a_write_that_hangs():
+    async def story(world, client):
+        await client.admin.create_topic("t", partitions=1, config={"restoring": "1"})
+        partitions = world.hosts[1].broker._partitions
+        await asyncio.sleep(1)
+        Hung(partitions.bookkeeper)
+        with pytest.raises(OperationTimeout, match="restored records"):
+            await Restoring(partitions, None, None).begin(*replica(world, 1, "t").key, 5)
+
+    play(story, brokers=1, voters=1)
+
+
+def test_a_message_is_not_posted_while_its_committed_cancellation_waits_for_the_disk():
+    async def story(world, client):
+        await client.admin.create_topic("t", partitions=1)
+        async with client.producer() as producer:
+            await producer.schedule("t", b"cancelled", delay=8, id="x")
+        go_on, wait_for_each = asyncio.Event(), Warmth.wait_for_each
+
+        async def late_for_releases(warmth, offsets):
+            if isinstance(offsets, list):
+                await go_on.wait()
+            await wait_for_each(warmth, offsets)
+
+        with patch.object(Warmth, "wait_for_each", late_for_releases):
+            async with client.producer(transactional_id="p") as producer, producer.transaction():
+                await producer.cancel("t", "x")
+                await evict(world)
+                world.hosts[1].disk.is_cold = True
+            await asyncio.sleep(10)
+        go_on.set()
+        async with client.producer() as producer:
+            await producer.schedule("t", b"next", delay=1, id="x")
+        await asyncio.sleep(3)
+        assert await values_of(client, "t") == [b"next"]
 
     play(story, brokers=1, voters=1)

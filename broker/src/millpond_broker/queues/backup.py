@@ -7,10 +7,18 @@ the setting `restoring` take them, and those are closed to everybody else.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from typing import Final
 
-from millpond.wire.errors import CorruptBatch, InvalidRequest, MillpondError, StorageFailed, StorageFull
+from millpond.wire.errors import (
+    CorruptBatch,
+    InvalidRequest,
+    MillpondError,
+    OperationTimeout,
+    StorageFailed,
+    StorageFull,
+)
 from millpond_broker.core.queues.machine import Key, Loaded, LoadProgress, ReadProgress, StoreProgress
 from millpond_broker.core.queues.messages import Answer, Request, decode_reply, encode_reply
 from millpond_broker.core.queues.restoring import restore_steps
@@ -22,6 +30,8 @@ from millpond_broker.storage.replica import parse_restored
 
 BATCHES_MAX: Final = 1000
 """The maximum number of batches in one request, which take a few milliseconds to append."""
+WAIT_SECONDS_MAX: Final = 60.0
+"""How long a request waits for the disk and the replicas, whatever its own deadline."""
 
 
 class Restoring:
@@ -43,13 +53,14 @@ class Restoring:
     async def append(self, topic_id: bytes, number: int, log_end: int, batches: bytes) -> Bounds:
         """Append batches, unless the log ends elsewhere than at `log_end`. Return its bounds once every
         replica in sync has everything. Raises InvalidRequest for a topic that is not being restored,
-        CorruptBatch, and as an append of a producer.
+        CorruptBatch, OperationTimeout, and as an append of a producer.
         """
         partition = self._find_restoring_partition(topic_id, number)
-        while batches and partition.bounds().log_end == log_end and not self._append(partition, batches):
-            await self._partitions.bookkeeper.written(partition)
-            partition = self._find_restoring_partition(topic_id, number)
-        return await _wait_until_committed(partition)
+        async with _deadline():
+            while batches and partition.bounds().log_end == log_end and not self._append(partition, batches):
+                await self._partitions.bookkeeper.written(partition)
+                partition = self._find_restoring_partition(topic_id, number)
+            return await _wait_until_committed(partition)
 
     def _append(self, partition: Partition, data: bytes) -> bool:
         """Return False if the log has to write something first."""
@@ -87,8 +98,9 @@ class Restoring:
                 raise
             leader.begin_at(offset)
             partition.advance()
-        await self._partitions.bookkeeper.written(partition)
-        return await _wait_until_committed(partition)
+        async with _deadline():
+            await self._partitions.bookkeeper.written(partition)
+            return await _wait_until_committed(partition)
 
     def _find_restoring_partition(self, topic_id: bytes, number: int) -> Partition:
         partition = self._partitions.find(topic_id, number)
@@ -131,6 +143,15 @@ class Restoring:
             return
         for step, change in enumerate(restore_steps(wanted.progress, log.log_end), 1):
             await self._ask(StoreProgress(key, loaded.load, step, change))
+
+
+@asynccontextmanager
+async def _deadline() -> AsyncIterator[None]:
+    try:
+        async with asyncio.timeout(WAIT_SECONDS_MAX):
+            yield
+    except TimeoutError:
+        raise OperationTimeout(what="storing restored records", timeout=WAIT_SECONDS_MAX) from None
 
 
 async def _wait_until_committed(partition: Partition) -> Bounds:

@@ -10,9 +10,7 @@ from collections.abc import Callable
 from itertools import takewhile
 from typing import Final
 
-from millpond.wire.batch import decode_batch
 from millpond.wire.compacted import is_lost
-from millpond.wire.errors import MillpondError
 from millpond.wire.ranges import Range
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Lease
@@ -104,23 +102,3 @@ class SentBatches:
             self._on_lost(Range(start, header.next_offset))
         self._sent, self.sent_ms = Range(header.base_offset, header.next_offset), header.max_timestamp
         return b"".join(self._partition.without_aborted(stored))
-
-
-class Keys:
-    """Looks up the keys of a partition's records. The last decoded batch is cached."""
-
-    def __init__(self, partition: Partition) -> None:
-        self._partition = partition
-        self._known: dict[int, bytes | None] = {}
-
-    def find(self, offset: int) -> bytes | None:
-        """Return the key of a record; None if it has none or cannot be read."""
-        if offset not in self._known:
-            self._known = {offset: None}
-            try:
-                batch = decode_batch(self._partition.read(offset, 1)[0].batch)
-            except (MillpondError, IndexError):
-                return None
-            if batch.keys is not None:
-                self._known |= dict(zip(batch.offsets, batch.keys, strict=True))
-        return self._known[offset]

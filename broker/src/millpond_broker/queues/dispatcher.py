@@ -23,6 +23,7 @@ from millpond_broker.core.metadata.commands import (
     RECEIPTS_LEVEL,
     SINGLE_MESSAGES_LEVEL,
 )
+from millpond_broker.core.queues.administration import offsets_with_needed_keys
 from millpond_broker.core.queues.cancelling import to_be_stopped
 from millpond_broker.core.queues.holders import HoldersChange
 from millpond_broker.core.queues.lease_table import LeaseTable
@@ -41,10 +42,10 @@ from millpond_broker.core.queues.progress import Change
 from millpond_broker.core.queues.rate import Bucket
 from millpond_broker.core.queues.settings import QueueSettings
 from millpond_broker.observe.logs import event
-from millpond_broker.queues.batches import Keys
 from millpond_broker.queues.counters import QueueCounters
 from millpond_broker.queues.dead_letters import DeadLetters, DeadLetterWriter
 from millpond_broker.queues.flush_timer import AWAITED_MS, BUSY_MESSAGES, BUSY_MS, NEEDED_MS, FlushTimer
+from millpond_broker.queues.message_keys import MessageKeys
 from millpond_broker.queues.ordering import OFFER_SECONDS, Taker, Turns
 from millpond_broker.queues.rates import Rates
 from millpond_broker.replication.partition import Partition
@@ -316,9 +317,14 @@ class Dispatcher:
             is_quiet=self.is_quiet,
             holders=loaded.holders,
         )
-        table.key_of = Keys(self.partition).find
+        table.key_of = MessageKeys(self.partition).find
         table.follow(self._settings())
         return table
+
+    async def _keep_keys(self, table: LeaseTable) -> None:
+        keys = MessageKeys(self.partition)
+        table.key_of = keys.find
+        await keys.keep(lambda: offsets_with_needed_keys(table, self._clock.now_ms()))
 
     async def _deliver(self) -> None:
         table = self.table
@@ -328,7 +334,7 @@ class Dispatcher:
                 tasks.create_task(self._store_changes(table), name="store"),
                 tasks.create_task(self._letter_writer.run(table), name="post"),
             ]
-            idle_since = self._clock.monotonic()
+            idle_since, keeps_keys = self._clock.monotonic(), False
             while self._is_leading and self.partition.log is not None:
                 if not self._has_lease():
                     await self._wait_for_lease(table)
@@ -340,6 +346,9 @@ class Dispatcher:
                 if settings is not table.settings:
                     table.follow(settings)
                     self._has_room_at = 0.0
+                if table.is_in_order and not keeps_keys:
+                    keeps_keys = True
+                    working.append(tasks.create_task(self._keep_keys(table), name="keys"))
                 table.advance(bounds.log_start, bounds.high_watermark)
                 self.interrupt()
                 self._tell_cancelled(table)

@@ -20,7 +20,7 @@ from millpond_broker.observe.metrics import Gauge
 from millpond_broker.queues.backlog import Backlogs
 from millpond_broker.queues.counters import WAITS_MS
 from millpond_broker.queues.dispatcher import Dispatchers
-from millpond_broker.replication.lag import hidden_offset_counter, lag_at
+from millpond_broker.replication.lag import first_visible, hidden_offset_counter, lag_at
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 
@@ -104,7 +104,7 @@ class QueueGauges:
                     since = oldest.get((group, partition))
                     # While the record comes from the disk, the time of the last scrape stands.
                     if (since is None or since[0] != offset) and partition.is_warm(
-                        offset, 1, _at_next_scrape
+                        first_visible(partition, offset), 1, _at_next_scrape
                     ):
                         since = offset, record_time_ms(partition, offset, now_ms)
                     if since is not None:

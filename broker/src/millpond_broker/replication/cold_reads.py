@@ -40,7 +40,7 @@ class ColdReads:
     def __init__(self, disk: Blocking, clock: Clock) -> None:
         self.clock: Final = clock
         self._disk = disk
-        # At most PER_STREAM for each stream, COMING_MAX for each partition, and one for each waiting task.
+        # Up to PER_STREAM for each stream, COMING_MAX + 1 for each partition, and one for each waiting task.
         self._due: dict[Job, None] = {}
         self._wake = asyncio.Event()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from millpond.wire.batch import decode_times
@@ -52,9 +53,18 @@ def lag_at(partition: Partition, next_offset: int) -> Lag:
 
 
 async def warm_for_lag(partition: Partition, next_offset: int) -> None:
-    """Return when `lag_at` would not wait for the disk."""
-    if partition.leader is not None and partition.log is not None:
-        await partition.warmth.wait(max(next_offset, partition.log.log_start))
+    """Return when `lag_at` would not wait for the disk. Raises as `Warmth.wait`."""
+    if partition.leader is not None:
+        await partition.warmth.wait(first_visible(partition, next_offset))
+
+
+def first_visible(partition: Partition, offset: int) -> int:
+    """Return where `lag_at` reads: behind the markers and aborted batches that are known without a read."""
+    if (log := partition.log) is None:
+        return offset
+    offset, end = max(offset, log.log_start), partition.high_watermark
+    count = partial(log.producers.transactions.count_records, offset)
+    return offset if count(offset + 1) else offset + bisect_left(range(offset + 1, end + 1), 1, key=count)
 
 
 def _lag_at(
@@ -75,7 +85,7 @@ def _first_record(partition: Partition, offset: int) -> tuple[int, _TimestampRun
     timestamp. If no record is found, return the offset that the search has reached, and None.
     """
     transactions = partition.leading()[0].producers.transactions
-    decoded = 0
+    decoded, offset = 0, first_visible(partition, offset)
     for _ in range(PASSED_MAX):
         for stored in partition.read(offset, 1):
             header = stored.batch.header

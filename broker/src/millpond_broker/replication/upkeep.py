@@ -23,6 +23,9 @@ CHECKPOINTS_SECONDS_MAX: Final = 0.01
 """The time that each round may spend on checkpoints of high watermarks. Each takes two syncs, and their
 timing does not matter."""
 
+READS_SECONDS_MAX: Final = 1.0
+"""How long a round waits for the indexes that retention needs. Logs that lack them wait for the next."""
+
 TURN_SECONDS: Final = 0.001
 """How long a round runs before other tasks get a turn. A turn costs more than an idle partition's upkeep."""
 
@@ -62,10 +65,11 @@ class Upkeep:
         """Do one round of upkeep over all partitions, yielding to other tasks in between."""
         checkpoints_until = self._clock.monotonic() + CHECKPOINTS_SECONDS_MAX
         behind = self._clock.take_times_behind()
-        turn_until = 0.0
+        turn_until, reads_until = 0.0, self._clock.monotonic() + READS_SECONDS_MAX
         for partition in list(self._held.values()):
-            if partition.state is State.LEADING:
-                await partition.warmth.wait_for_retention(self._clock.retention_ms())
+            is_warm = partition.state is State.LEADING and await partition.warmth.wait_for_retention(
+                self._clock.retention_ms(), reads_until - self._clock.monotonic()
+            )
             if partition.log is not None and partition.state in (State.LEADING, State.FOLLOWING):
                 if behind is not None:
                     self._correct_file_times(partition, partition.log, behind)
@@ -81,7 +85,10 @@ class Upkeep:
             if partition.log is not None and partition.log.postponed.is_due:
                 self._work.bookkeeper.request(partition)
             if partition.state is State.LEADING:
-                self._apply_retention(partition, is_needed)
+                if partition.log is not None and partition.log.corruption is not None:
+                    self._corrupt(partition)
+                if is_warm:
+                    self._apply_retention(partition, is_needed)
             elif not self._work.is_due(partition) and partition.state is not State.CLOSED:
                 if partition.log is not None and partition.log.failure is not None:
                     self._log_failed(partition)
@@ -103,8 +110,6 @@ class Upkeep:
             event(_log, logging.WARNING, "not_redated", log=str(partition.name), error=str(error))
 
     def _apply_retention(self, partition: Partition, is_needed: IsNeeded) -> None:
-        if partition.log is not None and partition.log.corruption is not None:
-            self._corrupt(partition)
         try:
             partition.retain(is_needed)
         except MillpondError as error:

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from millpond.wire.errors import BrokerNotReady
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.page_cache import Cold, ColdIndex, ColdPages
 from millpond_broker.storage.scan import CHUNK_BYTES
@@ -22,6 +24,8 @@ COMING_MAX: Final = 8
 """For how many places of a partition `is_warm` has threads read. Further readers wait for one of those."""
 TURN_PROBES: Final = 500
 """How many batches `wait_for_each` asks for before it lets other tasks run."""
+WAIT_SECONDS_MAX: Final = 30.0
+"""After this, a reader is refused. If it read all the same, a disk that hangs would stop the event loop."""
 
 Job = Callable[[Blocking], Awaitable[None]]
 Wake = Callable[[], object]
@@ -49,6 +53,7 @@ class Warmth:
         self._coming: dict[int, dict[Wake, None]] = {}
         # Sizes by offset. Each lets one read pass without a probe, which may stay cold if memory is short.
         self._brought: dict[int, int] = {}
+        self._for_retention: asyncio.Event | None = None
 
     def note_append(self, offset: int, now: float) -> None:
         """A batch was appended at this offset."""
@@ -75,7 +80,7 @@ class Warmth:
         return False
 
     async def wait(self, offset: int, bytes_max: int = 1) -> bool:
-        """Return when it is time to read, and whether other tasks have run meanwhile."""
+        """Return when it is time to read, and whether other tasks have run. Raises BrokerNotReady."""
         return not self.is_fresh(offset) and await self._wait(partial(self._lacks, offset, bytes_max))
 
     async def wait_for_each(self, offsets: Iterable[int]) -> None:
@@ -94,9 +99,25 @@ class Warmth:
         """As `wait`, for `Log.find_time`."""
         await self._wait(lambda log: log.page_cache.lacks_at_time(timestamp, log.log_start, self._now()))
 
-    async def wait_for_retention(self, now_ms: int) -> None:
-        """As `wait`, for `Log.retain`."""
-        await self._wait(lambda log: log.page_cache.lacks_for_retention(log.options, now_ms))
+    async def wait_for_retention(self, now_ms: int, seconds: float) -> bool:
+        """Return within `seconds` whether it is time for `Log.retain`. If not, the read goes on, and the next
+        call waits for the same one.
+        """
+
+        def question(log: Log) -> Cold | None:
+            return log.page_cache.lacks_for_retention(log.options, now_ms)
+
+        if (done := self._for_retention) is None:
+            if (cold := self._ask(question)) is None:
+                return True
+            done = self._for_retention = asyncio.Event()
+            self._add(partial(self._bring, cold, question, done.set))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await done.wait()
+        if done.is_set():
+            self._for_retention = None
+        return done.is_set()
 
     def _lacks(self, offset: int, bytes_max: int, log: Log) -> Cold | None:
         if offset < log.first_offset:
@@ -119,7 +140,12 @@ class Warmth:
         done = asyncio.Event()
         self._add(job := partial(self._bring, cold, question, done.set))
         try:
-            await done.wait()
+            async with asyncio.timeout(WAIT_SECONDS_MAX):
+                await done.wait()
+        except TimeoutError:
+            raise BrokerNotReady(
+                reason=f"its disk has not answered a read for {WAIT_SECONDS_MAX:g} s"
+            ) from None
         finally:
             self._discard(job)
         return True

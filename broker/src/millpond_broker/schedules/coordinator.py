@@ -168,13 +168,29 @@ class ScheduleCoordinator:
         sees earlier commits. Raises as `MachineHost.serve`.
         """
         while self._machine.staged and (found := self.host.next_committed()) is not None:
-            transaction, offset, records = found
+            transaction, offset = found
+            # During a wait, another request may release the batch.
+            if await self.host.warm_for_release([offset]) and self.host.next_committed() != found:
+                continue
+            records = self.host.staged_records(offset)
+            replaced = self._offsets_read_for(records)
+            if await self.host.warm_for_release(replaced) and self.host.next_committed() != found:
+                continue
             request = self._request_for_staged(offset, records)
             self.host.serve([Call(None, Release(transaction, offset, request))])
             self._released_to = self._machine.next_offset
             if isinstance(request, Schedule):
                 self._dispatcher.wake_if_sooner(min(message.due_ms for message in request.messages))
             await asyncio.sleep(0)
+        self.host.is_release_late = False
+
+    def _offsets_read_for(self, records: Sequence[bytes]) -> Sequence[int]:
+        """Return the offsets of the messages that `_request_for_staged` reads."""
+        if isinstance(first := CODEC.decode(records[0]), Cancelling):
+            named = [(bytes.fromhex(first.topic_id), first.id)]
+        else:
+            named = [(each.topic_id, each.id) for each in map(decode_message, records) if each.cron]
+        return [entry.offset for each in named if (entry := self._find_by_id(*each)) is not None]
 
     def _request_for_staged(self, offset: int, records: Sequence[bytes]) -> Schedule | Remove:
         """Return the request that a staged batch amounts to in the current state."""
@@ -197,6 +213,7 @@ class ScheduleCoordinator:
             if now_ms < latest_ms - CLOCKS_DIFFER_MS:
                 with suppress(MillpondError):  # the next check tries again
                     for entry in self._machine.recurring_entries():
+                        await self.host.partition.warmth.wait(entry.offset)
                         self._correct_next_run(entry, now_ms)
                         await asyncio.sleep(0)
                     latest_ms = now_ms

@@ -76,6 +76,10 @@ class ScheduledLog(MachineHost):
         self.messages: Final = machine
         self.posted: Counter[bytes] = Counter()
         """Messages that were posted, by topic id."""
+        self.is_release_late = False
+        """Whether committed batches have had to wait for the disk, and some are still staged. They may cancel
+        or replace messages, so none is chosen for posting meanwhile (rule S4).
+        """
         self._restored_to = 0
         # The size of the records written or read so far: uncompressed, and in their compressed batches.
         self._record_bytes = self._stored_bytes = 1
@@ -131,18 +135,29 @@ class ScheduledLog(MachineHost):
         owners = (self._claims[each].get((topic_id, message_id)) for each in self.messages.staged)
         return next(filter(None, owners), "")
 
-    def next_committed(self) -> tuple[Transaction, int, Sequence[bytes]] | None:
-        """Return the transaction, offset and records of the next batch to release, or None. Aborted
-        transactions are dropped. Raises as `check_serving` and `Partition.read`.
+    def next_committed(self) -> tuple[Transaction, int] | None:
+        """Return the transaction and offset of the next batch to release, or None. Aborted transactions are
+        dropped. Raises as `check_serving`.
         """
         self.check_serving()
         transactions, staged = self.partition.leading()[0].producers.transactions, self.messages.staged
         while (transaction := self.messages.next_ended_transaction(transactions.open)) is not None:
             offset = staged[transaction][0]
             if offset not in transactions.aborted:
-                return transaction, offset, _values(self._batch_at(offset))
+                return transaction, offset
             del staged[transaction]
         return None
+
+    def staged_records(self, offset: int) -> Sequence[bytes]:
+        """Return the records of the batch that `next_committed` has named. Raises as `Partition.read`."""
+        return _values(self._batch_at(offset))
+
+    async def warm_for_release(self, offsets: Iterable[int]) -> bool:
+        """As `Warmth.wait`, for records that the release of a committed batch reads."""
+        if cold := [offset for offset in offsets if not self.partition.is_warm(offset)]:
+            self.is_release_late = True
+            await self.partition.warmth.wait_for_each(cold)
+        return bool(cold)
 
     async def find_earlier_attempt(self, producer: Producer, count: int) -> list[StoredMessage] | None:
         """Return what an earlier attempt with the same producer id and sequence has stored, or None if there
@@ -154,6 +169,7 @@ class ScheduledLog(MachineHost):
             size = (seen.last_sequence - seen.first_sequence) % (1 << 31) + 1
             if seen.first_sequence == producer.base_sequence and size == count:
                 await self.ask(Post())
+                await self.partition.warmth.wait(seen.base_offset)
                 return self._look_up_offsets(range(seen.base_offset, seen.base_offset + count))
         return None
 

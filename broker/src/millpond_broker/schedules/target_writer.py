@@ -215,7 +215,11 @@ class TargetWriter:
             if first[0].offset not in self._read:
                 await self._read_ahead()
         async with self._pace_work(len(messages.pending.due(self._number, TOGETHER_MESSAGES + 1))):
-            chosen = self._open_next_batches(is_idle=is_idle)
+            must_wait = self._log.is_release_late
+            chosen = None if must_wait else self._open_next_batches(is_idle=is_idle)
+        if must_wait:
+            await asyncio.sleep(PAUSE_SECONDS[0])
+            return True
         if chosen is not None:
             await chosen.wait()
         return chosen is not None or self._has_set_aside
@@ -411,6 +415,11 @@ class TargetWriter:
         while (stored := self._log.messages.batches.get(batch.place)) is not None:
             batch = Batch(batch.opened, stored.offsets)  # its messages may have been rewritten meanwhile
             try:
+                if is_refused or partition not in self._chosen:
+                    await self._log.partition.warmth.wait_for_each(batch.offsets.values())
+                    if (stored := self._log.messages.batches.get(batch.place)) is None:
+                        return
+                    batch = Batch(batch.opened, stored.offsets)
                 if is_refused:
                     await self._return_to_pending(batch)
                     return

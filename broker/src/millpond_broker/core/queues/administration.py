@@ -286,6 +286,13 @@ def _held_and_waiting(table: LeaseTable, now_ms: int) -> tuple[dict[int, str], l
     return held, waiting
 
 
+def offsets_with_needed_keys(table: LeaseTable, now_ms: int) -> set[int]:
+    """Return the records whose keys a description or the death of a worker would look up now."""
+    if not table.is_in_order or not (held := _holders_by_offset(table)):
+        return set()
+    return {*held, *_offsets_awaiting_retry(table, now_ms)}
+
+
 def _offsets_blocked_by_key(table: LeaseTable, held: Mapping[int, str], waiting: Sequence[int]) -> list[int]:
     """Return the leased offsets that cannot start, because an earlier record awaits a retry (rule Q7)."""
     if not waiting or not held:
