@@ -43,6 +43,8 @@ REAP_SECONDS: Final = 1.0
 """After a death: what is left of its tasks is cancelled once more."""
 COLD_EVERY: Final = 4
 """In one run of so many, readers that are behind need other threads, and no probe ever finds a page."""
+EVICTS_FROM: Final = 1000
+"""From this seed on, another run of COLD_EVERY empties page caches. Stories and planted bugs lie below."""
 CROWDED_EVERY: Final = 7
 """In one world of so many, brokers are short of descriptors, so that idle logs close their files."""
 
@@ -95,8 +97,15 @@ class BrokerHost:
         self.directory_id = directory.directory_id
         directory.close()
         self.disk.on_sync = self._on_sync
-        self.disk.on_cold_read = self._on_cold_read
+        self._evicts = world.seed >= EVICTS_FROM and world.seed % COLD_EVERY == 2
+        if not self._evicts:  # it also takes pages that were just used, for which no reader has to ask
+            self.disk.on_cold_read = self._on_cold_read
         self.cold_reads_on_loop: list[str] = []
+
+    def _evict(self, owner: Owner, random: Random) -> None:
+        if not owner.is_dead:
+            self.disk.evictions += 1
+            self.world.loop.call_later(random.uniform(0.1, 3.0), self._evict, owner, random)
 
     def _on_cold_read(self, path: Path) -> None:
         """A read of evicted pages outside a thread stops the event loop (rule 70)."""
@@ -140,6 +149,8 @@ class BrokerHost:
 
         files = ProcessFiles(self.disk, owner)
         self.disk.is_cold = world.seed % COLD_EVERY == COLD_EVERY - 1
+        if self._evicts:
+            self._evict(owner, Random(f"{world.seed} evictions of {owner.name}"))
         disk = SimBlocking(loop, owner, random, self.speed)
         streams = SimPeerStreams(world.network, owner, self.broker_id, world.doors)
 
