@@ -350,7 +350,7 @@ def test_a_message_is_not_posted_while_its_committed_cancellation_waits_for_the_
     async def story(world, client):
         await client.admin.create_topic("t", partitions=1)
         async with client.producer() as producer:
-            await producer.schedule("t", b"cancelled", delay=8, id="x")
+            await producer.schedule("t", VALUES[0], delay=8, id="x")
         go_on, wait_for_each = asyncio.Event(), Warmth.wait_for_each
 
         async def late_for_releases(warmth, offsets):
