@@ -35,8 +35,8 @@ class UpgradedCluster(LocalCluster):
     `code`: the directory with the source of the earlier commit.
     """
 
-    def __init__(self, code: Path, brokers: int = 3) -> None:
-        super().__init__(brokers=brokers)
+    def __init__(self, code: Path, brokers: int = 3, data_dir: Path | None = None) -> None:
+        super().__init__(brokers=brokers, data_dir=data_dir)
         paths = [str(code / source) for source in SOURCES]
         self._old = (sys.executable, "-P", "-c", PROGRAM.format(paths=paths))
         self._commands: list[tuple[str, ...]] = [self._old] * brokers

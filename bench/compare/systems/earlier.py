@@ -17,7 +17,7 @@ COMMIT: Final = "6b4fd346"
 def serve(directory: Path, setting: Setting, stack: ExitStack) -> Server:
     if not unpack(COMMIT, directory):
         raise Skipped(f"commit {COMMIT} is not in this clone")
-    cluster = stack.enter_context(UpgradedCluster(directory, brokers=setting.nodes))
+    cluster = stack.enter_context(UpgradedCluster(directory, setting.nodes, directory / "data"))
     return Server({"bootstrap": cluster.bootstrap}, COMMIT, [str(directory / source) for source in SOURCES])
 
 
