@@ -34,7 +34,7 @@ class Stated:
     statement: Statement
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # every send makes four, and a frozen one takes five times as long
 class Acknowledged:
     """A follower's acknowledgement of how far it has replicated one partition."""
 
@@ -61,7 +61,7 @@ class Answered:
     answer: Answer
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # every send makes four, and a frozen one takes five times as long
 class Pushed:
     """More of the leader's log. `data` has whole batches in order as they are stored, each with the leader's
     frame; it is empty if only offsets are sent.

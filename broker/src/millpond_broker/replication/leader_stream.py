@@ -154,9 +154,9 @@ class StreamToFollower:
     def _handle_messages(self, messages: list[object]) -> None:
         for message in messages:
             match message:
-                case Acknowledged(topic_id, number, acknowledgement):
-                    if (partition := self._find((topic_id, number))) is not None:
-                        partition.acknowledged(self._member, acknowledgement)
+                case Acknowledged():
+                    if (partition := self._find((message.topic_id, message.partition))) is not None:
+                        partition.acknowledged(self._member, message.acknowledgement)
                 case Stated():
                     self._answer_statement(message)
                 case CreditReturned(topic_id, number, size_bytes):

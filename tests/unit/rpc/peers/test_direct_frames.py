@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hmac
 from collections.abc import Sequence
 from itertools import chain
 
@@ -88,3 +89,9 @@ def test_frames_that_were_altered_repeated_dropped_or_mirrored_are_refused() -> 
         taken(Unpacker(KEY), b"\xff" * 100)
     with pytest.raises(LinkRefused):
         taken(Unpacker(b"of the other direction"), one)
+
+
+@given(st.binary(max_size=64), st.lists(st.tuples(st.binary(), st.binary()), min_size=1, max_size=3))
+def test_the_mac_is_the_hmac_of_the_standard_library(key: bytes, parcels: list[Parcel]) -> None:
+    for frame in map(Direction(key).pack, (parcels, parcels)):
+        assert frame[:16] == hmac.digest(key, frame[16:], "sha256")[:16]

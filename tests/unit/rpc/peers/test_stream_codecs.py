@@ -42,14 +42,19 @@ statements = st.builds(core.Statement, u32, u64, u32, u64, u64, st.none() | u32,
 replications = st.one_of(
     st.builds(replication.Hello, u32, u64, u64),
     st.builds(replication.Stated, ids, u32, statements),
-    st.builds(replication.Acknowledged, ids, u32, st.builds(core.Acknowledgement, u32, u64, u64, u64)),
+    st.builds(
+        replication.Acknowledged,
+        ids,
+        u32,
+        st.builds(core.Acknowledgement, u32, u64, u64, u64, u64, st.booleans(), u64),
+    ),
     st.builds(replication.CreditReturned, ids, u32, u64),
     st.builds(replication.Answered, ids, u32, answers),
     st.builds(
         replication.Pushed,
         ids,
         u32,
-        st.builds(core.Push, u32, u64, u64, u64, u64, compacted_to=st.none() | u64),
+        st.builds(core.Push, u32, u64, u64, u64, u64, u64, u64, u64, st.none() | u64),
         st.binary(max_size=200),
     ),
 )

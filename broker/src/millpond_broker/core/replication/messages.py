@@ -119,7 +119,7 @@ class UnknownLeaderEpoch:
 Answer = Serving | Diverging | OutOfRange | FencedLeaderEpoch | UnknownLeaderEpoch
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # every send makes four, and a frozen one takes five times as long
 class Push:
     """The leader's log from an offset on, together with its high watermark and log start. May contain no
     batches.
@@ -152,7 +152,7 @@ class Batches(NamedTuple):
 # --- messages of the follower -----------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # every send makes four, and a frozen one takes five times as long
 class Acknowledgement:
     """Reports the progress of a follower within its session."""
 

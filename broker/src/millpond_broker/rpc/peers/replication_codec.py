@@ -44,13 +44,17 @@ class Row:
     """The encoding of one kind of message: its field in the oneof, and both conversions."""
 
     field: str
-    encode: Callable[[Any], Message]
+    encode: Callable[[Any, Any], None]
+    """Fills that field."""
     decode: Callable[[Any], FromFollower | FromLeader]
 
 
-def _encode_session(
-    m: Stated | Acknowledged | Answered | Pushed, leader_epoch: int, session: int
-) -> pb.ReplicaSession:
+def _copied(build: Callable[[Any], Message]) -> Callable[[Any, Message], None]:
+    """Return an encoder for a rare message. Those of every send are filled in place, in half the time."""
+    return lambda message, into: into.CopyFrom(build(message))
+
+
+def _encode_session(m: Stated | Answered, leader_epoch: int, session: int) -> pb.ReplicaSession:
     return pb.ReplicaSession(
         topic_id=m.topic_id, partition=m.partition, leader_epoch=leader_epoch, session=session
     )
@@ -89,16 +93,12 @@ def _decode_stated(m: pb.ReplicaStatement) -> Stated:
     return Stated(_checked_topic_id(m.session.topic_id), m.session.partition, statement)
 
 
-def _encode_acknowledged(m: Acknowledged) -> pb.ReplicaAcknowledgement:
-    a = m.acknowledgement
-    return pb.ReplicaAcknowledgement(
-        session=_encode_session(m, a.leader_epoch, a.session),
-        log_end=a.log_end,
-        durable_end=a.durable_end,
-        log_start=a.log_start,
-        leaves=a.leaves,
-        roll_call=a.roll_call,
-    )
+def _encode_acknowledged(m: Acknowledged, into: pb.ReplicaAcknowledgement) -> None:
+    a, s = m.acknowledgement, into.session
+    s.topic_id, s.partition, s.leader_epoch, s.session = m.topic_id, m.partition, a.leader_epoch, a.session
+    into.log_end, into.durable_end, into.log_start = a.log_end, a.durable_end, a.log_start
+    if a.leaves or a.roll_call:
+        into.leaves, into.roll_call = a.leaves, a.roll_call
 
 
 def _decode_acknowledged(m: pb.ReplicaAcknowledgement) -> Acknowledged:
@@ -113,18 +113,15 @@ def _wrap_answer(s: pb.ReplicaSession, answer: Answer) -> Answered:
     return Answered(_checked_topic_id(s.topic_id), s.partition, answer)
 
 
-def _encode_pushed(m: Pushed) -> pb.ReplicaPush:
-    p = m.push
-    return pb.ReplicaPush(
-        session=_encode_session(m, p.leader_epoch, p.session),
-        from_offset=p.from_offset,
-        high_watermark=p.high_watermark,
-        log_start=p.log_start,
-        settled_below=p.settled_below,
-        roll_call=p.roll_call,
-        cleaned_to=p.cleaned_to,
-        compacted_to=p.compacted_to,
-    )
+def _encode_pushed(m: Pushed, into: pb.ReplicaPush) -> None:
+    p, s = m.push, into.session
+    s.topic_id, s.partition, s.leader_epoch, s.session = m.topic_id, m.partition, p.leader_epoch, p.session
+    into.from_offset, into.high_watermark = p.from_offset, p.high_watermark
+    into.log_start, into.settled_below = p.log_start, p.settled_below
+    if p.roll_call or p.cleaned_to:
+        into.roll_call, into.cleaned_to = p.roll_call, p.cleaned_to
+    if p.compacted_to is not None:
+        into.compacted_to = p.compacted_to
 
 
 def _decode_pushed(m: pb.ReplicaPush, data: bytes = b"") -> Pushed:
@@ -146,25 +143,31 @@ def _decode_pushed(m: pb.ReplicaPush, data: bytes = b"") -> Pushed:
 ROWS: Final[dict[type, Row]] = {
     Hello: Row(
         "hello",
-        lambda m: pb.ReplicaHello(broker_id=m.broker_id, broker_epoch=m.broker_epoch, number=m.number),
+        _copied(
+            lambda m: pb.ReplicaHello(broker_id=m.broker_id, broker_epoch=m.broker_epoch, number=m.number)
+        ),
         lambda m: Hello(m.broker_id, m.broker_epoch, m.number),
     ),
-    Stated: Row("stated", _encode_stated, _decode_stated),
+    Stated: Row("stated", _copied(_encode_stated), _decode_stated),
     Acknowledged: Row("acknowledged", _encode_acknowledged, _decode_acknowledged),
     CreditReturned: Row(
         "taken",
-        lambda m: pb.ReplicaTaken(topic_id=m.topic_id, partition=m.partition, size_bytes=m.size_bytes),
+        _copied(
+            lambda m: pb.ReplicaTaken(topic_id=m.topic_id, partition=m.partition, size_bytes=m.size_bytes)
+        ),
         lambda m: CreditReturned(_checked_topic_id(m.topic_id), m.partition, m.size_bytes),
     ),
     Pushed: Row("pushed", _encode_pushed, _decode_pushed),
     # An `Answered` is encoded by the type of its answer.
     Serving: Row(
         "serving",
-        lambda m: pb.ReplicaServing(
-            session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
-            from_offset=m.answer.from_offset,
-            high_watermark=m.answer.high_watermark,
-            log_start=m.answer.log_start,
+        _copied(
+            lambda m: pb.ReplicaServing(
+                session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
+                from_offset=m.answer.from_offset,
+                high_watermark=m.answer.high_watermark,
+                log_start=m.answer.log_start,
+            )
         ),
         lambda m: _wrap_answer(
             m.session,
@@ -173,10 +176,12 @@ ROWS: Final[dict[type, Row]] = {
     ),
     Diverging: Row(
         "diverging",
-        lambda m: pb.ReplicaDiverging(
-            session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
-            epoch=m.answer.epoch,
-            end=m.answer.end,
+        _copied(
+            lambda m: pb.ReplicaDiverging(
+                session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
+                epoch=m.answer.epoch,
+                end=m.answer.end,
+            )
         ),
         lambda m: _wrap_answer(
             m.session, Diverging(m.session.leader_epoch, m.session.session, m.epoch, m.end)
@@ -184,11 +189,13 @@ ROWS: Final[dict[type, Row]] = {
     ),
     OutOfRange: Row(
         "out_of_range",
-        lambda m: pb.ReplicaOutOfRange(
-            session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
-            log_start=m.answer.log_start,
-            log_end=m.answer.log_end,
-            starts_at=m.answer.starts_at,
+        _copied(
+            lambda m: pb.ReplicaOutOfRange(
+                session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
+                log_start=m.answer.log_start,
+                log_end=m.answer.log_end,
+                starts_at=m.answer.starts_at,
+            )
         ),
         lambda m: _wrap_answer(
             m.session,
@@ -197,9 +204,11 @@ ROWS: Final[dict[type, Row]] = {
     ),
     FencedLeaderEpoch: Row(
         "fenced",
-        lambda m: pb.ReplicaFenced(
-            session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
-            current_epoch=m.answer.current_epoch,
+        _copied(
+            lambda m: pb.ReplicaFenced(
+                session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
+                current_epoch=m.answer.current_epoch,
+            )
         ),
         lambda m: _wrap_answer(
             m.session, FencedLeaderEpoch(m.session.leader_epoch, m.session.session, m.current_epoch)
@@ -207,9 +216,11 @@ ROWS: Final[dict[type, Row]] = {
     ),
     UnknownLeaderEpoch: Row(
         "unknown_epoch",
-        lambda m: pb.ReplicaUnknownEpoch(
-            session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
-            current_epoch=m.answer.current_epoch,
+        _copied(
+            lambda m: pb.ReplicaUnknownEpoch(
+                session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
+                current_epoch=m.answer.current_epoch,
+            )
         ),
         lambda m: _wrap_answer(
             m.session, UnknownLeaderEpoch(m.session.leader_epoch, m.session.session, m.current_epoch)
@@ -224,9 +235,9 @@ _BY_FIELD: Final = {row.field: row for row in ROWS.values()}
 def encode(message: FromFollower | FromLeader) -> Parcel:
     """Encode a message. Raises ValueError if a number does not fit its field, which is a bug."""
     row = ROWS[type(message.answer) if type(message) is Answered else type(message)]
-    part = row.encode(message)
-    head = pb.ReplicationMessage(**{row.field: part}).SerializeToString()  # type: ignore[arg-type]  # by its name
-    return head, message.data if type(message) is Pushed else b""
+    head = pb.ReplicationMessage()
+    row.encode(message, getattr(head, row.field))
+    return head.SerializeToString(), message.data if type(message) is Pushed else b""
 
 
 def decode(head: bytes, body: bytes) -> FromFollower | FromLeader:
