@@ -54,6 +54,23 @@ async def test_where_no_direct_connection_is_possible_grpc_is_used(broker: MakeB
         assert (await receive(far, 1), await receive(near, 1)) == ([acknowledged(1)], [push(1, b"data")])
 
 
+async def test_the_messages_of_one_slow_turn_share_a_frame(
+    broker: MakeBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("millpond_broker.rpc.peers.direct_stream.TURN_SECONDS", 0.0)
+    near, far = await (await broker(1)).pair(await broker(2), Purpose.REPLICATION)
+    sent = [acknowledged(number) for number in range(50)]
+    for _ in range(2):
+        far.send(push(1, b"answer"))
+        await receive(near, 1)
+        before = near._outgoing._number
+        for message in sent:
+            near.send(message)
+        assert near._outgoing._number == before + 2, "the first ones do not wait"
+        assert await receive(far, len(sent)) == sent
+        assert near._outgoing._number == before + 3
+
+
 def encryption(directory, *, trusts=None, is_optional=False):
     issued = Authority(directory).broker(["broker"])
     authority = Authority(trusts or directory).certificate

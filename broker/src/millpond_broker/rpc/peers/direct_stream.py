@@ -58,6 +58,10 @@ class DirectStream:
         self._outbox_bytes = 0
         self._sent_at = float("-inf")
         """When a message was last sent without queueing."""
+        self._is_unanswered = False
+        """Whether nothing has arrived since then."""
+        self._is_gathering = False
+        """Whether all further messages wait for a `_flush` that is scheduled."""
         # Received messages that were not taken, and their size.
         self._inbox: list[Any] = []
         self._inbox_bytes = 0
@@ -88,10 +92,13 @@ class DirectStream:
         if self._end is not None:
             return
         parcel = self._kind.encode(message)
-        if not self._outbox and self._connection.is_writable:
+        if not (self._outbox or self._is_gathering) and self._connection.is_writable:
             now = time.monotonic()
             if now - self._sent_at >= TURN_SECONDS:  # deferring it would cost as much as sending it
-                self._sent_at = now
+                if self._is_unanswered:  # hundreds may follow, too slowly for the clock to tell
+                    self._is_gathering = True
+                    self._loop.call_soon(self._flush)
+                self._sent_at, self._is_unanswered = now, True
                 self._connection.send(self._outgoing.pack((parcel,)))
                 return
             self._loop.call_soon(self._flush)
@@ -166,7 +173,7 @@ class DirectStream:
     # --- the connection -------------------------------------------------------------------------------
 
     def _flush(self) -> None:
-        outbox = self._outbox
+        outbox, self._is_gathering = self._outbox, False
         while outbox and self._connection.is_writable:
             parcels: list[Parcel] = []
             frame_bytes = 0
@@ -178,6 +185,7 @@ class DirectStream:
             self._connection.send(self._outgoing.pack(parcels))
 
     def _receive(self, frame: memoryview) -> None:
+        self._is_unanswered = False
         messages: list[Any] = []
         try:
             for message, body in self._incoming.unpack(frame):
