@@ -96,6 +96,7 @@ def private_file(content: bytes) -> Iterator[str]:
 
 _statx: Final = getattr(ctypes.CDLL(None), "statx", None)
 _STATX: Final = struct.Struct("=32xQ96xII112x")  # inode, major and minor number of the device
+_STATX_ANSWER: Final = ctypes.c_char * _STATX.size
 _STATX_INODE: Final = 0x100
 _AT_CURRENT_DIRECTORY: Final = -100
 
@@ -106,7 +107,7 @@ def device_and_inode(path: Path) -> tuple[int, int]:
     statx(2) asks for nothing else. Once the times of a file were read, Linux 6.13 and later record the exact
     time of the next write, and the next sync may have to write the inode for that.
     """
-    answer = (ctypes.c_char * _STATX.size)()
+    answer = _STATX_ANSWER()
     if _statx is not None and not _statx(_AT_CURRENT_DIRECTORY, bytes(path), 0, _STATX_INODE, answer):
         inode, major, minor = _STATX.unpack(answer)
         return os.makedev(major, minor), inode

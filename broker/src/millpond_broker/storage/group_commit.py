@@ -96,6 +96,8 @@ class GroupCommit:
         Never raises OSError.
         """
         is_alone = len(pending) <= self._one_by_one_max
+        if is_alone and len(pending) == 1:
+            return [_sync_result(pending[0], _sync_one(pending[0]), is_alone=True)]
         if is_alone or (self._threads is not None and self._threads.is_cheaper_than_syncfs(len(pending))):
             return self._map(lambda part: _sync_result(part, _sync_one(part), is_alone=is_alone), pending)
         devices = [_device(part) for part in pending]
