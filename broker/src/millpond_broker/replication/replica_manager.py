@@ -75,13 +75,15 @@ from millpond_broker.storage.directory import DataDirectory, partition_of
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.log import Log
-from millpond_broker.storage.options import log_options_of
+from millpond_broker.storage.options import LogOptions, log_options_of
 from millpond_broker.system import Blocking, ClusterClock, chore
 
 _log: Final = logging.getLogger(__name__)
 
 TICK_SECONDS: Final = 0.25
 """How often leaders check for lagging followers and repeat unanswered requests."""
+
+_Settings = tuple[str, PartitionOptions, LogOptions]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -171,6 +173,7 @@ class ReplicaManager:
         self.push = self._followers.push
         self.announce_high_watermark = self._followers.announce_high_watermark
         self._image: MetadataImage = EMPTY
+        self._settings: dict[bytes, _Settings] = {}  # by topic id, as of this image
         # One stream for each broker that was ever followed.
         self._leaders: dict[int, StreamToLeader] = {}
         self._tasks: asyncio.TaskGroup | None = None
@@ -395,7 +398,7 @@ class ReplicaManager:
         before = self._image
         assert image.version >= before.version, "metadata only goes forward"
         was_registered = self._me() is not None
-        self._image = image
+        self._image, self._settings = image, {}
         for leader, link in self._leaders.items():
             if leader in image.brokers and image.brokers[leader].epoch > before.version:
                 link.leader_restarted()
@@ -463,11 +466,7 @@ class ReplicaManager:
             return
         if partition is None:
             partition = self._new_partition(key, shown_name(topic), topic.config)
-        options = self._options_for(topic.config, KeyRules.of(topic.config, len(topic.partitions)))
-        postpones = self._image.feature_level >= COMPARISON_LEVEL
-        partition.configure(
-            shown_name(topic), options, log_options_of(topic.config, postpones_files=postpones)
-        )
+        partition.configure(*self._settings_of(topic))
         partition.floor = max(partition.floor, dict(state.floors).get(me, 0))
         is_wanted = are_logs_wanted(state, topic.min_insync_of(len(state.replicas)))
         if is_wanted and self._image.feature_level >= COMPARISON_LEVEL:
@@ -498,6 +497,16 @@ class ReplicaManager:
             self._repair.lead_again_if_mended(
                 partition, partition.log, state, is_compared=partition in self._compared
             )
+
+    def _settings_of(self, topic: TopicImage) -> _Settings:
+        """Return what a topic's partitions share. Making it takes longer than most changes of a role."""
+        if (settings := self._settings.get(topic.topic_id)) is None:
+            settings = self._settings[topic.topic_id] = (
+                shown_name(topic),
+                self._options_for(topic.config, KeyRules.of(topic.config, len(topic.partitions))),
+                log_options_of(topic.config, postpones_files=self._image.feature_level >= COMPARISON_LEVEL),
+            )
+        return settings
 
     def _is_being_mended(self, partition: Partition, log: Log, state: PartitionImage) -> bool:
         me = self._options.broker_id
