@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import pairwise
 
 import grpc
 import pytest
@@ -12,6 +13,7 @@ from hypothesis import strategies as st
 
 from millpond.v1 import produce_pb2
 from millpond.wire.batch import Producer
+from millpond_broker.serving.produce import TURN_BATCHES
 from tests.integration.broker.conftest import NewTopic
 from tests.support.raw_client import RawClient, batch, code_of, detail_of, drain
 from tests.support.served_broker import Served
@@ -166,6 +168,29 @@ async def test_batches_in_one_message_go_to_their_partitions(client: RawClient, 
     await stream.done_writing()
     results = [result async for response in stream for result in response.results]
     assert {result.id: result.base_offset for result in results} == {7 + n: n // 3 for n in range(9)}
+
+
+@pytest.mark.parametrize("acks", [produce_pb2.ACKS_ALL, produce_pb2.ACKS_NONE])
+async def test_long_messages_are_appended_in_order_and_leave_turns_to_others(
+    served: Served, client: RawClient, new_topic: NewTopic, acks: int
+) -> None:
+    topic, stream, count = await new_topic(), client.produce(), 4 * TURN_BATCHES + 1
+    values = [b"%d" % n for n in range(2 * count)]
+    items = [produce_pb2.ProduceBatch(id=n, topic_id=topic, batch=batch([v])) for n, v in enumerate(values)]
+
+    async def send() -> list[int]:
+        for part in (items[:count], items[count:]):
+            await stream.write(produce_pb2.ProduceRequest(acks=acks, batches=part))
+        await stream.done_writing()
+        return [result.id async for response in stream for result in response.results]
+
+    sending, ends = asyncio.ensure_future(send()), [0]
+    while not sending.done():
+        await asyncio.sleep(0)
+        ends.append(served.broker.offsets(topic, 0, None)[0].log_end)
+    assert await sending == ([*range(len(values))] if acks == produce_pb2.ACKS_ALL else [])
+    assert 0 < max(after - before for before, after in pairwise(ends)) <= 2 * TURN_BATCHES
+    assert await client.read(topic, 0, len(values)) == values
 
 
 async def test_nothing_is_answered_or_shown_before_it_is_durable(

@@ -68,12 +68,11 @@ class ProduceService:
                             session.refuse(item.id, BrokerNotReady(reason=its.why_held_back(WRITE_RATE)))
                         return None
                     its.take(WRITE_RATE, sum(len(item.batch) for item in request.batches))
-                for item in request.batches:
+                for position, item in enumerate(request.batches):
                     first_epoch = item.first_epoch if item.HasField("first_epoch") else None
                     follows = item.follows if item.HasField("follows") else None
-                    session.offer(
-                        Batch(item.id, item.topic_id, item.partition, item.batch, first_epoch, follows), acks
-                    )
+                    batch = Batch(item.id, item.topic_id, item.partition, item.batch, first_epoch, follows)
+                    session.offer(batch, acks, position)
                 # Without answers to delay, a caller is slowed down by not reading from it.
                 return None if is_answered or its is None else its.wait_seconds(WRITE_RATE)
 
@@ -100,9 +99,10 @@ def _responses(session: ProduceSession, its_gate: Gate | None) -> Messages:
         its = None if its_gate is None else its_gate.caller.meter
         if its is not None and any(result.error is None for result in results):
             throttled_ms = yield from _throttle_response(its)
-        response = produce_pb2.ProduceResponse(
-            results=map(_encode_result, results), throttled_ms=throttled_ms
-        )
+        response = produce_pb2.ProduceResponse()
+        response.throttled_ms = throttled_ms
+        for result in results:
+            _encode_result(result, response.results.add())
         yield response.SerializeToString()
 
 
@@ -119,15 +119,14 @@ def _throttle_response(its: Meter) -> Generator[bytes | float, None, int]:
     return round(1000 * seconds)
 
 
-def _encode_result(result: Result) -> produce_pb2.ProduceResult:
-    error = None if result.error is None else error_detail(result.error)
-    return produce_pb2.ProduceResult(
-        id=result.id,
-        base_offset=result.base_offset,
-        error=error,
-        append_time=result.append_time,
-        log_start=result.log_start,
-    )
+def _encode_result(result: Result, into: produce_pb2.ProduceResult) -> None:
+    into.id, into.base_offset = result.id, result.base_offset
+    if result.error is not None:
+        into.error.CopyFrom(error_detail(result.error))
+    if result.append_time is not None:
+        into.append_time = result.append_time
+    if result.log_start is not None:
+        into.log_start = result.log_start
 
 
 class ProducerService:

@@ -25,6 +25,9 @@ from millpond_broker.system import Clock
 
 RESULTS_UNREAD_MAX: Final = 10_000
 """The number of unsent results at which the broker stops reading from a stream whose client does not read."""
+TURN_BATCHES: Final = 20
+"""After this many batches of one message, other tasks get a turn. Each batch costs a write, and then
+as much again in pushes and acknowledgements."""
 
 
 class Batch(NamedTuple):
@@ -163,8 +166,8 @@ class ProduceSession:
         """Raises Forbidden unless the caller may write to the topic. None allows all topics."""
         self.checks: RecordChecks | None = None
         """Checks values against schemas, for topics that require it."""
-        self._unchecked: list[tuple[Batch, Acks, float]] = []
-        """The batches of the last message that await a schema check, with their arrival times."""
+        self._put_off: list[tuple[Batch, Acks, float]] = []
+        """The batches of the last message that await their turn or a schema check, and when they came."""
         # Results that were not sent yet. Bounded by RESULTS_UNREAD_MAX, plus the results of one message and
         # of the batches that were in progress when the limit was reached.
         self._results: list[Result] = []
@@ -184,15 +187,15 @@ class ProduceSession:
         """Whether the next message may be read without a call of `room`."""
         backlog = self._backlog
         return (
-            not self._unchecked
+            not self._put_off
             and self._unanswered_bytes < backlog.limits.stream_bytes_max
             and len(self._results) < RESULTS_UNREAD_MAX
             and backlog.unanswered_bytes < backlog.limits.total_bytes_max
         )
 
     async def room(self) -> None:
-        """Check the batches of the last message, and wait until the next message may be read."""
-        await self._validate_and_append()
+        """Append the rest of the last message, and wait until the next message may be read."""
+        await self._append_put_off()
         while (
             self._unanswered_bytes >= self._backlog.limits.stream_bytes_max
             or len(self._results) >= RESULTS_UNREAD_MAX
@@ -201,33 +204,38 @@ class ProduceSession:
             await self._has_room.wait()
         await self._backlog.room()
 
-    def offer(self, batch: Batch, acks: Acks) -> None:
-        """Append a batch to its partition. `take` returns the result, unless the client wants none."""
+    def offer(self, batch: Batch, acks: Acks, position: int = 0) -> None:
+        """Append a batch to its partition, now or in `room`. `position` is its index in its message. `take`
+        returns the result, unless the client wants none.
+        """
         received_at = self._clock.monotonic()
-        if self.checks is not None and self.checks.are_needed(batch.topic_id):
-            self._unchecked.append((batch, acks, received_at))
+        if position >= TURN_BATCHES or (self.checks is not None and self.checks.are_needed(batch.topic_id)):
+            self._put_off.append((batch, acks, received_at))
             self._backlog.add(len(batch.data))
         else:
             self._append(batch, acks, received_at)
 
-    async def _validate_and_append(self) -> None:
+    async def _append_put_off(self) -> None:
         """Check the waiting batches against their schemas, and append them. They stay in order, because the
         next message is read only afterwards (rule C2).
         """
-        while self._unchecked:
-            batch, acks, received_at = self._unchecked[0]
+        count = 0
+        while self._put_off:
+            batch, acks, received_at = self._put_off[0]
             reason: MillpondError | None = None
             try:
-                log, _ = self._partition_of(batch).leading()
-                # A duplicate was checked when it was first written, perhaps against another schema.
-                if log.producers.check(parse_batch(batch.data).header, batch.first_epoch) is None:
-                    assert self.checks is not None, "it was, when they came"
-                    await self.checks.check(batch.topic_id, batch.data)
+                if self.checks is not None and self.checks.are_needed(batch.topic_id):
+                    log, _ = self._partition_of(batch).leading()
+                    # A duplicate was checked when it was first written, perhaps against another schema.
+                    if log.producers.check(parse_batch(batch.data).header, batch.first_epoch) is None:
+                        await self.checks.check(batch.topic_id, batch.data)
             except MillpondError as error:
                 reason = error
-            del self._unchecked[0]
+            del self._put_off[0]
             self._backlog.remove(len(batch.data))
             self._append(batch, acks, received_at, reason)
+            if (count := count + 1) % TURN_BATCHES == 0:
+                await asyncio.sleep(0)
 
     def _append(
         self, batch: Batch, acks: Acks, received_at: float, reason: MillpondError | None = None
@@ -344,9 +352,9 @@ class ProduceSession:
         """Discard the results after the stream has ended. Appended batches stay appended."""
         self._closed = True
         self._results.clear()
-        for batch, _, _ in self._unchecked:
+        for batch, _, _ in self._put_off:
             self._backlog.remove(len(batch.data))
-        self._unchecked.clear()
+        self._put_off.clear()
 
 
 def _check_producer_is_known(partition: Partition, batch: Batch, earlier: int) -> None:
