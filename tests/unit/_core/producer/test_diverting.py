@@ -34,7 +34,8 @@ def run(world, seconds=0.0, reached=(2,)):
     for number, wire in world.wires.items():
         while wire.broker in reached and (world.write(number) or wire.out):
             world.serve(wire)
-            world.commit(wire.broker - 1)
+            for partition in range(wire.broker - 1, len(world.logs), 2):
+                world.commit(partition)
             world.sender.answered(wire.session, list(wire.back), world.now)
             wire.back.clear()
     world.check()

@@ -18,8 +18,9 @@ clock. Its policies, each with a bound:
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 from dataclasses import dataclass
+from itertools import count
 from typing import Final, NamedTuple, TypeAlias
 
 from millpond._core.cluster_view import ClusterView, Unreached
@@ -63,6 +64,8 @@ UNCONNECTED_SECONDS: Final = 0.4
 """A broker is avoided when a connection takes longer. A mistake only spreads some records less evenly."""
 SILENT_SECONDS: Final = 2.0
 """Likewise when it gives no answer for this long."""
+SORTING_COST: Final = 8
+"""About so many idle queues can be skipped in the time that it takes to sort an active one."""
 EPOCH_MAX: Final = (1 << 15) - 1
 """The highest producer epoch. The batch header has 16 bits for it."""
 WARN_AFTER_SECONDS: Final = 1.0
@@ -126,7 +129,9 @@ class Peer:
     def __init__(self, broker: int) -> None:
         self.broker = broker
         self.session: Session | None = None
-        self.queues: dict[PartitionQueue, None] = {}
+        self.queues: dict[PartitionQueue, int] = {}
+        """Each with a number that rises in this order."""
+        self._places = count()
         self.failures = 0
         self.not_before = 0.0
         self.trouble: MillpondError | None = None
@@ -136,6 +141,19 @@ class Peer:
         self.is_trouble_reported = False
         self.connect_by = math.inf
         """When it is avoided unless a session has got its connection. Infinite if none is awaited."""
+
+    def put_last(self, queue: PartitionQueue) -> None:
+        """Add a queue, or let all others be served before it."""
+        place = next(self._places)
+        if queue in self.queues:
+            del self.queues[queue]
+        self.queues[queue] = place
+
+    def in_turn(self, active: Collection[PartitionQueue]) -> list[PartitionQueue]:
+        """Its queues in their order; if few are active, only those, so that idle ones cost nothing."""
+        if len(active) * SORTING_COST >= len(self.queues):
+            return list(self.queues)
+        return sorted(filter(self.queues.__contains__, active), key=self.queues.__getitem__)
 
     def takes_nothing(self, now: float) -> bool:
         """Whether it owes a connection or an answer for too long, or again after a session has failed."""
@@ -214,7 +232,7 @@ class Sender:
         queue.broker, queue.not_before, queue.failures = broker, 0.0, 0
         if broker not in self.peers:
             self.peers[broker] = Peer(broker)
-        self.peers[broker].queues[queue] = None
+        self.peers[broker].put_last(queue)
         queue.trouble = _named(self.peers[broker].trouble, queue) or queue.trouble
 
     def _drop_deleted_queue(self, queue: PartitionQueue, partitions: int | None) -> None:
@@ -355,7 +373,7 @@ class Sender:
         attempts: list[Attempt] = []
         message = [0]
         size = 0
-        for queue in list(peer.queues):
+        for queue in peer.in_turn(self.accumulator.active):
             if queue not in self.accumulator.active:
                 continue
             served = False
@@ -374,9 +392,8 @@ class Sender:
                 attempts.append(attempt)
                 size += len(attempt.data)
                 served = True
-            if served:
-                del peer.queues[queue]
-                peer.queues[queue] = None
+            if served and len(peer.queues) > 1:
+                peer.put_last(queue)
             if size >= MESSAGE_BYTES or message[0] >= MESSAGE_BATCHES_MAX:
                 break
         if attempts:

@@ -304,18 +304,13 @@ class ProduceStreams:
         return True
 
     def _build_request(self, attempts: Sequence[Attempt]) -> produce_pb2.ProduceRequest:
-        return produce_pb2.ProduceRequest(
-            acks=self._acks,
-            batches=[
-                produce_pb2.ProduceBatch(
-                    id=attempt.id,
-                    topic_id=attempt.batch.queue.topic_id,
-                    partition=attempt.batch.queue.partition,
-                    batch=bytes(attempt.data),
-                )
-                for attempt in attempts
-            ],
-        )
+        request = produce_pb2.ProduceRequest()  # filled in place, which saves a copy of each batch
+        request.acks = self._acks
+        for attempt in attempts:
+            item, queue = request.batches.add(), attempt.batch.queue
+            item.id, item.topic_id, item.partition = attempt.id, queue.topic_id, queue.partition
+            item.batch = bytes(attempt.data)
+        return request
 
 
 async def _wait_for_event(event: asyncio.Event, at: float, loop: asyncio.AbstractEventLoop) -> None:
