@@ -260,8 +260,7 @@ class Partition:
         # A leader has deleted the records before this offset for their age, which this machine's clock
         # contradicts (rule 45).
         self._contradicted_start = 0
-        # Of this leadership.
-        self._latest = LatestBatches()
+        self._latest = LatestBatches()  # of this leadership
         reads = host.cold_reads
         self.warmth: Final = Warmth(lambda: self.log, clock, add=reads.add, discard=reads.discard)
         self._cold_followers: dict[int, None] = {}  # their next push is on its way from the disk

@@ -174,8 +174,7 @@ class ReplicaManager:
         self.announce_high_watermark = self._followers.announce_high_watermark
         self._image: MetadataImage = EMPTY
         self._settings: dict[bytes, _Settings] = {}  # by topic id, as of this image
-        # One stream for each broker that was ever followed.
-        self._leaders: dict[int, StreamToLeader] = {}
+        self._leaders: dict[int, StreamToLeader] = {}  # one for each broker that was ever followed
         self._tasks: asyncio.TaskGroup | None = None
         self._stream_number = 0
         # At least as great as every session of a follower that has ended.
