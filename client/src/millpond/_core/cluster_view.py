@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from millpond.wire.errors import UnknownTopic, UnsupportedFormat
+from millpond.wire.errors import ClusterUnavailable, UnknownTopic, UnsupportedFormat
 from millpond.wire.partitioner import KEY_HASHES, KeyPlacer
 
 RECORD_BYTES_MAX_DEFAULT: Final = 1 << 20
@@ -219,6 +219,14 @@ class NotTrusted(str):
     """
 
     __slots__ = ()
+
+
+def is_turned_away(error: Exception | None) -> bool:
+    """Whether this error proves that no broker has begun to serve a call or stream."""
+    if not (isinstance(error, ClusterUnavailable) and error.tried):
+        return False
+    certain = Unreached.REFUSED, Unreached.OTHER_CLUSTER, Unreached.OTHER_BROKER
+    return all(isinstance(reason, Unreached) and reason in certain for reason in error.tried.values())
 
 
 def is_permanent_failure(reason: str | None) -> bool:

@@ -16,7 +16,7 @@ from google.protobuf.descriptor import ServiceDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
 from millpond import _system
-from millpond._core.cluster_view import NotTrusted, Unreached
+from millpond._core.cluster_view import NotTrusted, Unreached, is_turned_away
 from millpond._streams.frame_socket import FrameSocket, connect, framed
 from millpond._streams.notices import SIGNS_KEY, TICKET_BYTES, WISH_KEY, Offer, wish
 from millpond._transport import process
@@ -412,12 +412,7 @@ _system.at_fork(before=_before_fork)
 def may_have_arrived(error: MillpondError) -> bool:
     """Whether the request of an attempt that failed with this error may have taken effect."""
     if isinstance(error, ClusterUnavailable):
-        return any(
-            reason is not Unreached.REFUSED
-            and reason is not Unreached.OTHER_CLUSTER
-            and reason is not Unreached.OTHER_BROKER
-            for reason in error.tried.values()
-        )
+        return not is_turned_away(error)
     return error.outcome is Outcome.UNKNOWN
 
 

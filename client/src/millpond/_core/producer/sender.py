@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Final, NamedTuple, TypeAlias
 
-from millpond._core.cluster_view import ClusterView, Unreached
+from millpond._core.cluster_view import ClusterView, is_turned_away
 from millpond._core.producer.accumulator import Accumulator
 from millpond._core.producer.batch import BatchState, PendingBatch
 from millpond._core.producer.diverting import divert
@@ -315,7 +315,7 @@ class Sender:
         peer.trouble = error
         peer.not_before = now + RETRY.delay_s(peer.failures, self._jitter())
         outstanding, session.outstanding = session.outstanding, {}
-        refused = isinstance(error, ClusterUnavailable) and Unreached.REFUSED in error.tried.values()
+        refused = is_turned_away(error)
         for batch in outstanding.values():
             batch.last_error = _named(error, batch.queue) or batch.last_error
             self._on_attempt_unanswered(batch.queue, batch, arrived=not refused)

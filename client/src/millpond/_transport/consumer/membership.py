@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Final
 
-from millpond._core.cluster_view import ClusterView, Unreached
+from millpond._core.cluster_view import ClusterView, is_turned_away
 from millpond._core.consumer import member as core
 from millpond._core.consumer.member import Member, Partition, Position
 from millpond._core.retry import Backoff, Deadline
@@ -307,7 +307,7 @@ def group_offsets(offsets: Mapping[Partition, Position]) -> list[groups_pb2.Grou
 def _no_request_was_executed(error: MillpondError | None) -> bool:
     """Whether this error proves that the broker executed none of the stream's requests."""
     if isinstance(error, ClusterUnavailable):
-        return Unreached.REFUSED in error.tried.values()
+        return is_turned_away(error)
     if isinstance(error, BrokerNotReady | CoordinatorLoading | NotLeader):
         return error.outcome is Outcome.NOT_WRITTEN
     return False
