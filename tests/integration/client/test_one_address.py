@@ -18,13 +18,16 @@ from millpond._transport.admin import status
 from millpond._transport.admin.schemas import ask_now
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import METADATA, NOTHING
+from millpond._transport.core_channels import LEFT_MAX
+from millpond._transport.gateways.writing import BatchWriter
 from millpond._transport.tasks import Tasks
 from millpond._transport.tunnel import open_tunnel
+from millpond.errors import BrokerNotReady, ClusterUnavailable
 from millpond.testing import LocalCluster
 from millpond.v1.metadata_pb2 import TunnelRequest
 from millpond_broker.cluster import tunnel_ends
 from millpond_broker.peers.control_messages import Failed, TunnelNotice
-from millpond_broker.rpc import server, tunnel
+from millpond_broker.rpc import metadata, server, tunnel
 from tests.support.cluster import values
 from tests.support.proxy import Wire
 from tests.support.served_broker import serving
@@ -83,6 +86,17 @@ async def test_all_brokers_advertise_one_balancer(tmp_path, monkeypatch) -> None
                 with pytest.raises(grpc.aio.AioRpcError, match="inside another"):
                     await inner.stream(METADATA, "Tunnel").read()
 
+            async with connect() as client:
+                await client.admin.create_topic("unanswered", partitions=3)
+                for partition in range(3):  # so that each leader is ready
+                    async with client.producer() as producer:
+                        await producer.send("unanswered", b"first", partition=partition)
+                async with connect() as new, new.producer(acks="none") as producer:
+                    await asyncio.gather(*(producer.send("unanswered", b"x", partition=n) for n in range(3)))
+                async with asyncio.timeout(WAIT_SECONDS):
+                    while sum((await client.admin.list_offsets("unanswered", at="end")).values()) != 6:
+                        pass
+
             sent = []
             async with connect() as client, client.producer() as producer:
 
@@ -100,6 +114,77 @@ async def test_all_brokers_advertise_one_balancer(tmp_path, monkeypatch) -> None
                 cluster.kill(1)
                 await send()
                 assert sorted(await values(client, "far")) == sorted(sent)
+
+
+@pytest.mark.parametrize("is_greeting_due", [True, False])
+async def test_a_batch_without_an_answer_is_not_sent_on_a_stream_that_is_refused(
+    tmp_path, is_greeting_due
+) -> None:
+    async with serving(tmp_path) as served, millpond.connect(served.address) as client:
+        await client.admin.create_topic("t", partitions=1)
+        connection = client.connection
+        topic = await connection.topic("t", connection.deadline(None))
+        async with linked(served.address) as misled:
+            misled.broker_id, misled.greeting = 2, {"Produce"} if is_greeting_due else set()
+            link = connection.link
+            connection.link = lambda where: misled if where == 1 else link(where)
+            with pytest.raises(ClusterUnavailable, match="another broker"):
+                await BatchWriter(connection).write(topic, 0, b"batch", "none")
+
+
+async def test_each_watch_that_a_broker_ends_is_followed_by_a_new_connection(tmp_path, monkeypatch) -> None:
+    (service,) = (each for each in vars(metadata).values() if hasattr(each, "_send_updates"))
+    send_updates, peers = service._send_updates, set()
+
+    async def cut_off_at_first(self, context, *more):
+        peers.add(context.peer())
+        if len(peers) > 3:
+            await send_updates(self, context, *more)
+
+    monkeypatch.setattr(service, "_send_updates", cut_off_at_first)
+    async with serving(tmp_path) as served, millpond.connect(served.address, timeout=WAIT_SECONDS):
+        assert len(peers) > 3
+
+
+async def test_connections_that_were_left_have_a_bound_and_last_as_long_as_their_calls(tmp_path) -> None:
+    async with serving(tmp_path) as served, linked(served.address) as link:
+        calls = []
+        for _ in range(LEFT_MAX + 3):
+            calls.append(await opened(link))
+            await link.reconnect()
+        assert len(link._channel._calls) == LEFT_MAX + 1
+        assert all(call.cancel() for call in calls), "none had ended"
+        asking = asyncio.create_task(link.call(METADATA, "Describe", NOTHING, WAIT_SECONDS))
+        await asyncio.sleep(0)
+        await link.reconnect()
+        await asking
+        await link.reconnect()
+        assert not link._channel._calls
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+async def test_a_tunnel_begins_elsewhere_if_the_entry_gives_none(tmp_path, monkeypatch, is_silent) -> None:
+    serve, peers = tunnel.Tunnels.serve, []
+
+    async def not_on_the_first_connection(self, context):
+        peers.append(context.peer())
+        if peers[-1] != peers[0]:
+            return await serve(self, context)
+        if is_silent and len(peers) > 1:
+            await asyncio.Future()
+        raise BrokerNotReady(reason="it is full")
+
+    monkeypatch.setattr(tunnel.Tunnels, "serve", not_on_the_first_connection)
+    async with serving(tmp_path) as served:
+        with Wire(("127.0.0.1", int(served.address.rpartition(":")[2]))) as balancer:
+            async with millpond.connect(balancer.address) as client, linked(served.address) as entry:
+                with pytest.raises(grpc.aio.AioRpcError, match="it is full"):
+                    await entry.stream(METADATA, "Tunnel").read()
+                detours = client.connection.detours
+                detours._entry = lambda: entry
+                while True:  # on a busy machine, a handshake may run out of time
+                    with suppress(OSError), await asyncio.wait_for(detours._dial(1), WAIT_SECONDS / 6):
+                        break
 
 
 async def test_credentials_are_checked_under_the_address_of_the_client(tmp_path, monkeypatch) -> None:

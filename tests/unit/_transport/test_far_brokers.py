@@ -49,7 +49,7 @@ def test_a_far_broker_gets_a_tunnel_unless_the_direct_way_is_only_slow_too(openi
     async def story():
         link, entry, tasks = FarLink(6, opening_s), FarLink(6), Tasks("tests")
         view = SimpleNamespace(cluster_id=b"c", brokers={1: link})
-        detours = Detours(tasks, lambda: view, lambda: entry, lambda _: FarLink(6, opening_s))
+        detours = Detours(tasks, lambda: view, lambda: entry, lambda _: FarLink(6, opening_s), list)
         detours.unreached(link)
         await detours.find_way(link)
         await tasks.stop()
@@ -65,5 +65,21 @@ def test_a_slow_answer_arrives_although_another_broker_is_down(seconds):
         far, down = FarLink(seconds), FarLink(0, 10_000, Unreached.REFUSED)
         connection.link = lambda where: down if where == "down:1" else far
         assert await connection.call_any(METADATA, "M", None, connection.deadline(None)) is ANSWER
+
+    run(story)
+
+
+@pytest.mark.parametrize("was_silent", [False, True])
+def test_a_lengthened_wait_for_a_hung_broker_ends_when_another_is_back(was_silent):
+    async def story():
+        connection = Connection(("far:1", "back:1"), "tests", 1000.0)
+        hung, back = FarLink(10_000), FarLink(10_000) if was_silent else FarLink(0, 40, Unreached.REFUSED)
+        back.address = "back:1"
+        connection.link = {"far:1": hung, "back:1": back}.get
+        calling = asyncio.create_task(connection.call_any(METADATA, "M", None, connection.deadline(None)))
+        await asyncio.sleep(40)
+        if was_silent:
+            back.seconds, connection.watch.address = 0, back.address
+        assert await asyncio.wait_for(calling, 3) is ANSWER
 
     run(story)

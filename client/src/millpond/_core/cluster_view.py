@@ -221,6 +221,11 @@ class NotTrusted(str):
     __slots__ = ()
 
 
+def may_be_balancer(view: ClusterView, address: str) -> bool:
+    """Whether new connections to this address may reach different brokers: it is not one member's own."""
+    return sum(broker.address == address for broker in view.brokers.values()) != 1
+
+
 def is_turned_away(error: Exception | None) -> bool:
     """Whether this error proves that no broker has begun to serve a call or stream."""
     if not (isinstance(error, ClusterUnavailable) and error.tried):

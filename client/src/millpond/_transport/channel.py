@@ -182,6 +182,19 @@ class Link:
             self.heard_at = None
             (self._tunnel if self.is_tunnelled else self._channel).leave_connection()
 
+    async def reconnect(self) -> None:
+        """Make new direct calls on a new connection, which a balancer may give to another broker."""
+        self.heard_at = None
+        self._callables.clear()
+        self._channel.leave_connection()
+        if isinstance(self._channel, CoreChannels):
+            await self._channel.close_left()
+
+    def _keeping_channel(self, call: Any) -> Any:
+        if not self.is_tunnelled and isinstance(self._channel, CoreChannels):
+            self._channel.keep_for(call)
+        return call
+
     def _open_blocking(self) -> Any:
         if not process.is_grpc_usable:
             return _without_core().BlockingChannel(self._open())
@@ -209,6 +222,7 @@ class Link:
         if timeout <= 0:
             raise OperationTimeout(what=method, timeout=timeout)
         multicallable = self._callable(service, method, "unary_unary")
+        under_way = self._keeping_channel(asyncio.get_running_loop().create_future())
         try:
             return await self._start_call(multicallable, request, timeout=_on_grpc_clock(timeout))
         except grpc.aio.AioRpcError as error:
@@ -220,6 +234,8 @@ class Link:
             if task is not None and not task.cancelling():
                 self._check()
             raise
+        finally:
+            under_way.cancel()
 
     def call_now(self, service: ServiceDescriptor, method: str, request: Any, timeout: float) -> Any:
         """Like `call`, but blocking, for a caller that cannot await. It uses a temporary connection."""
@@ -244,7 +260,7 @@ class Link:
     def stream(self, service: ServiceDescriptor, method: str) -> Any:
         """Open a bidirectional stream (grpc.aio.StreamStreamCall). `error_of` converts its errors."""
         self._check()
-        return self._start_call(self._callable(service, method, "stream_stream"))
+        return self._start_stream(self._callable(service, method, "stream_stream"))
 
     def raw_stream(self, service: ServiceDescriptor, method: str, *, may_move: bool) -> Any:
         """Open a stream of serialized messages, which the broker may offer a direct connection."""
@@ -252,9 +268,9 @@ class Link:
         multicallable = self._callable(service, method, "stream_stream", is_raw=True)
         may_move = may_move and not self.is_tunnelled
         if not (may_move and self._is_direct and _system.can_use_own_sockets(asyncio.get_running_loop())):
-            return self._start_call(multicallable, more=((SIGNS_KEY, "1"),))
+            return self._start_stream(multicallable, more=((SIGNS_KEY, "1"),))
         wished = wish(self.address.rpartition(":")[2], is_encrypted=self._tls is not None)
-        return self._start_call(multicallable, more=((SIGNS_KEY, "1"), (WISH_KEY, wished)))
+        return self._start_stream(multicallable, more=((SIGNS_KEY, "1"), (WISH_KEY, wished)))
 
     async def connect_directly(self, offer: Offer) -> FrameSocket:
         """Return the connection that the broker has offered for a stream. Raises OSError."""
@@ -277,17 +293,20 @@ class Link:
         caller has to check which one answers.
         """
         self._check()
-        return self._start_call(self._callable(service, method, "unary_stream"), request, is_pinned=False)
+        return self._start_stream(self._callable(service, method, "unary_stream"), request, is_pinned=False)
 
     def raw_watch(self, service: ServiceDescriptor, method: str, request: bytes) -> Any:
         """As `watch`, with serialized messages, which the broker may send in pieces."""
         self._check()
         multicallable = self._callable(service, method, "unary_stream", is_raw=True)
-        return self._start_call(multicallable, request, more=((SIGNS_KEY, "1"),), is_pinned=False)
+        return self._start_stream(multicallable, request, more=((SIGNS_KEY, "1"),), is_pinned=False)
 
     def _meant_for(self) -> tuple[tuple[str, str], ...]:
         cluster = ((CLUSTER_ID_KEY, self.cluster_id.hex()),) if self.cluster_id else ()
         return (*cluster, (BROKER_ID_KEY, str(self.broker_id))) if self.broker_id else cluster
+
+    def _start_stream(self, multicallable: Any, *request: Any, **options: Any) -> Any:
+        return self._keeping_channel(self._start_call(multicallable, *request, **options))
 
     def _start_call(
         self,

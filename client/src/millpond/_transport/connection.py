@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sized
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator, Sized
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, Final, NoReturn, Protocol, TypeVar
 
 from google.protobuf.descriptor import ServiceDescriptor
@@ -17,6 +18,7 @@ from millpond._core.counters import Telemetry
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.retry import Deadline
 from millpond._streams.notices import GREETING_METHODS
+from millpond._streams.race import race
 from millpond._transport import at_exit, process
 from millpond._transport.authorization import Authorization, with_certificate_hint
 from millpond._transport.channel import Link, may_have_arrived
@@ -157,7 +159,9 @@ class Connection:
         self._shared: set[str] = set()
         """Addresses that lead to several members. Each has its own link there, beside the one for any."""
         self._entry_address = addresses[0]
-        self.detours = Detours(self._tasks, lambda: self.view, self._entry, self._new_link)
+        self.detours = Detours(
+            self._tasks, lambda: self.view, self._entry, self._new_link, self.watch.known_addresses
+        )
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
@@ -522,10 +526,12 @@ class Connection:
         tried: dict[str, str] = {}
         unanswered = [] if unanswered is None else unanswered
         rounds, stretch, began = 0, 1, self._loop.time()
+        kinds: dict[str, type] = {}
         # Reading metadata changes nothing.
         with _unknown_outcome_if_unanswered(unanswered if service is not METADATA else ()):
             while True:
-                kinds: set[type] = set()
+                is_other_back = partial(self._is_other_back, kinds, was_lost=self.watch.address is None)
+                kinds = {}
                 for address in self.watch.known_addresses():
                     self._check_call(deadline)
                     if (
@@ -536,9 +542,17 @@ class Connection:
                         continue
                     link, seconds = self.link(address), min(self.left_s(deadline), attempt_s * stretch)
                     try:
-                        answer = await self._attempt(link, service, method, request, seconds, stretch=stretch)
+                        answer = await self._attempt(
+                            link,
+                            service,
+                            method,
+                            request,
+                            seconds,
+                            stretch=stretch,
+                            is_other_back=is_other_back,
+                        )
                     except MillpondError as error:
-                        kinds.add(type(error))
+                        kinds[address] = type(error)
                         # ClientClosed means here that the client was closed while the request was in flight.
                         if may_have_arrived(error) or isinstance(error, ClientClosed):
                             unanswered.append(address)
@@ -546,13 +560,13 @@ class Connection:
                     else:
                         if accept is None or accept(answer):
                             return answer
-                        kinds.add(type(answer))
+                        kinds[address] = type(answer)
                         tried[address] = "its metadata is behind"
                 if enough is not None and enough():
                     raise ClusterUnavailable(tried=tried)
                 rounds += 1
                 # If nobody has answered in time, the link may be slow, or the answer large.
-                is_slow = kinds - {ClusterUnavailable} == {OperationTimeout}
+                is_slow = set(kinds.values()) - {ClusterUnavailable} == {OperationTimeout}
                 stretch = min(STRETCH * stretch, STRETCH_MAX) if is_slow else 1
                 self.watch.warn_unreachable(tried, began)
                 try:
@@ -587,20 +601,52 @@ class Connection:
         seconds: float,
         *,
         stretch: int,
+        is_other_back: Callable[[Link], Awaitable[bool]],
     ) -> Any:
         """Make one call to one broker. Raises its errors, and OperationTimeout if the broker hangs."""
         limit = asyncio.timeout(None)
+
+        async def give_way() -> None:
+            while not limit.expired():
+                await asyncio.sleep(SILENT_SECONDS)
+                if await is_other_back(link):
+                    self._end(limit)
+
         try:
             async with limit:
-                probing = self.start(self._probe(link, limit, seconds, stretch), "probe")
+                probing = [self.start(self._probe(link, limit, seconds, stretch), "probe")]
+                if stretch > 1:
+                    probing.append(self.start(give_way(), "probe"))
                 try:
                     return await link.call(service, method, request, seconds)
                 finally:
-                    probing.cancel()
+                    for task in probing:
+                        task.cancel()
         except TimeoutError as error:
             if isinstance(error, MillpondError):
                 raise
             raise OperationTimeout(what=f"{method} at {link.address}", timeout=SILENT_SECONDS) from None
+
+    def _end(self, limit: asyncio.Timeout) -> None:
+        if not limit.expired():
+            limit.reschedule(self._loop.time())
+
+    async def _is_other_back(self, before: dict[str, type], link: Link, *, was_lost: bool) -> bool:
+        """Whether another broker has come back, so that a lengthened wait on `link` should end.
+
+        `before`: how each address failed in the round before. `was_lost`: there was no watch after it.
+        """
+
+        async def answer_at(address: str) -> Any:
+            with suppress(MillpondError):
+                return await self.link(address).call(METADATA, "Describe", NOTHING, SIGN_OF_LIFE_SECONDS)
+            return None
+
+        if was_lost and self.watch.address not in (None, link.address):
+            return True
+        down = [address for address, kind in before.items() if kind is ClusterUnavailable]
+        # Two that have both come back must not end each other's attempts.
+        return link.address not in down and await race(down, answer_at) is not None
 
     async def _probe(self, link: Link, limit: asyncio.Timeout, seconds: float, stretch: int) -> None:
         """Check at intervals that the broker answers at all, and end the call's time limit if it does not."""
@@ -610,7 +656,7 @@ class Connection:
                 async with silence_limit(link, SIGN_OF_LIFE_SECONDS * stretch):
                     await link.call(METADATA, "Describe", NOTHING, seconds)
             except (TimeoutError, ClusterUnavailable):
-                limit.reschedule(self._loop.time())
+                self._end(limit)
                 return
             except MillpondError:
                 self.check()  # any other error is an answer

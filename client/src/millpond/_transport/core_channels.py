@@ -7,26 +7,36 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, Final
+from weakref import WeakSet
 
 import grpc
 
 from millpond._streams.race import HANDSHAKE_SECONDS_MAX
 
-_PATIENT: Final = 2
-"""The channel that has time for a slow handshake. Channels 0 and 1 take turns when one falls silent."""
+LEFT_MAX: Final = 8
+"""How many channels that were left may stay open. Beyond that, the oldest is used again."""
 
 
 class CoreChannels:
-    """Up to three channels. Those that are not in use disconnect by themselves once they are idle.
+    """A quick channel, one with time for a slow handshake, and those that were left. Channels that are not in
+    use disconnect by themselves once they are idle.
 
     open_channel: returns a new channel, with these options in place of the usual ones.
     """
 
     def __init__(self, open_channel: Callable[[dict[str, int]], Any]) -> None:
-        self._open = open_channel
-        self._channels = {0: open_channel({})}
-        self._turn = 0
+        self._open_channel = open_channel
+        self._calls: dict[Any, WeakSet[Any]] = {}
+        """The open channels, with their calls."""
+        self._quick = self._chosen = self._open({})
+        self._patient: Any = None
+        self._left: list[Any] = []
         self._is_slow = False
+
+    def _open(self, options: dict[str, int]) -> Any:
+        channel = self._open_channel(options)
+        self._calls[channel] = WeakSet()
+        return channel
 
     def current(self, *, is_late: bool) -> Any:
         """The channel for a new call. No call waits for a slow handshake, since the broker may be dead.
@@ -34,24 +44,39 @@ class CoreChannels:
         `is_late`: a quick handshake may have run out of time, so a slow one begins beside the next.
         """
         self._is_slow |= is_late
-        if is_late and _PATIENT not in self._channels:
-            limit = {"grpc.min_reconnect_backoff_ms": round(1000 * HANDSHAKE_SECONDS_MAX)}
-            self._channels[_PATIENT] = self._open(limit)
-        if self._turn not in self._channels:
-            self._channels[self._turn] = self._open({})
-        quick = self._channels[self._turn]
+        if is_late and self._patient is None:
+            self._patient = self._open({"grpc.min_reconnect_backoff_ms": round(1000 * HANDSHAKE_SECONDS_MAX)})
+        if self._quick is None:
+            self._quick = self._left.pop(0) if len(self._left) > LEFT_MAX else self._open({})
+        self._chosen = self._quick
         if self._is_slow:
-            if quick.get_state() is grpc.ChannelConnectivity.READY:
+            if self._quick.get_state() is grpc.ChannelConnectivity.READY:
                 self._is_slow = False
-            elif self._channels[_PATIENT].get_state(try_to_connect=True) is grpc.ChannelConnectivity.READY:
-                return self._channels[_PATIENT]
-        return quick
+            elif self._patient.get_state(try_to_connect=True) is grpc.ChannelConnectivity.READY:
+                self._chosen = self._patient
+        return self._chosen
+
+    def keep_for(self, call: Any) -> None:
+        """Keep the channel that `current` has just returned open until `call.done()`."""
+        self._calls[self._chosen].add(call)
 
     def leave_connection(self) -> None:
         """Make new calls on another connection. Those under way go on."""
-        self._turn, self._is_slow = 1 - self._turn, False
+        if self._quick is not None:
+            self._left.append(self._quick)
+        if self._chosen is self._patient and len(self._left) < LEFT_MAX:
+            self._left.append(self._patient)
+            self._patient = None
+        self._quick, self._is_slow = None, False
+
+    async def close_left(self) -> None:
+        """Close the channels that were left, unless they still carry calls."""
+        while unused := [each for each in self._left if all(call.done() for call in self._calls[each])]:
+            self._left.remove(unused[0])
+            del self._calls[unused[0]]
+            await unused[0].close()
 
     async def close(self) -> None:
         """Close the channels, and cancel their calls."""
-        for channel in list(self._channels.values()):
+        for channel in list(self._calls):
             await channel.close()

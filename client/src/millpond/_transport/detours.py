@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+import socket
+from collections import Counter
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 from google.protobuf.descriptor import ServiceDescriptor
 
-from millpond._core.cluster_view import ClusterView
+from millpond._core.cluster_view import ClusterView, may_be_balancer
 from millpond._streams.race import HANDSHAKE_SECONDS_MAX, race
 from millpond._transport.channel import Dial, Link, may_have_arrived
 from millpond._transport.tasks import Tasks
@@ -25,6 +27,8 @@ HANDSHAKE_POLL_SECONDS: Final = 0.25
 SEARCH_AGAIN_SECONDS: Final = 1.0
 DIRECT_AGAIN_SECONDS: Final = 5.0
 """The pause between attempts to reach a broker directly while a tunnel leads to it."""
+OTHER_ENTRY_SECONDS: Final = 1.0
+"""The pause after a second entry has refused a tunnel too. Each costs a connection."""
 
 _NO_TOPICS: Final = metadata_pb2.DescribeRequest(topics=["."])
 _log: Final = logging.getLogger("millpond")
@@ -39,12 +43,17 @@ class Detours:
         view: Callable[[], ClusterView],
         entry: Callable[[], Link | None],
         new_link: Callable[[str], Link],
+        addresses: Callable[[], Sequence[str]],
     ) -> None:
-        """`entry` returns the link to a broker that answers directly."""
+        """`entry` returns the link to a broker that answers directly, and `addresses` all known ones."""
         self._tasks, self._view, self._entry, self._new_link = tasks, view, entry, new_link
         self._running: dict[Link, asyncio.Event] = {}
         """The links that a task looks after. The event is set once it has decided on a way."""
         self._is_told = False
+        self._addresses = addresses
+        self._turns: Counter[int] = Counter()
+        """For each member, how often a second entry gave no tunnel to it."""
+        self._other_entry_at: dict[int, float] = {}
 
     def unreached(self, link: Link) -> None:
         """Look for another way to the broker of a link that has failed to connect."""
@@ -104,7 +113,7 @@ class Detours:
         with suppress(ClientClosed):
             if (broker := self._member_of(link)) is None or self._entry() in (None, link):
                 return
-            dial = partial(open_tunnel, self._entry, broker, self._tasks)
+            dial = partial(self._dial, broker)
             # The tunnel is tried first, so that a broker that has just started gets no tunnel.
             clock = asyncio.get_running_loop().time
             began = clock()
@@ -121,6 +130,46 @@ class Detours:
                 await asyncio.sleep(DIRECT_AGAIN_SECONDS)
                 if self._member_of(link) != broker or await directly():
                     link.go_through(None)
+
+    async def _dial(self, broker: int) -> socket.socket:
+        """Open a tunnel at the usual entry or, if that refuses or is not prompt, at another."""
+
+        async def attempt(way: str) -> socket.socket | None:
+            with suppress(OSError, MillpondError):
+                if (entry := self._entry()) is not None:
+                    return await (self._dial_at if way == "usual" else self._dial_beside)(entry, broker)
+            return None
+
+        if (found := await race(("usual", "other"), attempt, socket.socket.close)) is None:
+            raise ConnectionRefusedError("connection refused")
+        return found
+
+    async def _dial_at(self, entry: Link, broker: int) -> socket.socket:
+        try:
+            return await open_tunnel(lambda: entry, broker, self._tasks)
+        except asyncio.CancelledError:
+            entry.leave_if_silent()
+            raise
+
+    async def _dial_beside(self, entry: Link, broker: int) -> socket.socket | None:
+        """Open a tunnel on a connection of its own. The addresses take turns until one gives a tunnel."""
+        view, clock = self._view(), asyncio.get_running_loop().time
+        spent = {entry.address, *(link.address for link in self._running)}
+        others = [each for each in self._addresses() if each not in spent or may_be_balancer(view, each)]
+        if not others or clock() < self._other_entry_at.get(broker, 0.0):
+            return None
+        turn, ended = self._turns[broker], asyncio.Event()
+        link = self._new_link(others[turn % len(others)])
+        link.cluster_id = view.cluster_id
+        self._tasks.start(_close_after(link, ended), "entry")
+        self._turns[broker] += 1
+        try:
+            found = await open_tunnel(lambda: link, broker, self._tasks, ended.set)
+        except OSError:
+            self._other_entry_at[broker] = clock() + OTHER_ENTRY_SECONDS
+            raise
+        self._turns[broker] = turn
+        return found
 
     def _member_of(self, link: Link) -> int | None:
         there = (its for its, each in self._view().brokers.items() if each.address == link.address)
@@ -154,6 +203,13 @@ class Detours:
                 broker,
                 address,
             )
+
+
+async def _close_after(link: Link, ended: asyncio.Event) -> None:
+    try:
+        await ended.wait()
+    finally:
+        await link.close()
 
 
 async def _describe(link: Link, seconds: float, patience_s: float) -> Any:

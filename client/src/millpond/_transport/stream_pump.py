@@ -41,7 +41,8 @@ from millpond._transport.patience import silence_limit
 from millpond._transport.proxies import BROKEN
 from millpond._transport.runner import forks
 from millpond._transport.tasks import Tasks, end
-from millpond.wire.errors import ClusterUnavailable, MillpondError
+from millpond._transport.watch import METADATA, NOTHING
+from millpond.wire.errors import ClusterUnavailable, MillpondError, OperationTimeout
 
 HALF_CLOSE_SECONDS: Final = 1.0
 """How long a broker may take to end a half-closed stream before it is cancelled."""
@@ -51,6 +52,8 @@ DIRECT_AGAIN_SECONDS: Final = 30.0
 """How long no stream to a broker moves after a direct connection has failed."""
 GREETING_SECONDS: Final = 3.0
 """How long a large first request waits to learn that it may go in pieces, if earlier ones could."""
+ACCEPT_SECONDS: Final = 20.0
+"""How long a broker that has not greeted may take to show that it is the right one."""
 PROBE_SECONDS: Final = 0.5
 PROBES_MAX: Final = 6
 """A direct connection is given up after this many probes without any sign of life. They are counted, not
@@ -125,12 +128,36 @@ class StreamPump:
         """The task that reads the call. Its result is the stream's error."""
         return self._running[0]
 
-    def start_writer(self, outbox: Outbox) -> None:
-        """Write the requests of the outbox from now on, and half-close the stream after the last."""
-        self._outbox = outbox
-        self._running.append(self._tasks.start(self._write(outbox), f"{self._method.lower()}-write"))
+    async def is_accepted(self) -> bool:
+        """Wait until the stream is known to have reached the right broker. If not, the reader says why.
 
-    async def _write(self, outbox: Outbox) -> None:
+        Requests without answers wait for this, since they count as sent before a refusal could arrive.
+        """
+        if self._method in self._link.greeting:
+            greeting = self._tasks.start(self._greeted.wait(), "greeting")
+            try:
+                await self.wait(greeting, timeout=GREETING_SECONDS)
+            finally:
+                greeting.cancel()
+        if self.is_running and not self._greeted.is_set():
+            try:  # older brokers never greet, and whoever refuses the stream refuses this too
+                await self._link.call(METADATA, "Describe", NOTHING, ACCEPT_SECONDS)
+            except MillpondError as error:
+                if isinstance(error, ClusterUnavailable | OperationTimeout):  # any other is an answer
+                    return False
+            if not self._greeted.is_set():
+                self._link.greeting.discard(self._method)
+        return self.is_running
+
+    def start_writer(self, outbox: Outbox, *, once_accepted: bool = False) -> None:
+        """Write the requests of the outbox, and half-close the stream after the last."""
+        self._outbox = outbox
+        writing = self._write(outbox, once_accepted=once_accepted)
+        self._running.append(self._tasks.start(writing, f"{self._method.lower()}-write"))
+
+    async def _write(self, outbox: Outbox, *, once_accepted: bool) -> None:
+        if once_accepted and not await self.is_accepted():
+            return
         with suppress(*WRITE_ERRORS):  # the reader says why
             await outbox.run(self._write_message)
             await self.call.done_writing()

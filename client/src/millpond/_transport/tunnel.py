@@ -58,9 +58,15 @@ def call_through_now(entry: Link, link: Link, call: Call) -> Any:
     return answer.result(0)
 
 
-async def open_tunnel(entry: Callable[[], Link | None], broker: int, tasks: Tasks) -> socket.socket:
-    """Return a socket that leads to `broker`. The caller limits the wait. Raises OSError."""
+async def open_tunnel(
+    entry: Callable[[], Link | None], broker: int, tasks: Tasks, on_end: Callable[[], None] = lambda: None
+) -> socket.socket:
+    """Return a socket that leads to `broker`. The caller limits the wait. Raises OSError.
+
+    `on_end` is called when the tunnel has ended, or has failed to open.
+    """
     with ExitStack() as opened:
+        opened.callback(on_end)
         try:
             if (link := entry()) is None:
                 raise ConnectionRefusedError("connection refused")
@@ -77,7 +83,7 @@ async def open_tunnel(entry: Callable[[], Link | None], broker: int, tasks: Task
         opened.enter_context(forks.private(far))
         near.settimeout(0)
         far.settimeout(0)
-        pumps = {tasks.start(pump(far, call), "tunnel") for pump in (_up, _down)}
+        pumps = {tasks.start(pump(far, call), "tunnel") for pump in (_up, partial(_down, link))}
         kept = opened.pop_all()
 
     def end(pump: asyncio.Task[None]) -> None:
@@ -98,7 +104,8 @@ async def _up(far: socket.socket, call: Any) -> None:
             await call.write(metadata_pb2.TunnelRequest(data=data))
 
 
-async def _down(far: socket.socket, call: Any) -> None:
+async def _down(link: Link, far: socket.socket, call: Any) -> None:
     with suppress(OSError, *WRITE_ERRORS):
         while (response := await call.read()) is not grpc.aio.EOF:
+            link.heard_at = asyncio.get_running_loop().time()
             await asyncio.get_running_loop().sock_sendall(far, response.data)

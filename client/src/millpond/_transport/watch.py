@@ -17,7 +17,7 @@ from typing import Final, Protocol
 import grpc.aio
 from google.protobuf.message import DecodeError
 
-from millpond._core.cluster_view import ClusterView, Unreached, is_permanent_failure
+from millpond._core.cluster_view import ClusterView, Unreached, is_permanent_failure, may_be_balancer
 from millpond._core.retry import Backoff
 from millpond._streams.notices import ALIVE
 from millpond._transport.channel import Link
@@ -26,6 +26,7 @@ from millpond._transport.search import Found, Search
 from millpond._transport.tasks import Tasks
 from millpond.v1 import metadata_pb2
 from millpond.wire.errors import (
+    BrokerNotReady,
     ClientClosed,
     ClusterUnavailable,
     InvalidRequest,
@@ -64,10 +65,6 @@ def patience_s(idle_s: float) -> float | None:
     return min(SILENCES * idle_s, idle_s + LATE_SECONDS) if idle_s else None
 
 
-async def _ask_cluster_id(link: Link) -> bytes:
-    return bytes((await link.call(METADATA, "Describe", NOTHING, WATCH_FIRST_SECONDS)).cluster_id)
-
-
 class OnUpdate(Protocol):
     """Changes the view."""
 
@@ -97,7 +94,7 @@ class Watch:
         self._addresses, self._link, self._view = addresses, link, view
         self._on_update, self._on_greeting, self._on_misdirected = on_update, on_greeting, on_misdirected
         self._loop = asyncio.get_running_loop()
-        self.search = Search(addresses, tasks, link, new_link, _ask_cluster_id)
+        self.search = Search(addresses, tasks, link, new_link, self._ask_cluster_id)
         self.address: str | None = None
         """The address of the current watch."""
         self._is_warned = False
@@ -159,9 +156,21 @@ class Watch:
                 delay_s = RETRY.delay_s(failures, random.random())  # noqa: S311 - only jitter
                 await asyncio.sleep(delay_s if search.refusal is None else REFUSED_AGAIN_SECONDS)
 
+    async def _ask_cluster_id(self, link: Link) -> bytes:
+        try:
+            return bytes((await link.call(METADATA, "Describe", NOTHING, WATCH_FIRST_SECONDS)).cluster_id)
+        except BrokerNotReady:
+            await self._leave_broker(link)
+            raise
+
+    async def _leave_broker(self, link: Link) -> None:
+        """A broker that answers but is of no use would otherwise keep the clients of a balancer."""
+        if may_be_balancer(self._view(), link.address):
+            await link.reconnect()
+
     async def _watch(self, found: Found) -> bool:
         """Watch one broker until the stream ends. Returns whether it sent anything."""
-        address, heard = found.address, False
+        address, heard, is_useless = found.address, False, True
         patience: float | None = WATCH_FIRST_SECONDS
         version, current_at = -1, self._loop.time()
         link = self._link(address)
@@ -190,13 +199,17 @@ class Watch:
             else:
                 self.search.tried[address] = "the broker ended the metadata watch"
         except TimeoutError:
+            is_useless = False  # `read` has left the connection, unless it is only slow
             self.search.tried[address] = f"connected, but no answer within {patience:g} s"
         except grpc.aio.AioRpcError as error:
-            self.search.failed(link, link.error_of(error, "Watch"))
+            self.search.failed(link, failure := link.error_of(error, "Watch"))
+            is_useless = isinstance(failure, BrokerNotReady)
         except (ValueError, TypeError, DecodeError, InvalidRequest) as error:  # only of this broker
             self.search.tried[address] = f"invalid metadata: {error}"
             _log.warning("%s sent invalid metadata: %s", address, error)
         finally:
             self.address = None
             call.cancel()
+        if is_useless:
+            await self._leave_broker(self._link(address))  # by now, `link` may be that of one member
         return heard

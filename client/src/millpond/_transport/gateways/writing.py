@@ -196,7 +196,7 @@ class BatchWriter:
         async with StreamPump(
             self._tasks, link, PRODUCE, "Produce", partial(_on_response, stream), may_break=False
         ) as pump:
-            pump.start_writer(stream.outbox)
+            pump.start_writer(stream.outbox, once_accepted=True)
             probe_at = 0.0
             checked: ClusterView | None = None
             while pump.is_running:

@@ -253,7 +253,7 @@ class ProduceStreams:
         async with StreamPump(
             self._tasks, link, PRODUCE, "Produce", receive, may_move=may_move, may_break=may_move
         ) as pump:
-            if await self._wait_for_connection(pump.call, stream):
+            if await self._wait_for_connection(pump, stream):
                 stream.connecting, stream.pump = None, pump
                 pump.start_writer(stream.outbox)
                 await pump.wait(stream.stalled)
@@ -283,7 +283,7 @@ class ProduceStreams:
                 with self._lock:
                     self._sender.written(session, attempts)
 
-    async def _wait_for_connection(self, call: Any, stream: _Stream) -> bool:
+    async def _wait_for_connection(self, pump: StreamPump, stream: _Stream) -> bool:
         """Wait for the stream's connection, and give the stream up if there is none in time.
 
         No batch is taken before, because one that was taken may have been written (rule 8).
@@ -291,7 +291,8 @@ class ProduceStreams:
         seconds = self._sender.options.stall_s
         try:
             async with asyncio.timeout(seconds):
-                await call.wait_for_connection()
+                await pump.call.wait_for_connection()
+                return self._sender.options.answered or await pump.is_accepted()
         except TimeoutError:
             session = stream.session
             tried = {f"broker {session.broker}": f"no connection within {seconds:.3g} s"}
@@ -301,7 +302,6 @@ class ProduceStreams:
             return False
         except WRITE_ERRORS:  # the reader says why
             return False
-        return True
 
     def _build_request(self, attempts: Sequence[Attempt]) -> produce_pb2.ProduceRequest:
         request = produce_pb2.ProduceRequest()  # filled in place, which saves a copy of each batch
