@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from millpond._core.cluster_view import Unreached
 from millpond._core.producer import accumulator
 from millpond._core.producer.accumulator import ORDER_SECONDS, Preferred
 from millpond._core.producer.sender import SILENT_SECONDS, UNCONNECTED_SECONDS
@@ -154,3 +155,13 @@ def test_a_waiting_job_leaves_a_partition_that_has_lost_its_leader(world):
     topics = {topic.name: topic._replace(partitions=(first._replace(leader=None), *others))}
     world.sender.avoid_stuck_brokers(world.view._replace(topics=topics), world.now)
     assert job.queue.partition == 1
+
+
+@pytest.mark.parametrize("why", [Unreached.REFUSED, Unreached.OTHER_BROKER, Unreached.OTHER_CLUSTER, "reset"])
+def test_a_batch_whose_stream_was_turned_away_is_known_not_to_be_written(world, why):
+    batch = send(world, b"x", partition=0)
+    session = world.sender.peers[1].session
+    assert world.write(session.number)
+    world.sender.lost(session, ClusterUnavailable(tried={"b1:1": why}), world.now)
+    world.sender.tick(world.now + 1000)
+    assert batch.error.outcome is (Outcome.UNKNOWN if why == "reset" else Outcome.NOT_WRITTEN)
