@@ -9,7 +9,6 @@ which ends the connection. `FrameSocket` adds and removes the length.
 
 from __future__ import annotations
 
-import hashlib
 import hmac
 import struct
 from collections.abc import Sequence
@@ -21,7 +20,6 @@ from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
 SMALL_BYTES_MAX: Final = 64 << 10
 """A frame takes further parcels until it has this size."""
 
-_BLOCK_BYTES: Final = hashlib.sha256().block_size
 _NUMBER: Final = struct.Struct(">Q")
 _LENGTHS: Final = struct.Struct(">II")
 _PARCELS_AT: Final = PIECE_MAC_BYTES + _NUMBER.size
@@ -33,30 +31,24 @@ class Direction:
     """Packs or verifies the numbered, authenticated frames of one direction of a connection."""
 
     def __init__(self, key: bytes) -> None:
-        # HMAC-SHA256 (RFC 2104), from its two hashes with the key already in them. A copy of an `hmac` object
-        # takes twice as long, and `hmac.digest` releases the GIL, which can take many times as long.
-        assert len(key) <= _BLOCK_BYTES, "keys are digests"
-        self._inner, self._outer = (
-            hashlib.sha256(bytes(byte ^ pad for byte in key.ljust(_BLOCK_BYTES, b"\0"))).copy
-            for pad in (0x36, 0x5C)
-        )
+        # `hmac.digest` would prepare the key each time, and release the GIL, which can take many times as
+        # long.
+        self._new_mac = hmac.new(key, digestmod="sha256").copy
         self._number = 0
 
     def pack(self, parcels: Sequence[Parcel]) -> bytes:
         """Return the next frame, with these parcels."""
         self._number += 1
-        inner, start, parts = self._inner(), _NUMBER.pack(self._number), [b""]
+        mac, start, parts = self._new_mac(), _NUMBER.pack(self._number), [b""]
         for message, body in parcels:
             message_bytes, body_bytes = len(message), len(body)
             assert message_bytes + body_bytes <= MESSAGE_BYTES_MAX, "larger messages are refused before"
             start += _LENGTHS.pack(message_bytes, body_bytes) + message
-            inner.update(start)
+            mac.update(start)
             if body:
-                inner.update(body)
+                mac.update(body)
             parts += (start, body)
             start = b""
-        mac = self._outer()
-        mac.update(inner.digest())
         parts[0] = mac.digest()[:PIECE_MAC_BYTES]
         return b"".join(parts)
 
@@ -65,9 +57,8 @@ class Direction:
         at, size = _PARCELS_AT, len(frame)
         if size < at:
             raise LinkRefused(Reason.MALFORMED, f"a frame of {size} bytes")
-        inner, mac = self._inner(), self._outer()
-        inner.update(frame[PIECE_MAC_BYTES:])
-        mac.update(inner.digest())
+        mac = self._new_mac()
+        mac.update(frame[PIECE_MAC_BYTES:])
         if not hmac.compare_digest(mac.digest()[:PIECE_MAC_BYTES], frame[:PIECE_MAC_BYTES]):
             raise LinkRefused(Reason.ALTERED, "a frame with a wrong MAC")
         self._number += 1
