@@ -189,7 +189,10 @@ async def test_long_messages_are_appended_in_order_and_leave_turns_to_others(
         await asyncio.sleep(0)
         ends.append(served.broker.offsets(topic, 0, None)[0].log_end)
     assert await sending == ([*range(len(values))] if acks == produce_pb2.ACKS_ALL else [])
-    assert 0 < max(after - before for before, after in pairwise(ends)) <= 2 * TURN_BATCHES
+    if acks == produce_pb2.ACKS_ALL:
+        assert 0 < max(after - before for before, after in pairwise(ends)) <= 2 * TURN_BATCHES
+    else:
+        assert set(ends) <= {0, count, 2 * count}, "a stop must not find half of a message appended"
     assert await client.read(topic, 0, len(values)) == values
 
 

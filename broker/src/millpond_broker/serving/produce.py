@@ -209,7 +209,9 @@ class ProduceSession:
         returns the result, unless the client wants none.
         """
         received_at = self._clock.monotonic()
-        if position >= TURN_BATCHES or (self.checks is not None and self.checks.are_needed(batch.topic_id)):
+        # A stop drops what was put off, and only a client that wants answers would send it again.
+        is_late = position >= TURN_BATCHES and acks is not Acks.NONE
+        if is_late or (self.checks is not None and self.checks.are_needed(batch.topic_id)):
             self._put_off.append((batch, acks, received_at))
             self._backlog.add(len(batch.data))
         else:
