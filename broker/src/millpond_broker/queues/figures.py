@@ -108,7 +108,8 @@ class QueueCensus:
         else:
             offset = description.oldest_offset
             if offset is not None:
-                await warm_for_lag(partition, offset)
+                async with asyncio.timeout(READ_SECONDS if may_ask else 0):
+                    await warm_for_lag(partition, offset)
             oldest_at_ms = None if offset is None else record_time_ms(partition, offset, now_ms)
         self._known[place] = described = _Described(stamp, description, oldest_at_ms)
         return described
