@@ -37,7 +37,9 @@ class InternalError(MillpondError, code=ErrorCode.INTERNAL, status="INTERNAL"):
 
 
 class StorageFull(MillpondError, code=ErrorCode.STORAGE_FULL, status="RESOURCE_EXHAUSTED", retriable=True):
-    """The disk is full. Nothing was written. Reads still work, and writes do again once there is space."""
+    """The disk is full. Nothing was written, unless `outcome` is unknown. Reads still work, and writes do
+    again once there is space.
+    """
 
     path: str
     outcome: Outcome = Outcome.NOT_WRITTEN
