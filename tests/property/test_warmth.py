@@ -371,3 +371,35 @@ def test_a_message_is_not_posted_while_its_committed_cancellation_waits_for_the_
         assert await values_of(client, "t") == [b"next"]
 
     play(story, brokers=1, voters=1)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_commits_that_wait_for_the_disk_take_effect_in_their_order(restarts):
+    async def story(world, client):
+        await client.admin.create_topic("t", partitions=1)
+        async with client.producer() as producer:
+            await producer.schedule("t", VALUES[0], delay=500, id="x")
+        go_on, wait_for_each = asyncio.Event(), Warmth.wait_for_each
+
+        async def late_for_releases(warmth, offsets):
+            if isinstance(offsets, list):
+                await go_on.wait()
+            await wait_for_each(warmth, offsets)
+
+        with patch.object(Warmth, "wait_for_each", late_for_releases):
+            async with client.producer(transactional_id="outer") as outer, outer.transaction():
+                await outer.schedule("t", b"committed last", delay=15, id="x")
+                async with client.producer(transactional_id="inner") as inner, inner.transaction():
+                    await inner.cancel("t", "x")
+                    await evict(world)
+                    world.hosts[1].disk.is_cold = True
+                await asyncio.sleep(1)
+            await asyncio.sleep(1)
+        if restarts:
+            world.hosts[1].kill()
+            world.hosts[1].start()
+        go_on.set()
+        await asyncio.sleep(20)
+        assert await values_of(client, "t") == [b"committed last"]
+
+    play(story, brokers=1, voters=1)

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from millpond.wire.batch import ANONYMOUS, Batch, Producer, decode_batch, decode_values, encode_batch
 from millpond.wire.compacted import is_lost
 from millpond.wire.compression import Codec
-from millpond.wire.errors import CorruptBatch, MillpondError, NotLeader, RecordTooLarge
+from millpond.wire.errors import CorruptBatch, MillpondError, NotLeader, Outcome, RecordTooLarge
 from millpond.wire.header import Attributes, BatchHeader
 from millpond_broker.coordinators.host import READ_BYTES, RETRY_SECONDS, MachineHost, Reply, TimeSlice
 from millpond_broker.core.coordination import Call
@@ -87,6 +87,8 @@ class ScheduledLog(MachineHost):
         self._producer = ANONYMOUS
         # The owners of the messages with ids that transactions have staged, by topic id and id.
         self._claims: dict[Transaction, dict[tuple[bytes, str], str]] = {}
+        # The offsets of those transactions' markers, or 0.
+        self._markers: dict[Transaction, int] = {}
 
     # --- writing --------------------------------------------------------------------------------------
 
@@ -126,6 +128,9 @@ class ScheduledLog(MachineHost):
         transaction, staged = Transaction(header.producer_id, header.producer_epoch), self.messages.staged
         if transaction not in staged:
             self._claims = {each: self._claims[each] for each in staged} | {transaction: {}}
+            self._markers = {each: self._markers[each] for each in staged} | {transaction: 0}
+            if self.is_leading:
+                self.partition.leading()[0].producers.transactions.watched = self._markers
         staged.setdefault(transaction, []).append(header.base_offset)
         messages = (decode_message(data) for data in records if data[0] == MESSAGE)
         self._claims[transaction] |= {(each.topic_id, each.id): each.owner for each in messages if each.id}
@@ -141,7 +146,8 @@ class ScheduledLog(MachineHost):
         """
         self.check_serving()
         transactions, staged = self.partition.leading()[0].producers.transactions, self.messages.staged
-        while (transaction := self.messages.next_ended_transaction(transactions.open)) is not None:
+        while ended := self.messages.ended_transactions(transactions.open):
+            transaction = min(ended, key=self._markers.__getitem__)
             offset = staged[transaction][0]
             if offset not in transactions.aborted:
                 return transaction, offset
@@ -169,7 +175,11 @@ class ScheduledLog(MachineHost):
             size = (seen.last_sequence - seen.first_sequence) % (1 << 31) + 1
             if seen.first_sequence == producer.base_sequence and size == count:
                 await self.ask(Post())
-                await self.partition.warmth.wait(seen.base_offset)
+                try:
+                    await self.partition.warmth.wait(seen.base_offset)
+                except MillpondError as error:
+                    error.outcome = Outcome.UNKNOWN
+                    raise
                 return self._look_up_offsets(range(seen.base_offset, seen.base_offset + count))
         return None
 
@@ -273,8 +283,10 @@ class ScheduledLog(MachineHost):
                     records = _values(found.batch)
                     machine.load(records)
                     self._count_bytes(records, found.batch)
-                elif header.record_count:  # else the batch is a marker
+                elif header.record_count:
                     self._track_staged_batch(header, _values(found.batch))
+                elif self._markers.get(ended := Transaction(header.producer_id, header.producer_epoch)) == 0:
+                    self._markers[ended] = header.base_offset
                 offset = self._restored_to = header.next_offset
                 await turn.over()
         if self.is_leading and machine.unaccepted_gaps and self._feature_level() >= GIVING_UP_LEVEL:

@@ -213,15 +213,12 @@ class ScheduleMachine:
         offset = self.pending.find(when, number)
         return None if offset is None else Entry(when, number, offset)
 
-    def next_ended_transaction(self, still_open: Container[Transaction]) -> Transaction | None:
-        """Return the next staged transaction that has ended, and whose producer has no earlier one open."""
-        waiting = set()
+    def ended_transactions(self, still_open: Container[Transaction]) -> list[Transaction]:
+        """Return each producer's first staged transaction, if it has ended."""
+        first: dict[int, Transaction] = {}
         for transaction in self.staged:
-            if transaction in still_open:
-                waiting.add(transaction.producer_id)
-            elif transaction.producer_id not in waiting:
-                return transaction
-        return None
+            first.setdefault(transaction.producer_id, transaction)
+        return [transaction for transaction in first.values() if transaction not in still_open]
 
     def was_removed(self, name: Name) -> bool:
         """Whether a message existed and was cancelled recently."""

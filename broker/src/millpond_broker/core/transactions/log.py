@@ -84,6 +84,8 @@ class LogTransactions:
         """The offsets of transactions without a marker, in the order in which they began."""
         self.aborted = OffsetSet()
         """The offsets of aborted batches, which readers of committed records do not get."""
+        self.watched: dict[Transaction, int] = {}
+        """A transaction that is entered here gets the offset of its marker. This is not stored."""
         self._markers = array("q")
         # For each entry of `_markers`, the number of markers up to it, including dropped ones.
         self._counts = array("q")
@@ -120,6 +122,8 @@ class LogTransactions:
             return
         offsets = self.open.pop(transaction, None)
         if offsets is not None:
+            if transaction in self.watched:
+                self.watched[transaction] = header.base_offset
             start = next(iter(offsets)).start
             self._ended_from = start if self._ended_from is None else min(start, self._ended_from)
             if not is_commit_marker(header):
