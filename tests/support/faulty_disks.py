@@ -9,13 +9,15 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from millpond._local.process import BrokerProcess
 from millpond.testing import LocalCluster
+from millpond_broker.storage.files import OsFiles
 from millpond_broker.storage.prepared import FILLER
+from millpond_broker.storage.scan import BadBatch, scan
 
 COMMAND = (sys.executable, "-m", "tests.support.faulty_broker")
 
@@ -74,12 +76,14 @@ def flip_a_bit(path: Path) -> int:
     return position
 
 
-def is_flipped(path: Path, position: int, before: bytes) -> bool:
-    """Whether the damage is still there."""
+def is_flipped(path: Path, position: int) -> bool:
+    """Whether a batch up to there fails its checksums. Mending writes new frames, so bytes cannot tell."""
     try:
-        return path.read_bytes() != before and path.read_bytes()[position] != before[position]
-    except FileNotFoundError:
-        return False
+        with suppress(FileNotFoundError), closing(OsFiles().open(path)) as file:
+            list(scan(file, 0, file.size()))
+    except BadBatch as bad:
+        return bad.position <= position
+    return False
 
 
 @contextmanager

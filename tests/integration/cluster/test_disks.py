@@ -164,9 +164,9 @@ async def test_a_flipped_bit_is_mended_from_the_others(
             three.kill(victim - 1)
         topic_id = (await client.admin.describe_topic(topic)).id
         damaged = three.segments(victim, topic_id, partition)[1]
-        before = damaged.read_bytes()
         position = flip_a_bit(damaged)
         if not runs:
+            assert is_flipped(damaged, position)
             await three.aio.restart(victim - 1)
             await healed(client)
         if not leads:
@@ -177,7 +177,7 @@ async def test_a_flipped_bit_is_mended_from_the_others(
             await reading.reaches(load, timeout=AGAIN_SECONDS)
         await load.progress(timeout=AGAIN_SECONDS)
         await healed(client)
-        assert not is_flipped(damaged, position, before)
+        assert not is_flipped(damaged, position)
         await load.progress()
     assert not load.failures
     await load.audit(three.bootstrap)
@@ -198,12 +198,11 @@ async def test_a_replica_that_catches_up_is_sent_nothing_that_is_damaged(
         await client.admin.reassign(topic, {partition: [leader, others[0]]}, wait=True)
         topic_id = (await client.admin.describe_topic(topic)).id
         damaged = three.segments(leader, topic_id, partition)[1]
-        before = damaged.read_bytes()
         position = flip_a_bit(damaged)
         await client.admin.reassign(topic, {partition: [leader, *others]}, wait=True)
         await load.progress(timeout=AGAIN_SECONDS)
         await healed(client)
-        assert not is_flipped(damaged, position, before)
+        assert not is_flipped(damaged, position)
         await load.progress()
     assert not load.failures
     await load.audit(three.bootstrap)
