@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 import millpond
 from tests.integration.cli.test_up import up
 from tests.integration.stored.make import EXPECTED
 from tests.integration.stored.test_stored import check, extracted
 
 
+@pytest.mark.alone  # the peer ports are in its data, and another test's cluster may have them
 async def test_a_cluster_of_the_first_version_is_found_again(tmp_path: Path) -> None:
     """Also in another place."""
     expected = extracted("up", 2, tmp_path / "kept")
