@@ -11,8 +11,9 @@ from tests.integration.cli.test_up import up
 from tests.integration.stored.make import EXPECTED
 from tests.integration.stored.test_stored import check, extracted
 
+pytestmark = pytest.mark.alone  # the peer ports are in its data, and another test's cluster may have them
 
-@pytest.mark.alone  # the peer ports are in its data, and another test's cluster may have them
+
 async def test_a_cluster_of_the_first_version_is_found_again(tmp_path: Path) -> None:
     """Also in another place."""
     expected = extracted("up", 2, tmp_path / "kept")
