@@ -160,8 +160,12 @@ class Markers:
         waiting = [_MarkerAck() for _ in markers]
         for number, (marker, each) in enumerate(zip(markers, waiting, strict=True), 1):
             if marker.group:
-                assert self._tasks is not None, "it runs"
-                self._tasks.create_task(self._notify_queue(marker, each), name="messages of a transaction")
+                if self._tasks is None:  # peers are answered before the features run
+                    each.settle(BrokerNotReady(reason="it is starting"))
+                else:
+                    self._tasks.create_task(
+                        self._notify_queue(marker, each), name="messages of a transaction"
+                    )
                 continue
             try:
                 partition = self._partitions.find(marker.topic_id, marker.partition)
