@@ -15,6 +15,7 @@ from millpond.wire.errors import (
     UnknownGroup,
     UnknownTopic,
 )
+from millpond.wire.fair import FAIR_LEVEL
 from millpond_broker.core.cluster.internal_topics import check_not_internal, topic_id_of
 from millpond_broker.core.groups.requests import ClaimName
 from millpond_broker.core.groups.state import WORKERS
@@ -185,6 +186,8 @@ class QueueRegistry:
         for key, reason in REFUSED.items():
             if key in put:
                 raise InvalidConfig(key=key, reason=reason)
+        if "fair" in (*put, *unset) and self._metadata.image.feature_level < FAIR_LEVEL:
+            raise InvalidConfig(key="fair", reason="is available once all brokers have been upgraded")
         if not put.keys() & WEBHOOK_KEYS and not WEBHOOK_KEYS & {*unset}:
             return
         if self._metadata.image.feature_level < LETTERS_LEVEL:

@@ -45,7 +45,7 @@ def set_queue(image: MetadataImage, index: int, command: SetQueue) -> tuple[Meta
         if len(topic.queues) >= QUEUES_MAX:
             raise InvalidRequest(reason=f"{topic.name!r} has {QUEUES_MAX} queue groups, the most allowed")
     base = before or replace(new_settings(image.queue_defaults, topic.name), since=index)
-    after = changed(base, command.set, command.unset)
+    after = changed(base, command.set, command.unset, image.feature_level)
     if after == before:
         return image, Applied()
     return _with_queues(image, topic, {**topic.queues, command.group: after}), Applied()
@@ -95,7 +95,7 @@ def set_queue_defaults(
         raise InvalidConfig(key="pattern", reason=f"has 1 to {PATTERN_CHARACTERS_MAX} characters")
     defaults = {key: settings for key, settings in image.queue_defaults.items() if key != pattern}
     if command.set:
-        defaults[pattern] = changed(DEFAULTS, command.set)
+        defaults[pattern] = changed(DEFAULTS, command.set, (), image.feature_level)
     if len(defaults) > QUEUES_MAX:
         raise InvalidRequest(reason=f"{QUEUES_MAX} patterns have defaults for queues, the most allowed")
     return replace(image, queue_defaults=_sorted_by_name(defaults)), Applied()

@@ -138,6 +138,8 @@ class Terms(NamedTuple):
     """Whether records without a key may run without waiting for each other."""
     may_dead_letter: bool = True
     """Whether the worker has the right to make dead letters. The broker sets this, not the worker."""
+    fair: str = ""
+    """As in a queue's settings. It applies if the queue has neither that setting nor an order."""
 
     def order_with(self, of_queue: str) -> str:
         """Return the ordering that applies to this worker in a queue whose `order` setting is `of_queue`."""

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from millpond.wire.companions import DEAD_LETTERS, companion_id
 from millpond.wire.errors import InvalidConfig
+from millpond.wire.fair import FAIR_LEVEL, is_fair_option
 from millpond_broker.core.queues.webhook import SECRET_PREFIX, secret_bytes
 
 if TYPE_CHECKING:  # the metadata contain these settings
@@ -65,6 +66,8 @@ class QueueSettings:
     """The metadata version in which the queue was registered. A recreated queue has a different one."""
     webhook_secret: str = ""
     """The secret that signs calls of the webhook. The key needs `LETTERS_LEVEL`."""
+    fair: str = ""
+    """What takes turns: "key", "header:NAME", or nothing. Never with an order. The key needs `FAIR_LEVEL`."""
 
 
 DEFAULTS: Final = QueueSettings()
@@ -107,9 +110,11 @@ def day_of(now_ms: int) -> int:
     return now_ms // (24 * 3_600_000)
 
 
-def changed(base: QueueSettings, put: Pairs, unset: Sequence[str] = ()) -> QueueSettings:
+def changed(
+    base: QueueSettings, put: Pairs, unset: Sequence[str] = (), level: int = FAIR_LEVEL
+) -> QueueSettings:
     """Return `base` with the settings in `put` applied, and those in `unset` reset to their defaults. Raises
-    InvalidConfig, which names the key.
+    InvalidConfig, which names the key. Keys of a later feature level than `level` are unknown.
     """
     named: set[str] = set()
     values: dict[str, Any] = {}
@@ -117,9 +122,13 @@ def changed(base: QueueSettings, put: Pairs, unset: Sequence[str] = ()) -> Queue
         if key in named:
             raise InvalidConfig(key=key, reason="is given twice")
         named.add(key)
-        setting = _find_setting(key)
+        setting = _find_setting(key, level)
         values[setting.field] = getattr(DEFAULTS, setting.field) if text is None else setting.parse(key, text)
-    return replace(base, **values)
+    settings = replace(base, **values)
+    if settings.fair and settings.order != "none":
+        key = "fair" if "fair" in named else "order"
+        raise InvalidConfig(key=key, reason="a queue cannot have both an order and fair turns")
+    return settings
 
 
 def to_pairs(settings: QueueSettings) -> Pairs:
@@ -164,10 +173,12 @@ class _Setting(NamedTuple):
     parse: Callable[[str, str], object]
     """Converts (key, text) to the value. Raises InvalidConfig."""
     format: Callable[[Any], str] = str
+    level: int = 0
+    """Below this feature level, older brokers may propose the key, and refuse it as unknown."""
 
 
-def _find_setting(key: str) -> _Setting:
-    if key not in _SETTINGS:
+def _find_setting(key: str, level: int) -> _Setting:
+    if key not in _SETTINGS or level < _SETTINGS[key].level:
         close = get_close_matches(key, _GUESSED, n=1)
         guess = f"; did you mean {close[0]}?" if close else ""
         raise InvalidConfig(key=key, reason=f"unknown setting{guess}")
@@ -217,6 +228,12 @@ def _parse_rate(key: str, text: str) -> float:
     return rate
 
 
+def _parse_fair(key: str, text: str) -> str:
+    if not is_fair_option(text):
+        raise InvalidConfig(key=key, reason=f"{text[:40]!a} is neither key nor header:NAME")
+    return text
+
+
 def _parse_webhook_url(key: str, text: str) -> str:
     if not text.startswith(("http://", "https://")) or len(text) > WEBHOOK_CHARACTERS_MAX:
         raise InvalidConfig(key=key, reason=f"is not an address of up to {WEBHOOK_CHARACTERS_MAX} characters")
@@ -251,9 +268,10 @@ _SETTINGS: Final[Mapping[str, _Setting]] = {
     "seen": _Setting("seen_day", _integer_parser(0, 1 << 31)),
     "since": _Setting("since", _integer_parser(0, (1 << 64) - 1)),
     "webhook_secret": _Setting("webhook_secret", _parse_webhook_secret),
+    "fair": _Setting("fair", _parse_fair, level=FAIR_LEVEL),
 }
 """The settings, by the key used in commands, snapshots and errors."""
-_GUESSED: Final = tuple(key for key in _SETTINGS if key != "webhook_secret")
+_GUESSED: Final = tuple(key for key in _SETTINGS if key not in ("webhook_secret", "fair"))
 """The keys suggested for an unknown one. Brokers of all versions have to refuse it with the same words."""
 SECRETS: Final = ("webhook_secret",)
 """Keys whose values are never shown."""

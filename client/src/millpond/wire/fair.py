@@ -1,0 +1,20 @@
+"""The `fair` option of a work queue, which says where a message has the key by which it takes turns."""
+
+from __future__ import annotations
+
+from typing import Final
+
+FAIR_LEVEL: Final = 11
+"""The feature level from which queues can take turns among keys."""
+BY_HEADER: Final = "header:"
+CHARACTERS_MAX: Final = 255
+FAIR: Final = "millpond-fair"
+"""Header of the job of a task: the key by which it takes turns."""
+
+
+def is_fair_option(text: object) -> bool:
+    """Whether this is "key" or "header:NAME". Metadata commands depend on the answer, so it never changes."""
+    if not isinstance(text, str) or len(text) > CHARACTERS_MAX:
+        return False
+    is_header = text.startswith(BY_HEADER) and text != BY_HEADER
+    return text == "key" or (is_header and all("!" <= character <= "~" for character in text))
