@@ -503,7 +503,8 @@ class Broker:
     def _check_can_open_stream(self) -> None:
         self.check_running()
         if len(self._streams) + self._watching >= self.options.streams_max:
-            raise BrokerNotReady(reason=f"the limit of {self.options.streams_max} open streams is reached")
+            reason = f"the limit of {self.options.streams_max} open streams is reached (limits.streams_max)"
+            raise BrokerNotReady(reason=reason)
 
     def _running_replicas(self) -> ReplicaManager:
         return self._require_running(self._partitions)

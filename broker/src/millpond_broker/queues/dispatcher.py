@@ -417,13 +417,15 @@ class Dispatcher:
         in_order = table.is_in_order
         if messages > 0 and in_order and self._turns.offer(table, now):
             return
-        for worker, taker in list(self._takers.items()):
+        served = []
+        for worker, taker in self._takers.items():
             if messages <= 0:
-                return
+                break
             if taken := taker.ready():
                 messages -= messages if in_order else taken
-                del self._takers[worker]
-                self._takers[worker] = taker
+                served.append(worker)
+        for worker in served:
+            self._takers[worker] = self._takers.pop(worker)
 
     def room(self, taker: Taker, rate: float, now: float) -> int:
         """Return how many messages a worker may take now. `rate`: the group's messages per second, as the

@@ -32,6 +32,7 @@ from millpond_broker.rpc.gate import (
     shown,
     visible_metadata,
 )
+from millpond_broker.rpc.turnstile import Turnstile
 
 GREETINGS_LEVEL: Final = 11
 """From this level on every broker greets its streams, so a client may wait for that (rule N4)."""
@@ -120,6 +121,7 @@ class MetadataService:
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
         self._watches = _Watches(lambda: broker.is_in_touch())  # noqa: PLW0108 - tests replace it
+        self._turnstile = Turnstile()
         self.encoded: EncodedImage = None
         """The cached first update of a watch, for calls without access control."""
 
@@ -204,6 +206,7 @@ class MetadataService:
                 update = b""
             else:
                 await wake.wait()
+                await self._turnstile.wait()  # changes that come meanwhile go into the same update
                 continue
             await pieces.write(update, context.write)
             sent_at = clock()

@@ -45,6 +45,7 @@ from millpond_broker.rpc.gate import (
     topics_admitted,
 )
 from millpond_broker.rpc.streams import Stream
+from millpond_broker.rpc.turnstile import Turnstile
 
 _VERDICTS: Final = {
     pb.VERDICT_ACK: Verdict.ACK,
@@ -95,6 +96,7 @@ class QueueService:
     def __init__(self, broker: Broker, direct: DirectPort | None) -> None:
         self._broker = broker
         self._direct = direct
+        self._turnstile = Turnstile()
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
         """Return the methods by name."""
@@ -126,6 +128,7 @@ class QueueService:
                 lambda request: _handle_work_request(session, request, *client),
                 _responses(session),
                 direct=self._direct,
+                turnstile=self._turnstile,
             ).serve()
 
     # --- administrators -------------------------------------------------------------------------------

@@ -33,6 +33,7 @@ from millpond_broker.access.identity import open_call
 from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX, Context, M, parse, unexpected
 from millpond_broker.rpc.direct_port import DirectPort
 from millpond_broker.rpc.gate import watched
+from millpond_broker.rpc.turnstile import Turnstile
 
 OFFER_AFTER_MESSAGES: Final = 16
 """A stream with fewer messages, in both directions together, is not worth another connection."""
@@ -68,7 +69,8 @@ class Stream(Generic[M]):
     """Passes each request to `take`, and writes the `responses`. Invalid requests end the stream.
 
     `take` may return how many seconds to wait before the next request. Without `direct`, the stream stays on
-    gRPC. With `greets`, the client learns at once that it may send pieces and probes.
+    gRPC. With `greets`, the client learns at once that it may send pieces and probes. Streams that one event
+    wakes together share a `turnstile`.
     """
 
     def __init__(
@@ -82,7 +84,9 @@ class Stream(Generic[M]):
         direct: DirectPort | None,
         bytes_max: int = REQUEST_BYTES_MAX,
         greets: bool = False,
+        turnstile: Turnstile | None = None,
     ) -> None:
+        self._turnstile = turnstile
         self._context = context
         self._session = session
         self._request = request
@@ -151,6 +155,8 @@ class Stream(Generic[M]):
     async def _write(self, message: bytes) -> None:
         if not message.startswith(NOTICE):
             self._count_message()
+        if self._turnstile is not None:
+            await self._turnstile.wait()
         await self._pieces.write(message, self._context.write)
 
     async def _read(self) -> None:

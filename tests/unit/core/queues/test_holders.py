@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 
 from millpond_broker.core.queues import messages
-from millpond_broker.core.queues.holders import HOLDERS_MAX
+from millpond_broker.core.queues.holders import ANYBODY, HOLDERS_MAX, Holders
 from millpond_broker.core.queues.lease_table import AWAY_SECONDS, LEADER_LEASE_SECONDS, LeaseTable
 from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, StoreProgress
 
@@ -97,3 +99,31 @@ def test_without_a_list_the_whole_time_is_waited(count, may_store):
         queue.table.connect(worker, (), 0.0)
     assert not queue.come("0")
     assert len(queue.come("0", now=LEADER_LEASE_SECONDS + AWAY_SECONDS)) == 10
+
+
+def test_the_list_follows_any_coming_and_going_also_across_its_bound(monkeypatch):
+    monkeypatch.setattr("millpond_broker.core.queues.holders.HOLDERS_MAX", 4)
+    monkeypatch.setattr("millpond_broker.core.queues.holders._number_of", int)
+    draw = random.Random(1)
+    for first in [{ANYBODY}, {1, 2}, set()] * 30:
+        holders, workers, stored, storing = Holders(first), set(), first, None
+        for _ in range(80):
+            if (worker := str(draw.randint(1, 8))) not in workers:
+                holders.join(worker)
+            workers ^= {worker}
+            if draw.random() < 0.1:
+                holders.stop_waiting()
+            wanted = holders.awaited | set(map(int, workers))
+            wanted = {ANYBODY} if ANYBODY in wanted or len(wanted) > 4 else wanted
+            assert holders.plan(workers, may_store=True) == (
+                wanted != (stored if storing is None else storing)
+            )
+            if storing is None and draw.random() < 0.5:
+                came, gone = holders.next_change() or ((), ())
+                storing = stored.difference(gone).union(came)
+                assert storing == wanted
+            elif storing is not None and draw.random() < 0.5:
+                holders.stored()
+                stored, storing = storing, None
+            lists = [each for each in (stored, storing) if each is not None and ANYBODY not in each]
+            assert holders.unlisted == {name for name in workers for each in lists if int(name) not in each}

@@ -44,6 +44,14 @@ CREDIT_MAX: Final = 10_000
 """The most credit on one stream. A broker ignores more, and the worker would wait for it in vain."""
 RETRY_SECONDS: Final = 0.1
 """The pause before a partition is subscribed again after a refusal or a broken stream."""
+RETRY_SECONDS_MAX: Final = 1.0
+HOLDER_RETRY_SECONDS_MAX: Final = 0.25
+"""The pause grows to half the time for which one leader has been failing, up to these, so that thousands of
+workers do not overrun a broker that starts. One that holds messages has to reclaim them in time (rule Q2).
+Jitter adds up to as much again.
+"""
+SOUND_SECONDS: Final = 2.0
+"""A subscription that lasts this long, or brings a message, ends a series of failures."""
 HELD_SECONDS: Final = 4.0
 """A lease lasts at least this long after it has arrived: a broken stream leaves five seconds (rule Q2)."""
 HELD_AFTER_PING_SECONDS: Final = 9.0
@@ -77,6 +85,8 @@ class Partition:
     """The broker of the current subscription; None if there is none."""
     handle: int = 0
     retry_at: float = 0.0
+    subscribed_at: float = 0.0
+    failing_since: float | None = None
     leases: dict[int, Lease] = field(default_factory=dict)
     """Leases by ticket, until all their outcomes are durable."""
     outcomes: list[Outcome] = field(default_factory=list)
@@ -278,14 +288,19 @@ class Lane:
                 partition.has_letters = owner != key.topic and owner in view.topics
                 self.partitions[identity] = partition
             leader = view.leader(*key)
-            if partition.broker is not None or leader is None or now < partition.retry_at:
+            if partition.broker is not None or leader is None:
+                continue
+            epoch = view.topics[key.topic].partitions[key.partition].leader_epoch
+            if epoch != partition.leader_epoch:
+                partition.failing_since = None
+            elif now < partition.retry_at:
                 continue
             stream = self.streams.get(leader.id)
             if stream is None:
                 stream = self.streams[leader.id] = Stream(self, leader.id, now)
                 opened.append(stream)
             partition.broker, partition.handle = leader.id, self._next_number()
-            partition.leader_epoch = view.topics[key.topic].partitions[key.partition].leader_epoch
+            partition.leader_epoch, partition.subscribed_at = epoch, now
             stream.partitions[partition.handle] = partition
             stream.start.append(partition)
         return opened
@@ -305,7 +320,7 @@ class Lane:
             stream.partitions.pop(partition.handle, None)
             stream.sent = {number: sent for number, sent in stream.sent.items() if sent[0] is not partition}
 
-    def lost(self, stream: Stream, now: float) -> None:
+    def lost(self, stream: Stream, now: float, jitter: float = 0.0) -> None:
         """Handle the end of a stream. The next stream reclaims its leases and resends its outcomes."""
         del self.streams[stream.broker]
         if self.asked is stream:
@@ -313,16 +328,24 @@ class Lane:
         if not self.streams:  # other priorities must not wait for this lane's turn
             self.has_backlog = False
         for partition in stream.partitions.values():
-            self._detach(stream, partition, now)
+            self._detach(stream, partition, now, jitter)
 
-    def ended(self, stream: Stream, handle: int, now: float) -> None:
+    def ended(self, stream: Stream, handle: int, now: float, jitter: float = 0.0) -> None:
         """Handle a subscription that the broker has ended."""
         partition = stream.partitions.pop(handle, None)
         if partition is not None:
-            self._detach(stream, partition, now)
+            self._detach(stream, partition, now, jitter)
 
-    def _detach(self, stream: Stream, partition: Partition, now: float) -> None:
-        partition.broker, partition.retry_at = None, now + RETRY_SECONDS
+    def _detach(self, stream: Stream, partition: Partition, now: float, jitter: float) -> None:
+        if (
+            partition.failing_since is None
+            or partition.batches
+            or now - partition.subscribed_at >= SOUND_SECONDS
+        ):
+            partition.failing_since = now
+        longest_s = HOLDER_RETRY_SECONDS_MAX if partition.leases else RETRY_SECONDS_MAX
+        pause_s = min(max(RETRY_SECONDS, (now - partition.failing_since) / 2), longest_s)
+        partition.broker, partition.retry_at = None, now + pause_s * (1 + jitter)
         partition.batches = []
         for number, (of, outcome) in list(stream.sent.items()):
             if of is partition:

@@ -215,10 +215,13 @@ class WorkerStreams:
             self._update_health_and_warn(now)
 
     def _seconds_until_next_check(self, now: float) -> float:
-        if self._prefetcher.ready or not self._prefetcher.is_connected:
+        if self._prefetcher.ready:
             return POLL_SECONDS
-        begins_at = self._prefetcher.begins_at()
-        return IDLE_POLL_SECONDS if begins_at is None else max(0.001, min(IDLE_POLL_SECONDS, begins_at - now))
+        partitions = (each for lane in self._prefetcher.lanes for each in lane.partitions.values())
+        times = [each.retry_at for each in partitions if each.broker is None and each.retry_at > now]
+        if (begins_at := self._prefetcher.begins_at()) is not None:
+            times.append(begins_at)
+        return max(0.001, min([IDLE_POLL_SECONDS, *(at - now for at in times)]))
 
     def _topics_of_lane(self, lane: Lane) -> dict[str, bool]:
         """Return a lane's topic names, each with whether only its redriven dead letters are wanted."""
@@ -249,7 +252,7 @@ class WorkerStreams:
     def _on_stream_ended(self, stream: Stream, _task: asyncio.Task[None]) -> None:
         del self._outboxes[stream]
         self._gathering.pop(stream, None)
-        stream.lane.lost(stream, self._loop.time() + random.uniform(0, 0.1))  # noqa: S311 - spreads attempts
+        stream.lane.lost(stream, self._loop.time(), random.random())  # noqa: S311 - spreads attempts
         self._wake.set()
 
     async def _run(self, stream: Stream) -> None:
@@ -369,7 +372,7 @@ class WorkerStreams:
                     *(count, *partition.key, self._group),
                 )
         for ended in response.ended:
-            stream.lane.ended(stream, ended.handle, now)
+            stream.lane.ended(stream, ended.handle, now, random.random())  # noqa: S311 - spreads attempts
             self.trouble = error_of(ended.error)
             if isinstance(self.trouble, InvalidRequest | Forbidden):
                 self.refusal = self.trouble

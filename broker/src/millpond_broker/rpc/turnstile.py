@@ -1,0 +1,41 @@
+"""Spreads what thousands of streams do at the same moment over many turns of the event loop.
+
+A write costs gRPC some tenths of a millisecond. If all streams wrote within one turn, heartbeats would wait
+behind them, and the broker would lose its lease (rule 39), which makes all of them write again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import Final
+
+AT_ONCE: Final = 16
+
+
+class Turnstile:
+    """Lets about AT_ONCE tasks pass in each turn of the loop, in the order of their arrival."""
+
+    def __init__(self) -> None:
+        self._passed = 0
+        self._waiting: deque[asyncio.Future[None]] = deque()  # at most one for each stream
+
+    async def wait(self) -> None:
+        """Return at once, unless too many have passed in this turn."""
+        loop = asyncio.get_running_loop()
+        if not self._passed:
+            loop.call_soon(self._turn)
+        if self._passed < AT_ONCE:
+            self._passed += 1
+        else:
+            self._waiting.append(turn := loop.create_future())
+            await turn
+
+    def _turn(self) -> None:
+        self._passed = 0
+        while self._waiting and self._passed < AT_ONCE:
+            if not (turn := self._waiting.popleft()).cancelled():
+                turn.set_result(None)
+                self._passed += 1
+        if self._passed:
+            asyncio.get_running_loop().call_soon(self._turn)
