@@ -275,3 +275,11 @@ groups:
           runbook_url: docs/operate/runbook.md#groups-queues-and-schedules
           summary: "{{ $labels.topic }} does not take {{ $value }} messages that were scheduled for it"
           description: They are due, and wait alone. `millpond scheduled list {{ $labels.topic }}` has the reasons.
+
+      - alert: MillpondIdempotencyWindowShort
+        expr: min by (job, topic) (millpond_idempotency_window_seconds) < 86400
+        labels: {severity: warning}
+        annotations:
+          runbook_url: docs/operate/runbook.md#idempotency-keys-last-less-than-a-day
+          summary: "{{ $labels.topic }} remembers idempotency keys for only {{ $value }} s"
+          description: A send that is repeated later is stored twice. Raise the topic's `idempotency_keys_max`, or the brokers' `limits.idempotency_bytes_max`.

@@ -51,6 +51,7 @@ BY_BROKER: Final = {
     'millpond_scheduled_late_seconds{topic="emails"}': "0.1",
     'millpond_transaction_open_seconds{topic="invoices"}': "2",
     'millpond_scheduled_set_aside{topic="emails"}': "0",
+    'millpond_idempotency_window_seconds{topic="orders",partition="0"}': "86400",
     **{
         f'millpond_{name}_seconds_bucket{{le="{bound}"}}': "0+600"
         for name in ("sync", "loop_lag")
@@ -94,6 +95,9 @@ FAULTS: Final = {
     "MillpondScheduledLate": {'millpond_scheduled_late_seconds{topic="emails"}': "0+60"},
     "MillpondTransactionHangs": {'millpond_transaction_open_seconds{topic="invoices"}': "0+60"},
     "MillpondScheduledSetAside": {'millpond_scheduled_set_aside{topic="emails"}': "1"},
+    "MillpondIdempotencyWindowShort": {
+        'millpond_idempotency_window_seconds{topic="orders",partition="0"}': "600"
+    },
 }
 """By the one alert that each makes fire. It befalls broker 2, and of what the whole cluster tells, all."""
 

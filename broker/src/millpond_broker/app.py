@@ -318,6 +318,7 @@ def _broker_options(config: Config) -> BrokerOptions:
         streams_max=limits.streams_max,
         partitions_max=limits.partitions_max,
         upkeep_seconds=limits.upkeep_ms / 1000,
+        idempotency_bytes_max=limits.idempotency_bytes_max,
         scrub=ScrubOptions(
             bytes_per_second=limits.scrub_bytes_per_second, pause_seconds=limits.scrub_pause_ms / 1000
         ),

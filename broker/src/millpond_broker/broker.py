@@ -363,6 +363,7 @@ class Broker:
                 limits=options.limits,
                 logs_at_once=1 if self._logs is None else LOGS_AT_ONCE,
                 scrub=options.scrub,
+                idempotency_bytes_max=options.idempotency_bytes_max,
             ),
             self._files,
             directory,
@@ -665,7 +666,7 @@ class Broker:
         if self.access.is_required and self.phase is Phase.RUNNING:
             yield from self.quotas.gauges(image)
         yield from gauges.of_cluster(image, self.options.broker_id)
-        yield from gauges.of_partitions(self._partitions or (), image)
+        yield from gauges.of_partitions(self._partitions or (), image, self._clock.now_ms())
         yield from gauges.of_traffic(self.metrics, image, self._files)
         yield from () if self._features is None else self._features.gauges()
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.webhook import Network
 from millpond_broker.core.storage.batch_checks import AdmissionLimits
+from millpond_broker.replication.idempotency import IDEMPOTENCY_BYTES_MAX
 from millpond_broker.replication.scrubber import ScrubOptions
 from millpond_broker.serving.fetch import FetchLimits
 from millpond_broker.serving.produce import ProduceLimits
@@ -37,6 +38,8 @@ class BrokerOptions:
     """How long a consumer group without members is kept."""
     stop_seconds_max: float
     """How long a stopping broker waits for running requests."""
+    idempotency_bytes_max: int = IDEMPOTENCY_BYTES_MAX
+    """The memory for the idempotency keys of all replicas."""
     scrub: ScrubOptions = field(default_factory=ScrubOptions)
     """The options for verifying logs in the background."""
     security_required: bool = False

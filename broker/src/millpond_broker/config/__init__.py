@@ -245,6 +245,9 @@ class LimitsConfig:
     partitions_max: int = _integer_setting(1, 100_000, default=4096)
     """The maximum number of partitions of all topics. Each takes memory, some milliseconds at startup,
     and an open file while it is written."""
+    idempotency_bytes_max: int = _integer_setting(1 << 20, 1 << 40, default=256 << 20)
+    """The memory for the idempotency keys of all replicas on this broker; by default seven million keys.
+    Beyond it, the partitions that have the most forget their oldest early, and the broker warns."""
     timestamp_ahead_ms_max: int = _integer_setting(0, 2**62, default=3_600_000)
     """How far a record's timestamp may be ahead of the broker's clock. A timestamp in the future delays
     retention of its segment by as much."""

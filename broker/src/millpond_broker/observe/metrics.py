@@ -238,6 +238,8 @@ _LOOKED_UP: Final = {
     "high_watermark_offset": "Offset after the last record that consumers can read",
     "log_bytes": "Size of a partition's segments in bytes",
     "log_segments": "Number of a partition's segments",
+    "idempotency_keys": "Idempotency keys that a replica remembers",
+    "idempotency_window_seconds": "How far back a replica remembers every idempotency key, up to a day",
     "is_leader": "1 if this broker leads the partition",
     "replicas": "Number of replicas of a partition that this broker leads",
     "in_sync_replicas": "Number of in-sync replicas of a partition that this broker leads",

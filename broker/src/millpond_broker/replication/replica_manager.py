@@ -61,6 +61,7 @@ from millpond_broker.replication.follower import Following
 from millpond_broker.replication.follower_stream import StreamToLeader
 from millpond_broker.replication.full_disk import FullDisk
 from millpond_broker.replication.group_sync import Syncer
+from millpond_broker.replication.idempotency import IDEMPOTENCY_BYTES_MAX, KeyWindows
 from millpond_broker.replication.isr_requests import Requests
 from millpond_broker.replication.leader_stream import CatchUpThrottle, StreamsToFollowers
 from millpond_broker.replication.log_tasks import Clear, Delete, LogWork, Mend, Open, Truncate, Work
@@ -97,6 +98,8 @@ class ReplicaManagerOptions:
     """The number of concurrent operations on logs; `disk` must support as many."""
     catch_up_bytes_per_second: int = 64 << 20
     """The total rate at which data are pushed to replicas that are not in sync."""
+    idempotency_bytes_max: int = IDEMPOTENCY_BYTES_MAX
+    """The memory for the idempotency keys of all replicas."""
     scrub: ScrubOptions = field(default_factory=ScrubOptions)
 
 
@@ -212,6 +215,7 @@ class ReplicaManager:
             self._held,
             self._work,
             self._clock,
+            KeyWindows(self._clock, self._options.idempotency_bytes_max),
             corrupt=self.corrupt,
             log_failed=self._log_failed,
             place_again=self._place_again,

@@ -103,7 +103,7 @@ class Scrubber:
         """Read one log. Return a description of damage that is only reported, not repaired."""
         offset, end = 0, 0 if partition.log is None else partition.log.log_end
         while offset < end and (log := partition.log) is not None and log.failure is None:
-            info = next((at for at in log.segments() if at.next_offset > offset and at.size_bytes), None)
+            info = log.segment_from(offset)
             if info is None or log.corruption is not None:
                 break
             generation, was_replacing = log.generation, log.is_replacing
@@ -145,8 +145,8 @@ class Scrubber:
 
 def _is_only_appended_to(log: Log, generation: int, info: SegmentInfo) -> bool:
     """Whether a segment was at most appended to: not truncated, compacted or deleted."""
-    now = next((at for at in log.segments() if at.base_offset == info.base_offset), None)
-    if now is None or log.generation != generation:
+    now = log.segment_from(info.base_offset)
+    if now is None or now.base_offset != info.base_offset or log.generation != generation:
         return False
     return now == info or (log.options.compaction is None and now.size_bytes > info.size_bytes)
 

@@ -12,6 +12,7 @@ from typing import Final
 
 from millpond.wire.errors import MillpondError
 from millpond_broker.observe.logs import event
+from millpond_broker.replication.idempotency import KeyWindows
 from millpond_broker.replication.log_tasks import LogWork
 from millpond_broker.replication.partition import Key, Partition, State
 from millpond_broker.storage.log import Log
@@ -47,6 +48,7 @@ class Upkeep:
         held: Mapping[Key, Partition],
         work: LogWork,
         clock: ClusterClock,
+        key_windows: KeyWindows,
         *,
         corrupt: Callable[[Partition], bool],
         log_failed: Callable[[Partition], None],
@@ -56,6 +58,7 @@ class Upkeep:
         self._held = held
         self._work = work
         self._clock = clock
+        self._key_windows = key_windows
         self._corrupt = corrupt
         self._log_failed = log_failed
         self._place_again = place_again
@@ -63,6 +66,7 @@ class Upkeep:
 
     async def run(self, is_needed: IsNeeded) -> None:
         """Do one round of upkeep over all partitions, yielding to other tasks in between."""
+        self._key_windows.tend(self._held.values())
         checkpoints_until = self._clock.monotonic() + CHECKPOINTS_SECONDS_MAX
         behind = self._clock.take_times_behind()
         turn_until, reads_until = 0.0, self._clock.monotonic() + READS_SECONDS_MAX

@@ -47,7 +47,7 @@ def of_cluster(image: MetadataImage, broker_id: int) -> Iterator[Gauge]:
     yield "topics_throttled", {}, throttled
 
 
-def of_partitions(partitions: Iterable[Partition], image: MetadataImage) -> Iterator[Gauge]:
+def of_partitions(partitions: Iterable[Partition], image: MetadataImage, now_ms: int) -> Iterator[Gauge]:
     """Yield the metrics of each replica on this broker whose log is open."""
     for partition in partitions:
         log, leader = partition.log, partition.leader
@@ -59,7 +59,11 @@ def of_partitions(partitions: Iterable[Partition], image: MetadataImage) -> Iter
         yield "log_end_offset", labels, log.log_end
         yield "high_watermark_offset", labels, partition.high_watermark
         yield "log_bytes", labels, log.size_bytes
-        yield "log_segments", labels, len(log.segments())
+        yield "log_segments", labels, log.segment_count
+        if (keys := log.producers.keys).count:
+            yield "idempotency_keys", labels, keys.count
+        if keys.count or leader is not None:
+            yield "idempotency_window_seconds", labels, keys.window_ms(now_ms) // 1000
         yield "is_leader", labels, int(leader is not None)
         if leader is not None and (known := _partition_image(image, partition)) is not None:
             yield "replicas", labels, len(known.replicas)

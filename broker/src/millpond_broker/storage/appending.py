@@ -36,8 +36,9 @@ from millpond_broker.storage.group_commit import PendingSync
 from millpond_broker.storage.health import Health
 from millpond_broker.storage.options import LogOptions
 from millpond_broker.storage.page_cache import PageCache
-from millpond_broker.storage.postponed import Postponed
+from millpond_broker.storage.postponed import Postponed, Write
 from millpond_broker.storage.prepared import FILLER, PAGE_BYTES, Demand
+from millpond_broker.storage.producer_files import ProducerFiles
 from millpond_broker.storage.reading import LogReader, Readable
 from millpond_broker.storage.recovery import Recovery, recover
 from millpond_broker.storage.replica import PushedBatches
@@ -46,12 +47,12 @@ from millpond_broker.storage.scan import UNCOUNTED_BYTES, LogDamaged, StoredBatc
 from millpond_broker.storage.sealing import Sealing
 from millpond_broker.storage.segment import APPEND_BYTES_MAX, RELATIVE_OFFSET_MAX, Segment
 from millpond_broker.storage.segments import Appended, SegmentInfo, Segments
-from millpond_broker.storage.sidecars import (
-    saving_producers,
-)
 
 LAST_APPEND_BYTES_MAX: Final = 16 << 10
 """Above this, a copy would cost more than a read."""
+REPLAYED_BATCHES: Final = 50_000
+"""After so many batches, a checkpoint also stores the producer state. A start or a truncation reads all
+batches since then, and a segment can have ten times as many."""
 
 
 class AppendingLog(Health):
@@ -64,6 +65,8 @@ class AppendingLog(Health):
     _append_after = _copy_after = 0
     """The numbers of the postponed writes that must be done before any append, and before `append_replica`.
     """
+    _unsaved_batches = 0
+    """How many batches were appended since the producer state was last taken for a snapshot."""
     _full_until = 0
     """The number of the postponed sync that makes the removal of a partial write durable."""
 
@@ -94,6 +97,7 @@ class AppendingLog(Health):
             checkpoint.assume_compacted_to(max(self.log_end, found.checkpoint.durable_end))
         self._epochs = EpochFile(files, directory, self.postponed, found.epochs, is_due=found.are_epochs_due)
         self.producers = found.producers
+        self._producer_files = ProducerFiles(files, directory)
         self._files = files
         self._segments = Segments(
             files,
@@ -211,6 +215,15 @@ class AppendingLog(Health):
         """Return the segments, oldest first."""
         return self._segments.infos()
 
+    @property
+    def segment_count(self) -> int:
+        """The number of segments."""
+        return self._segments.count
+
+    def segment_from(self, offset: int) -> SegmentInfo | None:
+        """Return the first segment that has batches and ends after `offset`, or None."""
+        return self._segments.info_from(offset)
+
     def _check_invariants(self) -> None:
         assert self.log_end == self._segments.last.next_offset, "a log ends with its last segment"
         assert self.durable_end <= self.log_end, "only appended records are durable"
@@ -238,6 +251,10 @@ class AppendingLog(Health):
             or self.postponed.done < self.postponed.added
         ):
             return
+        if self.options.postpones_files:
+            if self._unsaved_batches >= REPLAYED_BATCHES and self._sealing.interim is None:
+                self._sealing.interim = self.log_end, self._saving_producers()
+            self._sealing.note_committed(self.high_watermark)
         if self.high_watermark != self._checkpoint.current.high_watermark:
             with self.safely():
                 self._segments.last.check_not_removed()
@@ -288,7 +305,7 @@ class AppendingLog(Health):
         if (latest := full.max_timestamp()) is not None:
             self.producers.expire(latest)
         self.producers.transactions.forget_before(self.log_start)
-        save = saving_producers(self._files, self.directory, self.producers, self.log_end)
+        save = self._saving_producers()
         if self.options.postpones_files:
             self._sealing.roll(save)
             self._sealing.note_durable(self.durable_end)
@@ -298,6 +315,12 @@ class AppendingLog(Health):
             save()
             self._save_checkpoint(last_base=self.log_end)
             self._segments.add()
+
+    def _saving_producers(self) -> Write:
+        self._unsaved_batches = 0
+        return self._producer_files.saving(
+            self.producers, self.log_end, for_older=not self.options.postpones_files
+        )
 
     def _catch_up(self) -> None:
         self.postponed.catch_up()
@@ -470,6 +493,8 @@ class AppendingLog(Health):
             for header in headers:
                 last.note(header)
                 self.producers.observe(header)
+            self._unsaved_batches += len(headers)
+            self.producers.keys.keep_latest(self.options.idempotency_keys_max)
             self.last_epoch = headers[-1].leader_epoch
             if self.last_epoch != self._epochs.current.latest:
                 self._epochs.begin(self.log_end, headers, is_optional=True)

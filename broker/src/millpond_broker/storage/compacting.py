@@ -104,6 +104,7 @@ class CompactingLog(AppendingLog):
                 now_ms=now_ms,
                 delete_retention_ms=options.delete_retention_ms,
                 remembered=self.producers.remembered(end),
+                keys_from=self.producers.keys.first_offset,
                 aborted=tuple(self.producers.transactions.aborted.within(0, end)),
             ),
             segment_bytes=self.options.segment_bytes,

@@ -21,6 +21,8 @@ from millpond_broker.storage.files import DISK_FULL, File, Files
 
 _SECTOR_BYTES: Final = 512
 """The unit that a disk writes completely or not at all. The two copies never share one."""
+_ITEMS_AT_ONCE: Final = 1000
+"""Of a long list. No other thread runs during a call of the encoder, not even the event loop."""
 
 
 class DocumentDamaged(Exception):
@@ -29,7 +31,7 @@ class DocumentDamaged(Exception):
 
 def write_document(files: Files, path: Path, kind: str, content: Mapping[str, Any]) -> None:
     """Replace the document at `path` durably. After an error, either version may be read."""
-    body = json.dumps(content, sort_keys=True, separators=(",", ":")).encode()
+    body = _to_json(content).encode()
     line = b"%s %08x %s" % (kind.encode(), crc32c(body), body)
     copy = line.ljust(-(-(len(line) + 1) // _SECTOR_BYTES) * _SECTOR_BYTES - 1) + b"\n"
     beside = path.with_name(path.name + ".new")
@@ -41,6 +43,22 @@ def write_document(files: Files, path: Path, kind: str, content: Mapping[str, An
         if files.exists(beside):
             files.unlink(beside)
         _overwrite(files, path, copy, error)
+
+
+def _to_json(value: Any) -> str:
+    encode = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
+    if not _is_long(value):
+        return encode(value)
+    if isinstance(value, dict):
+        return "{" + ",".join(f"{encode(str(key))}:{_to_json(value[key])}" for key in sorted(value)) + "}"
+    starts = range(0, len(value), _ITEMS_AT_ONCE)
+    return "[" + ",".join(encode(value[at : at + _ITEMS_AT_ONCE])[1:-1] for at in starts) + "]"
+
+
+def _is_long(value: object) -> bool:
+    if isinstance(value, dict):
+        return any(map(_is_long, value.values()))
+    return isinstance(value, list) and len(value) > _ITEMS_AT_ONCE
 
 
 def _replace(files: Files, path: Path, beside: Path, copy: bytes) -> None:

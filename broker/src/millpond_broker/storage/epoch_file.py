@@ -11,7 +11,7 @@ from millpond.wire.header import BatchHeader
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.postponed import Postponed, Write
-from millpond_broker.storage.sidecars import can_wait_for_room, forget_all, save_epochs, with_epochs
+from millpond_broker.storage.sidecars import can_wait_for_room, save_epochs, with_epochs
 
 _FILE: Final = "epochs"
 
@@ -62,9 +62,9 @@ class EpochFile:
                 raise
 
     def forget_all(self) -> None:
-        """Remove all epochs, and the stored producers with them. Durable when it returns."""
+        """Remove all epochs. Durable when it returns."""
         self.current = LeaderEpochs()
-        self._postponed.now(partial(forget_all, self._files, self._directory), _FILE)
+        self._postponed.now(self._saving(self.current), _FILE)
 
     def _saving(self, epochs: LeaderEpochs) -> Write:
         return partial(save_epochs, self._files, self._directory, LeaderEpochs(epochs.entries()))

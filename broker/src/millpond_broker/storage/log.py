@@ -31,10 +31,6 @@ from millpond_broker.storage.reading import Framed
 from millpond_broker.storage.salvage import IndexEntry, aside_paths, drop_asides
 from millpond_broker.storage.scan import BadBatch, LogDamaged, StoredBatch
 from millpond_broker.storage.segments import Appended
-from millpond_broker.storage.sidecars import (
-    load_producers,
-    save_producers,
-)
 
 __all__ = ["Appended", "Log", "LogOptions", "PendingSync"]
 
@@ -196,9 +192,7 @@ class Log(CompactingLog):
             finally:
                 self.log_end = self._segments.last.next_offset
             self._epochs.cut_from(self.log_end)
-            self.producers = load_producers(
-                self._files, self.directory, self._segments.as_list(), self.log_start
-            )
+            self.producers = self._producer_files.load(self._segments.as_list(), self.log_start)
             self.last_epoch = self._segments.last_epoch()
 
     def restart_at(self, offset: int) -> None:
@@ -241,6 +235,7 @@ class Log(CompactingLog):
             self._segments.empty(start, asides)
             self.producers, self.last_epoch = Producers(), None
             self._epochs.forget_all()
+            self._producer_files.forget_from(0)
             self._checkpoint.begin_anew(offset)
             self.durable_end = self._noted_high_watermark = offset
             self._segments.begin(offset)
@@ -347,7 +342,7 @@ class Log(CompactingLog):
                     self._sync(last)
                     self._catch_up()
                     last.flush_indexes()
-                    save_producers(self._files, self.directory, self.producers, self.log_end)
+                    self._saving_producers()()
                     clean = CleanClose(broker_epoch, last.base_offset, last.size_bytes, self.last_epoch)
                     self._save_checkpoint(clean=clean)
         finally:

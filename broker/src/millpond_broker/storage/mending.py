@@ -25,6 +25,7 @@ from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.cleaning import SegmentWriter
 from millpond_broker.storage.files import File, Files
 from millpond_broker.storage.log import Log
+from millpond_broker.storage.producer_files import ProducerFiles
 from millpond_broker.storage.replica import parse_push
 from millpond_broker.storage.salvage import marks_of, walk
 from millpond_broker.storage.scan import StoredBatch
@@ -35,7 +36,7 @@ from millpond_broker.storage.segment import (
     segment_bases,
     segment_path,
 )
-from millpond_broker.storage.sidecars import forget_producers_from, stored_epochs
+from millpond_broker.storage.sidecars import stored_epochs
 
 
 class Unmendable(Exception):
@@ -271,7 +272,7 @@ class Mending:
         if self._has_lost_batches or (self._has_borrowed_transactions and any(self._borrower.marks)):
             # Compaction may have removed these batches, and forgotten their abort. The markers still tell.
             # After a loss, all replicas must go by what is left.
-            forget_producers_from(files, directory, self._base_offset + 1)
+            ProducerFiles(files, directory).forget_from(self._base_offset + 1)
         replacing.begin(files, self._segment.path, directory, self._offset)
         replacing.complete(files, directory)
         with suppress(OSError):  # an index is a cache and can be rebuilt later

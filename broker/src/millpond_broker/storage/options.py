@@ -43,6 +43,8 @@ class LogOptions:
     retention_bytes: int | None = None
     """The size up to which the log is kept: the oldest segments may be deleted if the rest holds this much.
     None means no limit."""
+    idempotency_keys_max: int = TopicConfig.idempotency_keys_max
+    """How many idempotency keys an append leaves (rule 71)."""
     index_interval_bytes: int = 4096
     """The distance between two index entries: a look-up scans at most this much, and each entry takes
     memory."""
@@ -77,6 +79,7 @@ def log_options_of(
         retention_ms=config.retention_ms if is_deleted else None,
         retention_bytes=config.retention_bytes if is_deleted else None,
         compaction=compaction,
+        idempotency_keys_max=config.idempotency_keys_max,
         postpones_files=postpones_files,
         prepare_after_syncs=PREPARE_AFTER_SYNCS if prepares_space else None,
     )

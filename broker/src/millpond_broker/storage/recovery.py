@@ -32,15 +32,14 @@ from millpond_broker.storage import replacing
 from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.prepared import filler_start
+from millpond_broker.storage.producer_files import ProducerFiles
 from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch, LogDamaged, behind, is_recorded_as_durable
 from millpond_broker.storage.segment import Segment, follows, segment_bases, segment_path
 from millpond_broker.storage.sidecars import (
     can_wait_for_room,
     completed_epochs,
     load_epochs,
-    load_producers,
     save_epochs,
-    save_producers,
 )
 
 
@@ -116,7 +115,7 @@ def recover(files: Files, directory: Path, index_interval_bytes: int) -> Recover
         else:
             if was_sealing and log.report.corruption is None:
                 with suppress(OSError):  # a log must open on a full disk
-                    save_producers(files, directory, log.producers, log.durable_end)
+                    ProducerFiles(files, directory).saving(log.producers, log.durable_end, for_older=True)()
             return log
 
 
@@ -222,7 +221,7 @@ def _recover_segments(
         except OSError as error:
             if not (are_epochs_due := can_wait_for_room(files, directory, epochs, error)):
                 raise
-    producers = load_producers(files, directory, segments, checkpoint.log_start)
+    producers = ProducerFiles(files, directory).load(segments, checkpoint.log_start)
     report = replace(report, log_end=log_end, last_epoch=last_epoch, may_have_lost=has_lost)
     for segment in segments[:-1]:  # verification may have opened many of them
         segment.release()

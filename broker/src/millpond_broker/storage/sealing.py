@@ -29,6 +29,8 @@ class Sealing:
         sync.
         """
         self._producers: dict[int, Write] = {}  # by the offset at which each was taken
+        self.interim: tuple[int, Write] | None = None
+        """Producer state from within the last segment, and the offset at which it was taken."""
 
     def roll(self, save_producers: Write) -> None:
         """Go on in a new segment. After an OSError, nothing has changed."""
@@ -38,6 +40,7 @@ class Sealing:
         self._segments.add(is_sealed=False)
         self.waiting.append(full)
         self._producers[full.next_offset] = save_producers
+        self.interim = None
         self._postponed.on_added()
 
     def sync(self) -> Write:
@@ -53,6 +56,14 @@ class Sealing:
         """Store the producer state that is due. That must precede the deletion of the records behind it."""
         for offset in [offset for offset in self._producers if offset <= end]:
             self._postponed.add(self._producers.pop(offset), _PRODUCERS, is_optional=True)
+
+    def note_committed(self, end: int) -> None:
+        """Store the `interim` state once it is durable and committed: it displaces an earlier snapshot, which
+        a truncation would need.
+        """
+        if self.interim is not None and self.interim[0] <= end:
+            self._postponed.add(self.interim[1], _PRODUCERS, is_optional=True)
+            self.interim = None
 
     def note_sealed(self, end: int) -> bool:
         """Take the result of a `sync` up to this base offset. Return whether it is news. Raises OSError if
@@ -72,6 +83,7 @@ class Sealing:
         """Forget what a truncation at this offset removes, or makes the last segment again."""
         self.waiting = [each for each in self.waiting if each.next_offset < end]
         self._producers = {offset: write for offset, write in self._producers.items() if offset < end}
+        self.interim = None
         self._postponed.when_there_is_room(None, _PRODUCERS)
 
 

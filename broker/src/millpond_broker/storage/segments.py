@@ -13,6 +13,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -100,6 +101,23 @@ class Segments:
         """The size of all segments."""
         return sum(segment.size_bytes for segment in self._list)
 
+    @property
+    def count(self) -> int:
+        """The number of segments."""
+        return len(self._list)
+
+    def info_from(self, offset: int) -> SegmentInfo | None:
+        """Describe the first segment that has batches and ends after `offset`."""
+        for each in self._from(offset):
+            if each.size_bytes and each.next_offset > offset:
+                return SegmentInfo(each.base_offset, each.next_offset, each.size_bytes)
+        return None
+
+    def _from(self, offset: int) -> Iterator[Segment]:
+        """Yield the present segments, beginning with the one `at` an offset."""
+        first = bisect_right(self._list, offset, key=lambda segment: segment.base_offset) - 1
+        return map(self._list.__getitem__, range(max(0, first), len(self._list)))
+
     def infos(self) -> list[SegmentInfo]:
         """Return a description of all segments, oldest first."""
         return [
@@ -115,8 +133,7 @@ class Segments:
         """Yield valid batches from the one that contains `offset` to the end. Raises LogDamaged at a damaged
         or missing one, ScanStopped as `scan`, and OSError.
         """
-        first = bisect_right(self._list, offset, key=lambda segment: segment.base_offset) - 1
-        for segment in self._list[max(0, first) :]:
+        for segment in self._from(offset):
             sound_end, position = segment.base_offset, 0
             try:
                 with suppress(BadBatch):  # if the index cannot be rebuilt, read from the start of the segment
@@ -249,7 +266,8 @@ class Segments:
         durable. If this raises OSError, nothing has changed.
         """
         full, new = self.last, self._plan_segment(self.last.next_offset)
-        self._set_list([*self._list, new.make() if is_sealed else new.create()])
+        self.last = new.make() if is_sealed else new.create()
+        self._list.append(self.last)
         if not is_sealed:
             self._pinned[full] = math.inf
         self._note_read(full)
@@ -315,7 +333,9 @@ class Segments:
         """Delete the segments completely below `log_start`, which the checkpoint must have. After a crash,
         the next start deletes those that are left. Raises OSError.
         """
-        if dead := [segment for segment in self.sealed if segment.next_offset <= log_start]:
+        if dead := list(
+            takewhile(lambda at: at is not self.last and at.next_offset <= log_start, self._list)
+        ):
             if dead[-1] in self._pinned:  # the name of its successor may not be durable
                 self._postponed.add(partial(self._files.sync_directory, self._directory))
             self._set_list(self._list[len(dead) :])

@@ -20,6 +20,7 @@ WITHOUT_EFFECT: Final = frozenset(
         "catch_up_rate",
         "compression",
         "has_grown",
+        "idempotency_keys_max",
         "key_hash",
         "restoring",
         "schema",

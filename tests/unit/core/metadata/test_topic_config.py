@@ -21,6 +21,7 @@ BOUNDS = {
     "compaction_lag_ms_min": (0, 2**62),
     "delete_retention_ms": (0, 2**62),
     "restoring": (0, 2**62),
+    "idempotency_keys_max": (1000, 10_000_000),
     "keys_max": (1, 100_000_000),
     "catch_up_rate": (1, 2**62),
     "compaction_lag_ms_max": (1, 2**62),

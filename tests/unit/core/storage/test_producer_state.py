@@ -268,19 +268,15 @@ def test_a_batch_without_a_producer_is_always_taken() -> None:
 
 def test_idempotency_keys_displace_no_producer(monkeypatch: pytest.MonkeyPatch) -> None:
     """Rule 19: each of them is a producer with one batch, and there may be very many."""
-    monkeypatch.setattr(core_producers, "KEYS_MAX", 2)
     monkeypatch.setattr(core_producers, "PRODUCERS_MAX", 1)
     producers = Producers()
     producers.observe(header(0, Producer(1, 0, 0)))
     keys = [KEYED_ID_MIN + number for number in (5, 3, 4)]
     for offset, key in enumerate(keys, 1):
         producers.observe(header(offset, Producer(key, 0, 77), timestamp=1000 + offset))
-    for each in (producers, Producers.restore(producers.snapshot())):
+    producers.keys.keep_latest(2)
+    for each in (producers, Producers.restore(producers.snapshot(keys=3))):
         assert [each.get(key) is None for key in (1, *keys)] == [False, True, False, False]
-        each.expire(1002 + EXPIRY_MS)
-        assert len(each) == 3
-        each.expire(1003 + EXPIRY_MS)
-        assert [each.get(key) is None for key in keys] == [True, True, False]
 
 
 def test_compaction_keeps_the_batches_by_which_retries_are_recognised() -> None:
@@ -289,7 +285,7 @@ def test_compaction_keeps_the_batches_by_which_retries_are_recognised() -> None:
     producers.observe(header(1, Producer(7, 0, 0)))
     producers.observe(header(2, Producer(KEYED_ID_MIN + 7, 0, 0)))
     producers.observe(header(3, Producer(8, 0, 0)))
-    assert producers.remembered(3) == {1, 2}
+    assert (producers.remembered(3), producers.keys.first_offset) == ({1}, 2)
 
 
 @pytest.mark.parametrize("restart_at", [None, 1, 2, 3])

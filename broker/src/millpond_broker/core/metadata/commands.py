@@ -37,7 +37,8 @@ next one. What each level adds:
 - 10: topics can have a key index; followers answer roll calls;
   single messages of queues can be found, cancelled, and parked until their key has a slot;
   a reassignment keeps the ELR.
-- 11: replicas compare their logs after an unclean stop; a leader that nobody reaches hands over;
+- 11: topics set their number of idempotency keys;
+  replicas compare their logs after an unclean stop; a leader that nobody reaches hands over;
   a change of `min_insync` keeps the ELR; damaged batches can be given up; a backup holds commits;
   queues store their workers, and groups their patterns; brokers check ordered queues before a topic grows.
 """
@@ -128,6 +129,8 @@ GIVING_UP_LEVEL: Final = 11
 """The feature level from which damaged batches can be given up: older coordinators would not notice (rule
 52).
 """
+IDEMPOTENCY_LEVEL: Final = 11
+"""The feature level from which topics have `idempotency_keys_max`."""
 OWNERS_LEVEL: Final = 11
 """The feature level from which `CreateTopic` may have `owner_id`."""
 GROUP_NAMES_LEVEL: Final = 9

@@ -20,6 +20,7 @@ from millpond.wire.partitioner import KEY_HASHES
 from millpond_broker.core.metadata.commands import (
     COMPACTION_GUARDS_LEVEL,
     FEATURE_LEVEL,
+    IDEMPOTENCY_LEVEL,
     KEY_HASH_LEVEL,
     KEYS_LEVEL,
     REBALANCE_LEVEL,
@@ -76,6 +77,9 @@ class TopicConfig:
     ones."""
     record_bytes_max: int = _integer_field(1 << 20, 1, BODY_BYTES_MAX // 2)
     """The largest size of a record's key, value and headers together. Every consumer needs memory for it."""
+    idempotency_keys_max: int = _integer_field(600_000, 1000, 10_000_000, level=IDEMPOTENCY_LEVEL)
+    """How many idempotency keys each partition remembers. Each takes about 40 bytes at every replica. If more
+    come within a day, the oldest are forgotten early, and brokers warn."""
     cleanup_policy: Literal["delete", "compact", "both"] = _choice_field(
         "delete",
         "delete",

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple, TypeVar
 from millpond.wire.batch import ANONYMOUS, Batch, DecodedBatch, decode_batch, seal
 from millpond.wire.compacted import delete_at_ms, is_lost, keys_of, marked_as_lost, rewritten
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
-from millpond.wire.header import HEADER_BYTES, RECORDS_MAX, Attributes, BatchHeader
+from millpond.wire.header import HEADER_BYTES, KEYED_ID_MIN, RECORDS_MAX, Attributes, BatchHeader
 from millpond.wire.ranges import OffsetSet
 from millpond.wire.record import NO_HEADERS
 from millpond_broker.core.storage.key_map import KeyMap
@@ -81,6 +81,8 @@ class Rules:
     """The base offsets of the batches by which producers' retries are recognized (rule 16). These batches
     stay, even if no records are left in them.
     """
+    keys_from: int | None = None
+    """The same holds for the batches with an idempotency key from this offset on (rule 71)."""
     aborted: Sequence[tuple[int, int]] = ()
     """The offsets of aborted batches, as ranges."""
 
@@ -130,7 +132,11 @@ class Compaction:
             return
         batch = self._resolve_transaction(batch)
         header = batch.header
-        is_remembered = header.base_offset in rules.remembered
+        is_remembered = header.base_offset in rules.remembered or (
+            header.producer_id >= KEYED_ID_MIN
+            and rules.keys_from is not None
+            and header.base_offset >= rules.keys_from
+        )
         try:
             left = self._remainder_of(batch)
             is_same = left.kept is None and left.delete_at == delete_at_ms(header)

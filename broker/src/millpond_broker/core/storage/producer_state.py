@@ -6,10 +6,13 @@ All replicas rebuild it from a snapshot and the log, so every leader recognizes 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from copy import copy
+from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple
 
 from millpond.wire.errors import OutOfOrderSequence, ProducerFenced
 from millpond.wire.header import KEYED_ID_MIN, NO_PRODUCER_ID, Attributes, BatchHeader
+from millpond_broker.core.storage.idempotency_keys import IdempotencyKeys, KeyedBatch
 from millpond_broker.core.transactions.log import LogTransactions, Transaction
 
 BATCHES_REMEMBERED: Final = 5
@@ -22,12 +25,9 @@ PRODUCERS_KEPT: Final = 1000
 because a batch that is being retried could then be written twice.
 """
 PRODUCERS_MAX: Final = 50_000
-"""The limit for producers whose state is kept: 20 MB of memory, and a snapshot that blocks the event loop for
-0.2 s. A batch of 77 bytes is enough to add a producer. The state that is dropped for another one belongs to a
-producer that was silent while 50,000 others wrote."""
-KEYS_MAX: Final = 20_000
-"""The limit for idempotency keys. Each has a producer id of its own, in another table, so that they never
-displace a producer that has a batch in progress."""
+"""The limit for producers whose state is kept: 20 MB of memory. A batch of 77 bytes is enough to add a
+producer. The state that is dropped for another one belongs to a producer that was silent while 50,000 others
+wrote."""
 _SEQUENCE_MODULUS: Final = 1 << 31
 _OF_MARKER: Final = -1
 """Stands in for a marker's sequence number, so that the next batch must have sequence 0."""
@@ -65,7 +65,9 @@ class ActiveProducer(NamedTuple):
 
 
 class ProducerState:
-    """The epoch of one producer in one partition, and its last batches, oldest first."""
+    """The epoch of one producer in one partition, and its last batches, oldest first. Once it is in
+    `Producers`, it is never changed: a snapshot may be reading it.
+    """
 
     __slots__ = ("batches", "before_marker", "epoch")
 
@@ -82,8 +84,8 @@ class Producers:
     def __init__(self) -> None:
         # In the order of their latest batches, the longest silent first; at most PRODUCERS_MAX.
         self._states: dict[int, ProducerState] = {}
-        # The same for idempotency keys; at most KEYS_MAX.
-        self._keyed: dict[int, ProducerState] = {}
+        self.keys = IdempotencyKeys()
+        """Each has a producer id of its own. They are apart, so that they displace no other producer."""
         # The latest timestamp of all batches so far.
         self._latest = 0
         # Where the latest batch ends, if that is known, and where the latest gap between batches ends.
@@ -93,11 +95,14 @@ class Producers:
         """What the log says about transactions."""
 
     def __len__(self) -> int:
-        return len(self._states) + len(self._keyed)
+        return len(self._states) + self.keys.count
 
     def get(self, producer_id: int) -> ProducerState | None:
         """Return the state of a producer, or None if there is none."""
-        return self._states.get(producer_id) or self._keyed.get(producer_id)
+        if producer_id < KEYED_ID_MIN:
+            return self._states.get(producer_id)
+        found = list(islice(self.keys.find(producer_id), BATCHES_REMEMBERED))
+        return _state_of_key(found) if found else None
 
     def describe(self) -> list[ActiveProducer]:
         """Return the producers that the partition remembers, without idempotency keys."""
@@ -122,10 +127,8 @@ class Producers:
         Raises OutOfOrderSequence, ProducerFenced. The state does not change before `observe`, which is called
         after the append.
         """
-        table = self._states if header.producer_id < KEYED_ID_MIN else self._keyed
-        if header.producer_id not in table:
+        if (state := self.get(header.producer_id)) is None:
             return None  # none, unknown or dropped: any sequence number is accepted
-        state = table[header.producer_id]
         if header.producer_epoch < state.epoch:
             raise ProducerFenced(producer_id=header.producer_id, epoch=header.producer_epoch)
         first = header.base_sequence
@@ -178,18 +181,23 @@ class Producers:
                 self.transactions.observe(header)
                 return
             self.transactions.observe(header)
-        table = self._states if header.producer_id < KEYED_ID_MIN else self._keyed
-        state = table.pop(header.producer_id, None)
-        if state is None or state.epoch != header.producer_epoch:
-            state = ProducerState(header.producer_epoch)
         last = (header.base_sequence + header.last_offset_delta) % _SEQUENCE_MODULUS
+        epoch = header.producer_epoch
+        if header.producer_id >= KEYED_ID_MIN:
+            at_ms = max(self._latest, self.keys.clock_ms)
+            self.keys.add(
+                header.producer_id, KeyedBatch(epoch, header.base_sequence, last, header.base_offset, at_ms)
+            )
+            return
         seen = SeenBatch(header.base_sequence, last, header.base_offset, self._latest)
-        state.batches = (*state.batches[1 - BATCHES_REMEMBERED :], seen)
-        table[header.producer_id] = state
-        if table is self._keyed:
-            if len(table) > KEYS_MAX:
-                del table[next(iter(table))]
-        elif len(table) > PRODUCERS_MAX:
+        before = self._states.pop(header.producer_id, None)
+        if before is None or before.epoch != epoch:
+            state = ProducerState(epoch, (seen,))
+        else:
+            state = ProducerState(epoch, (*before.batches, seen))
+            state.before_marker = before.before_marker
+        self._states[header.producer_id] = state
+        if len(self._states) > PRODUCERS_MAX:
             self._evict_longest_silent()
 
     def _end_epoch(self, marker: BatchHeader) -> None:
@@ -230,51 +238,57 @@ class Producers:
         return transaction in self.transactions.open or not has_ended
 
     def expire(self, now_ms: int, keep: int = PRODUCERS_KEPT) -> None:
-        """Drop producers that were silent for EXPIRY_MS, the longest silent first, leaving at least `keep`.
-
-        Idempotency keys of that age are all dropped.
-        """
-        for key, state in list(self._keyed.items()):
-            if now_ms - state.batches[-1].timestamp <= EXPIRY_MS:
-                break
-            del self._keyed[key]
+        """Drop producers that were silent for EXPIRY_MS, the longest silent first, down to `keep`."""
         spare = len(self._states) - keep
         if spare <= 0:
             return
+        old = takewhile(lambda item: now_ms - item[1].batches[-1].timestamp > EXPIRY_MS, self._states.items())
         silent = sorted(
             (state.batches[-1].timestamp, producer_id)
-            for producer_id, state in self._states.items()
-            if now_ms - state.batches[-1].timestamp > EXPIRY_MS
-            and not self._has_open_transaction(producer_id, state)
+            for producer_id, state in old
+            if not self._has_open_transaction(producer_id, state)
         )
         for _, producer_id in silent[:spare]:
             del self._states[producer_id]
 
     def remembered(self, below: int) -> frozenset[int]:
-        """Return the base offsets, below `below`, of the batches by which retries are recognized."""
+        """Return the base offsets, below `below`, of the batches by which retries are recognized,
+        without those of idempotency keys.
+        """
         return frozenset(
             batch.base_offset
-            for state in (*self._states.values(), *self._keyed.values())
+            for state in self._states.values()
             for batch in state.batches
             if batch.base_offset < below
         )
 
-    def snapshot(self) -> list[Any]:
-        """Return everything as plain lists: [[producer id, epoch, [[first, last, offset, timestamp], …]],
-        …].
+    def frozen(self) -> Producers:
+        """Return a copy of which another thread can take snapshots."""
+        made = copy(self)
+        made._states, made.keys = self._states.copy(), self.keys.frozen()  # noqa: SLF001 - of this class
+        made.transactions = self.transactions.frozen()
+        return made
+
+    def snapshot(self, keys: int = 0) -> list[Any]:
+        """Return the producers and so many of the latest idempotency keys as plain lists:
+        [[producer id, epoch, [[first, last, offset, timestamp], …]], …].
         """
+        keyed: dict[int, list[KeyedBatch]] = {}
+        for producer_id, each in self.keys.latest(keys):
+            keyed.setdefault(producer_id, []).append(each)
+        states = self._states | {producer_id: _state_of_key(found) for producer_id, found in keyed.items()}
         return [
-            [producer_id, state.epoch, [list(batch) for batch in state.batches]]
-            for producer_id, state in sorted((*self._states.items(), *self._keyed.items()))
+            [producer_id, states[producer_id].epoch, [list(batch) for batch in states[producer_id].batches]]
+            for producer_id in sorted(states)
         ]
 
     def sequences_snapshot(self) -> list[list[int]]:
         """Return where sequences stood at the latest markers: [[producer id, epoch, sequence], …]."""
-        return [
+        return sorted(
             [producer_id, *state.before_marker]
-            for producer_id, state in sorted(self._states.items())
+            for producer_id, state in self._states.items()
             if state.before_marker is not None and not self._is_before_gap(state)
-        ]
+        )
 
     @classmethod
     def restore(
@@ -283,9 +297,10 @@ class Producers:
         transactions: dict[str, Any] | None = None,
         sequences: Iterable[list[int]] = (),
         log_end: int | None = None,
+        keys: IdempotencyKeys | None = None,
     ) -> Producers:
         """Restore the state from the snapshots of the producers, the transactions and the sequences, which
-        were taken at `log_end`.
+        were taken at `log_end`. Without `keys`, those among the producers are used.
         """
         table = cls()
         table._end = log_end
@@ -293,18 +308,33 @@ class Producers:
             table.transactions = LogTransactions.restore(transactions)
         # Snapshots are sorted by id. Order the producers by the offset of their latest batch.
         entries = sorted(snapshot, key=lambda entry: entry[2][-1][2])
-        for chosen in (
-            [entry for entry in entries if entry[0] < KEYED_ID_MIN][-PRODUCERS_MAX:],
-            [entry for entry in entries if entry[0] >= KEYED_ID_MIN][-KEYS_MAX:],
-        ):
-            for producer_id, epoch, batches in chosen:
-                state = ProducerState(epoch, [SeenBatch(*batch) for batch in batches])
-                (table._states if producer_id < KEYED_ID_MIN else table._keyed)[producer_id] = state
-                table._latest = max(table._latest, state.batches[-1].timestamp)
+        for producer_id, epoch, batches in [each for each in entries if each[0] < KEYED_ID_MIN][
+            -PRODUCERS_MAX:
+        ]:
+            state = table._states[producer_id] = ProducerState(epoch, map(SeenBatch._make, batches))
+            table._latest = max(table._latest, state.batches[-1].timestamp)
+        if keys is not None:
+            table.keys = keys
+        else:
+            keyed = [
+                (producer_id, KeyedBatch(epoch, *batch))
+                for producer_id, epoch, batches in entries
+                if producer_id >= KEYED_ID_MIN
+                for batch in batches
+            ]
+            for pair in sorted(keyed, key=lambda pair: pair[1].base_offset):
+                table.keys.add(*pair)
         for producer_id, epoch, sequence in sequences:
             if producer_id in table._states:
                 table._states[producer_id].before_marker = NextSequence(epoch, sequence)
         return table
+
+
+def _state_of_key(latest_first: list[KeyedBatch]) -> ProducerState:
+    epoch = latest_first[0].epoch
+    return ProducerState(
+        epoch, [SeenBatch(*each[1:]) for each in reversed(latest_first) if each.epoch == epoch]
+    )
 
 
 def _ends_with_marker(state: ProducerState) -> bool:

@@ -208,6 +208,13 @@ class LogTransactions:
 
     # --- snapshots ------------------------------------------------------------------------------------
 
+    def frozen(self) -> LogTransactions:
+        """Return a copy of which another thread can take a snapshot."""
+        made = LogTransactions()
+        made.open = {transaction: offsets.copy() for transaction, offsets in self.open.items()}
+        made.aborted, made._markers, made._counts = self.aborted.copy(), self._markers[:], self._counts[:]
+        return made
+
     def snapshot(self) -> dict[str, Any]:
         """Return the state as plain lists. In lists of ranges, starts and ends alternate."""
         return {

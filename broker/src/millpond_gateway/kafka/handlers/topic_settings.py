@@ -422,7 +422,9 @@ def broker_defaults(brokers: int) -> Iterator[ConfigEntry]:
         )
 
 
-_OWN_DEFAULTS: Final = MappingProxyType({"key_index": "false", "keys_max": "4000000", "schema": "none"})
+_OWN_DEFAULTS: Final = MappingProxyType(
+    {"idempotency_keys_max": "600000", "key_index": "false", "keys_max": "4000000", "schema": "none"}
+)
 _SET_UNASKED: Final = frozenset({"catch_up_rate", "has_grown", "key_hash", "restoring"})
 """Settings that a topic gets without a client asking. Tools that reconcile settings must not reset them."""
 

@@ -289,8 +289,8 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         idempotency_key: a name for this call, such as a UUID. If a call with this key and these records was
             made before, by any client, only what is missing is written. The result also has the offsets of
             the records written before, with timestamps of this call. Partitions remember a key for a day,
-            unless 20,000 newer ones have come. If the topic got more partitions in between, records may be
-            written twice. Those for one partition must fit into one batch.
+            up to the topic's `idempotency_keys_max`. If the topic got more partitions in between, records may
+            be written twice. Those for one partition must fit into one batch.
 
         Arguments are checked before anything is sent. After that the call is not atomic: if only some records
         fail, it raises PartialDelivery, whose `result` describes the delivered records and whose `failed`

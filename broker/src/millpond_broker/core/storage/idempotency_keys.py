@@ -1,0 +1,220 @@
+"""The idempotency keys that a partition remembers, in arrays (rule 71).
+
+Nothing is hashed, so no table is ever rebuilt: a stored block is ready as soon as it is read.
+"""
+
+from __future__ import annotations
+
+import heapq
+import sys
+from array import array
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from copy import copy
+from typing import Any, Final, NamedTuple
+
+WINDOW_MS: Final = 24 * 3600 * 1000
+"""How long a key is promised to last."""
+KEYS_MIN: Final = 1000
+"""No setting leaves a partition fewer keys, since a client's own retries depend on them as well."""
+KEYS_MAX: Final = 10_000_000
+"""The most that a topic can ask for. It also bounds a log that is opened before its topic is known."""
+BLOCK_KEYS_MIN: Final = 1 << 10
+BLOCK_KEYS_MAX: Final = 1 << 15
+"""A look-up searches every block, and a snapshot copies the last. Between these sizes, a block is full with a
+third of all keys, since memory is freed in whole blocks."""
+KEY_BYTES: Final = 36
+"""What a key takes in the columns of a block."""
+MARK_MS: Final = 600_000
+"""How often the time is noted for new keys. They outlast the day by up to this much."""
+
+
+class KeyedBatch(NamedTuple):
+    """A batch that was written with an idempotency key."""
+
+    epoch: int
+    first_sequence: int
+    last_sequence: int
+    base_offset: int
+    timestamp: int
+
+
+class KeyBlock:
+    """Consecutive keyed batches. `ids` is sorted, and `places` says where each is in the other columns."""
+
+    def __init__(self) -> None:
+        self.ids, self.places = array("q"), array("H")
+        self.offsets, self.times = array("q"), array("q")
+        self._fields = (array("h"), array("i"), array("i"), self.offsets, self.times)  # of `KeyedBatch`
+        self.checksum: int | None = None
+        """Of `to_bytes`, once whoever stores the block has computed it."""
+
+    def __len__(self) -> int:
+        return len(self.ids)
+
+    def add(self, producer_id: int, batch: KeyedBatch) -> None:
+        """Add the next batch. Of those with one id, the latest comes first."""
+        at = bisect_left(self.ids, producer_id)
+        self.places.insert(at, len(self.ids))
+        self.ids.insert(at, producer_id)
+        for column, value in zip(self._fields, batch, strict=True):
+            column.append(value)
+        self.checksum = None
+
+    def batch(self, place: int) -> KeyedBatch:
+        """Return the batch that was added after `place` others."""
+        return KeyedBatch._make([column[place] for column in self._fields])
+
+    def to_bytes(self) -> bytes:
+        """Return the columns one after the other, little-endian."""
+        return b"".join(map(_little_endian, (self.ids, self.places, *self._fields)))
+
+    @classmethod
+    def from_bytes(cls, data: bytes) -> KeyBlock:
+        """Return the block of `to_bytes`."""
+        block, count, at = cls(), len(data) // KEY_BYTES, 0
+        for column in (block.ids, block.places, *block._fields):
+            end = at + count * column.itemsize
+            column.extend(_little_endian(array(column.typecode, data[at:end])))
+            at = end
+        return block
+
+
+def _little_endian(column: array[int]) -> array[int]:
+    if sys.byteorder == "big":
+        column = column[:]
+        column.byteswap()
+    return column
+
+
+class IdempotencyKeys:
+    """The keyed batches of a log from some offset on. They must be added in the order of their offsets."""
+
+    def __init__(self) -> None:
+        self.blocks: list[KeyBlock] = []
+        """Oldest first. Each has a key that is remembered, and only the last one changes."""
+        self.count = 0
+        self.clock_ms = 0
+        """A time before which no further batch was sent. It corrects records that carry old timestamps."""
+        self._forgotten = 0  # keys at the start of the first block
+        self._displaced_ms: int | None = None  # the time of the latest key that made room for others
+        # Pairs of an offset and a time at which all keys below it were here. They span a day at most.
+        self._marks: list[tuple[int, int]] = []
+
+    @property
+    def size_bytes(self) -> int:
+        """The memory that the blocks take."""
+        return (self.count + self._forgotten) * KEY_BYTES
+
+    @property
+    def first_offset(self) -> int | None:
+        """The offset from which all keys are remembered, or None if there are none."""
+        return self.blocks[0].offsets[self._forgotten] if self.blocks else None
+
+    def add(self, producer_id: int, batch: KeyedBatch) -> None:
+        """Remember a batch."""
+        full = min(max(self.count // 3, BLOCK_KEYS_MIN), BLOCK_KEYS_MAX)
+        if not self.blocks or len(self.blocks[-1]) >= full:
+            self.keep_latest(KEYS_MAX)
+            self.blocks.append(KeyBlock())
+        self.blocks[-1].add(producer_id, batch)
+        self.count += 1
+
+    def find(self, producer_id: int) -> Iterator[KeyedBatch]:
+        """Yield the batches of a key, the latest first."""
+        for block in reversed(self.blocks):
+            ids = block.ids
+            at = bisect_left(ids, producer_id)
+            while at < len(ids) and ids[at] == producer_id:
+                if block is self.blocks[0] and block.places[at] < self._forgotten:
+                    return
+                yield block.batch(block.places[at])
+                at += 1
+
+    def latest(self, count: int) -> Iterator[tuple[int, KeyedBatch]]:
+        """Yield the last `count` batches with their ids. Of those with one id, the latest comes first."""
+        left = min(count, self.count)
+        for block in reversed(self.blocks):
+            if left <= 0:
+                return
+            first = len(block) - left
+            for producer_id, place in zip(block.ids, block.places, strict=True):
+                if place >= first:
+                    yield producer_id, block.batch(place)
+            left -= len(block)
+
+    def window_ms(self, now_ms: int) -> int:
+        """Return how far back every key is remembered, up to a day."""
+        if self._displaced_ms is None:
+            return WINDOW_MS
+        return min(max(now_ms - self._displaced_ms, 0), WINDOW_MS)
+
+    def keep_latest(self, count: int) -> None:
+        """Forget the oldest keys beyond this number."""
+        if self.count > count:
+            self._forget(self.count - count - 1)
+            self._displaced_ms = self.blocks[0].times[self._forgotten]
+            self._forget(1)
+
+    def free_block(self) -> bool:
+        """Forget the oldest block, unless fewer than KEYS_MIN would be left. Return whether it is gone."""
+        left = self.count + self._forgotten - len(self.blocks[0]) if self.blocks else 0
+        if left >= KEYS_MIN:
+            self.keep_latest(left)
+        return left >= KEYS_MIN
+
+    def expire(self, now_ms: int) -> None:
+        """Forget the keys that were here at a call more than a day ago."""
+        marks = self._marks
+        while marks and marks[-1][1] > now_ms:  # the clock was put back
+            marks.pop()
+        while marks and now_ms - marks[0][1] > WINDOW_MS:
+            self._forget_before(marks.pop(0)[0])
+        if self.blocks:
+            end = self.blocks[-1].offsets[-1] + 1
+            if not marks or (end > marks[-1][0] and now_ms - marks[-1][1] >= MARK_MS):
+                marks.append((end, now_ms))
+
+    def _forget_before(self, offset: int) -> None:
+        below = sum(bisect_left(block.offsets, offset) for block in self.blocks)
+        self._forget(max(below - self._forgotten, 0))
+
+    def _forget(self, count: int) -> None:
+        self.count -= count
+        self._forgotten += count
+        while self.blocks and self._forgotten >= len(self.blocks[0]):
+            self._forgotten -= len(self.blocks.pop(0))
+
+    def frozen(self) -> IdempotencyKeys:
+        """Return a copy for another thread to read. It shares the blocks that no longer change."""
+        made = copy(self)
+        made.blocks = self.blocks[:-1] + [KeyBlock.from_bytes(last.to_bytes()) for last in self.blocks[-1:]]
+        made._marks = self._marks.copy()  # noqa: SLF001 - of this class
+        return made
+
+    def snapshot(self) -> dict[str, Any]:
+        """Return all but the blocks as plain values."""
+        return {"start": self.first_offset or 0, "displaced_ms": self._displaced_ms, "marks": self._marks}
+
+    @classmethod
+    def restore(cls, snapshot: dict[str, Any], blocks: Sequence[KeyBlock]) -> IdempotencyKeys:
+        """Return the keys of a snapshot and its blocks, which may have lost some."""
+        keys = cls()
+        keys.blocks, keys.count = list(filter(None, blocks)), sum(map(len, blocks))
+        keys._displaced_ms, keys._marks = snapshot["displaced_ms"], list(map(tuple, snapshot["marks"]))
+        keys._forget_before(snapshot["start"])
+        return keys
+
+
+def share_memory(tables: Sequence[IdempotencyKeys], bytes_max: int) -> None:
+    """Take blocks from the largest tables until all fit into `bytes_max`, or none has any to spare."""
+    excess = sum(table.size_bytes for table in tables) - bytes_max
+    if excess <= 0:
+        return
+    largest = sorted((-table.size_bytes, at) for at, table in enumerate(tables))
+    while excess > 0 and largest:
+        _, at = heapq.heappop(largest)
+        before = tables[at].size_bytes
+        if tables[at].free_block():
+            excess -= before - tables[at].size_bytes
+            heapq.heappush(largest, (-tables[at].size_bytes, at))

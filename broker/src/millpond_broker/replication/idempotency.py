@@ -1,0 +1,62 @@
+"""Expires the idempotency keys of a broker's replicas, bounds their sum, and warns if they last less than a
+day (rule 71).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from typing import Final
+
+from millpond_broker.core.storage.idempotency_keys import WINDOW_MS, share_memory
+from millpond_broker.observe.logs import event
+from millpond_broker.replication.partition import Partition
+from millpond_broker.system import ClusterClock
+
+_log: Final = logging.getLogger(__name__)
+
+IDEMPOTENCY_BYTES_MAX: Final = 256 << 20
+"""The default for all replicas together: seven million keys."""
+WARNING_SECONDS: Final = 3600.0
+"""How long a warning about a topic is not repeated."""
+
+
+class KeyWindows:
+    """The part of the upkeep that concerns idempotency keys."""
+
+    def __init__(self, clock: ClusterClock, bytes_max: int) -> None:
+        self._clock = clock
+        self._bytes_max = bytes_max
+        self._warned_at: dict[str, float] = {}  # by topic, within WARNING_SECONDS
+
+    def tend(self, partitions: Iterable[Partition]) -> None:
+        """Do one round over all replicas of this broker."""
+        now_ms, is_in_doubt, logs = self._clock.now_ms(), self._clock.is_in_doubt(), []
+        for partition in partitions:
+            if (log := partition.log) is None:
+                continue
+            keys = log.producers.keys
+            takes_sends = partition.leader is not None and not partition.options.is_restoring
+            keys.clock_ms = now_ms if takes_sends else 0
+            if keys.count:
+                logs.append(log)
+                if not is_in_doubt:
+                    keys.expire(now_ms)
+        share_memory([log.producers.keys for log in logs], self._bytes_max)
+        now = self._clock.monotonic()
+        self._warned_at = {topic: at for topic, at in self._warned_at.items() if now - at < WARNING_SECONDS}
+        for log in logs:
+            keys = log.producers.keys
+            if (
+                window_ms := keys.window_ms(now_ms)
+            ) < WINDOW_MS and log.partition.topic not in self._warned_at:
+                self._warned_at[log.partition.topic] = now
+                event(
+                    _log,
+                    logging.WARNING,
+                    "idempotency_window_short",
+                    log=str(log.partition),
+                    window_seconds=window_ms // 1000,
+                    keys=keys.count,
+                    idempotency_keys_max=log.options.idempotency_keys_max,
+                )

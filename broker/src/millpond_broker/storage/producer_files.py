@@ -1,0 +1,167 @@
+"""The snapshots of a log's producer state, and the blocks of idempotency keys that they name (rule 71).
+
+They save the next start from reading all batches. Snapshots beyond the log end belong to records that were
+truncated. A block's name has its first and last offset and its checksum, so a name never gets other content.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from crc32c import crc32c
+
+from millpond_broker.core.storage.idempotency_keys import IdempotencyKeys, KeyBlock
+from millpond_broker.core.storage.producer_state import Producers
+from millpond_broker.storage.atomic_file import put_in_place, write_beside
+from millpond_broker.storage.document import DocumentDamaged, read_document, write_document
+from millpond_broker.storage.files import Files
+from millpond_broker.storage.postponed import Write
+from millpond_broker.storage.segment import Segment, segment_name
+from millpond_broker.storage.sidecars import headers_from
+
+OLDER_KEYS_MAX: Final = 20_000
+"""How many keys the versions below feature level 11 remember. They look for them among the producers."""
+_KIND: Final = "producers"
+_SNAPSHOT: Final = re.compile(r"(\d{20})\.producers")
+_BLOCK: Final = re.compile(r"\d{20}-\d{20}-[0-9a-f]{8}\.keys(\.new)?")
+
+
+class ProducerFiles:
+    """The files of one log. Calls and writes may come from any thread, but only one at a time."""
+
+    def __init__(self, files: Files, directory: Path) -> None:
+        self._files = files
+        self._directory = directory
+        # The snapshots on disk by offset, each with the names of its blocks; None if that must be looked up.
+        # Listing the directory at every write would cost more with each segment.
+        self._stored: dict[int, list[str]] | None = None
+
+    def saving(self, producers: Producers, log_end: int, *, for_older: bool) -> Write:
+        """Return a write that durably stores the present state as that at `log_end`. It keeps the previous
+        snapshot as well, and deletes older ones. `for_older`: a version without blocks may open the log.
+        """
+        return partial(self._write, producers.frozen(), log_end, OLDER_KEYS_MAX if for_older else 0)
+
+    def _write(self, producers: Producers, log_end: int, keys_among_producers: int) -> None:
+        stored, self._stored = self._stored, None  # an error leaves it unknown
+        if stored is None:
+            stored, present = self._look_up()
+        else:
+            present = {name for names in stored.values() for name in names}
+        content: dict[str, Any] = {"producers": producers.snapshot(keys_among_producers)}
+        if producers.transactions:
+            content["transactions"] = producers.transactions.snapshot()
+        if sequences := producers.sequences_snapshot():
+            content["sequences"] = sequences
+        stored[log_end] = [self._write_block(block) for block in producers.keys.blocks]
+        if stored[log_end]:
+            content["keys"] = {**producers.keys.snapshot(), "blocks": stored[log_end]}
+        write_document(self._files, self._path(log_end), _KIND, content)
+        for offset in sorted(stored)[:-2]:
+            self._remove(self._path(offset))
+            del stored[offset]
+        for name in sorted(present.difference(*stored.values())):
+            self._remove(self._directory / name)
+        self._stored = stored
+
+    def _look_up(self) -> tuple[dict[int, list[str]], set[str]]:
+        """Return the snapshots with the blocks that they name, and all files of blocks."""
+        names = self._files.list(self._directory)
+        present, stored = set(filter(_BLOCK.fullmatch, names)), {}
+        for offset in _snapshots(names):
+            content = self._read(offset) if present else None
+            stored[offset] = content["keys"]["blocks"] if content and "keys" in content else []
+        return stored, present
+
+    def _write_block(self, block: KeyBlock) -> str:
+        if block.checksum is None:
+            block.checksum = crc32c(block.to_bytes())
+        name = f"{segment_name(block.offsets[0])}-{segment_name(block.offsets[-1])}-{block.checksum:08x}.keys"
+        if not self._files.exists(path := self._directory / name):
+            write_beside(self._files, path, block.to_bytes())
+            put_in_place(self._files, path)
+        return name
+
+    def load(self, segments: list[Segment], log_start: int) -> Producers:
+        """Return the producer state at the log end, from the newest valid snapshot and the batches after it.
+
+        Snapshots beyond the log end are deleted durably.
+        """
+        self._stored = None
+        producers, offset = Producers(), segments[0].base_offset
+        stale = False
+        for candidate in reversed(_snapshots(self._files.list(self._directory))):
+            if candidate > segments[-1].next_offset:
+                self._files.unlink(self._path(candidate))
+                stale = True
+            elif (content := self._read(candidate)) is not None:
+                keys = None
+                if "keys" in content:
+                    blocks = [
+                        each for name in content["keys"]["blocks"] for each in self._blocks(name, segments)
+                    ]
+                    keys = IdempotencyKeys.restore(content["keys"], blocks)
+                producers = Producers.restore(
+                    content["producers"],
+                    content.get("transactions"),
+                    content.get("sequences", ()),
+                    candidate,
+                    keys,
+                )
+                offset = candidate
+                break
+        if stale:  # otherwise a snapshot could reappear after a crash, when the log has grown past it
+            self._files.sync_directory(self._directory)
+        for header in headers_from(segments, offset):
+            producers.observe(header)
+        producers.transactions.close_before(log_start)
+        return producers
+
+    def _blocks(self, name: str, segments: list[Segment]) -> list[KeyBlock]:
+        """Return the block of a file. If that is missing or damaged, return what the log has of its keys."""
+        first, last, checksum = name.removesuffix(".keys").split("-")
+        if self._files.exists(path := self._directory / name):
+            with closing(self._files.open(path)) as file:
+                data = file.read_at(0, file.size())
+            if crc32c(data) == int(checksum, 16):
+                block = KeyBlock.from_bytes(data)
+                block.checksum = int(checksum, 16)
+                return [block]
+            self._files.unlink(path)
+        rebuilt = Producers()
+        for header in headers_from(segments, int(first)):
+            if header.base_offset > int(last):
+                break
+            rebuilt.observe(header)
+        return rebuilt.keys.blocks
+
+    def forget_from(self, first_offset: int) -> None:
+        """Delete the snapshots from this offset on, durably. The next write deletes their blocks."""
+        self._stored = None
+        for offset in _snapshots(self._files.list(self._directory)):
+            if offset >= first_offset:
+                self._files.unlink(self._path(offset))
+        self._files.sync_directory(self._directory)
+
+    def _path(self, offset: int) -> Path:
+        return self._directory / f"{segment_name(offset)}.producers"
+
+    def _read(self, offset: int) -> dict[str, Any] | None:
+        try:
+            return read_document(self._files, self._path(offset), _KIND)
+        except DocumentDamaged:
+            return None
+
+    def _remove(self, path: Path) -> None:
+        with suppress(FileNotFoundError):
+            self._files.unlink(path)
+
+
+def _snapshots(names: Iterable[str]) -> list[int]:
+    """Return the offsets of the snapshots among these files in ascending order."""
+    return sorted(int(match[1]) for match in map(_SNAPSHOT.fullmatch, names) if match)
