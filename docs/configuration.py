@@ -55,8 +55,8 @@ A key that begins with `note.`, as in `note.owner=billing`, holds a text for peo
 64 notes of up to 256 characters.
 
 The embedded queue keeps records forever by default (`retention_ms=-1`), and takes `flush` as a parameter of
-`open`. It refuses notes, `catch_up_rate`, `compression`, `idempotency_keys_max`, `key_hash`, `restoring`, `schema`,
-`timestamp_type` and `unclean_election`.
+`open`. It refuses notes, `catch_up_rate`, `compression`, `idempotency_keys_max`, `key_hash`, `restoring`,
+`schema`, `timestamp_type` and `unclean_election`.
 """
 
 

@@ -56,9 +56,7 @@ class CompactingLog(AppendingLog):
         `below` is the last stable offset, and all replicas have everything below `settled_below`. `unique`
         is a name for the pass. With `is_forced`, everything is cleaned that may be. Seals the last segment
         then, if `lag_ms_max` asks for it, or if much of the log is in it. The job may begin once
-        its segments are durable.
-
-        Raises StorageFailed, StorageFull, CorruptBatch.
+        its segments are durable. Raises StorageFailed, StorageFull, CorruptBatch.
         """
         options = self.options.compaction
         if options is None:
