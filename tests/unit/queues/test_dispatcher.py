@@ -174,7 +174,7 @@ async def test_an_outcome_is_stored_sooner_if_something_depends_on_it(broker, ve
 
 @pytest.mark.parametrize("what", ["is_in_order", "is_full", "leased_to", "posting"])
 async def test_a_step_that_holds_up_other_messages_is_stored_sooner(broker, what):
-    pending = SimpleNamespace(again={}, leased_to=0, posting=None)
+    pending = SimpleNamespace(moves=[], has_claims=False, again={}, leased_to=0, posting=None)
     state = SimpleNamespace(
         parked=SimpleNamespace(count=0), is_urgent=False, is_in_order=False, is_full=False
     )

@@ -24,7 +24,14 @@ from millpond.wire.errors import (
     NotLeader,
     Outcome,
 )
-from millpond_broker.core.coordination import Call, Coordinator, StateMachine, is_snapshot_due, slices
+from millpond_broker.core.coordination import (
+    REPLAY_SHARE,
+    Call,
+    Coordinator,
+    StateMachine,
+    is_snapshot_due,
+    slices,
+)
 from millpond_broker.core.coordinator_log import StoredState, event_batch, snapshot_batch
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.observe.logs import event
@@ -86,6 +93,7 @@ class MachineHost:
         has_lease: Callable[[], bool],
         feature_level: Callable[[], int],
         on_effects: Callable[[Sequence[object]], None] = lambda _effects: None,
+        replay_share: float = REPLAY_SHARE,
     ) -> None:
         """`machine`: a new, empty machine. `feature_level`: returns the cluster's feature level.
         `on_effects`: receives the effects of each request once the request is committed.
@@ -97,6 +105,7 @@ class MachineHost:
         self._has_lease = has_lease
         self._feature_level = feature_level
         self._on_effects = on_effects
+        self._replay_share = replay_share
         self._coordinator: Coordinator | None = None
         self._waiting = 0
         self._error: MillpondError = CoordinatorLoading(reason="it has only just taken over")
@@ -292,7 +301,9 @@ class MachineHost:
 
     async def _write_snapshots_when_due(self) -> None:
         while True:
-            if self._begins_anew or is_snapshot_due(self._event_bytes, self._snapshot_bytes):
+            if self._begins_anew or is_snapshot_due(
+                self._event_bytes, self._snapshot_bytes, self._replay_share
+            ):
                 try:
                     await self._write_snapshot()
                     self._begins_anew = False

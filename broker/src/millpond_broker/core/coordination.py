@@ -27,6 +27,8 @@ SLICE_BYTES: Final = 64 << 10
 """The size of one slice of a snapshot. Encoding it takes about 1 ms, so the event loop stays responsive."""
 SNAPSHOT_AFTER_BYTES: Final = 1 << 20
 """Up to this many bytes of events are cheap enough to replay, and never call for a snapshot."""
+REPLAY_SHARE: Final = 2.0
+"""Beyond that, a snapshot is due when the events have this many times the size of the last one."""
 
 
 class Decision(NamedTuple):
@@ -217,6 +219,6 @@ def _slices(codec: EventCodec, events: Iterable[Event], bytes_max: int) -> Itera
         yield records
 
 
-def is_snapshot_due(event_bytes: int, snapshot_bytes: int) -> bool:
+def is_snapshot_due(event_bytes: int, snapshot_bytes: int, replay_share: float = REPLAY_SHARE) -> bool:
     """Whether the events since the last snapshot are large enough for a new snapshot (rule H7)."""
-    return event_bytes > max(SNAPSHOT_AFTER_BYTES, 2 * snapshot_bytes)
+    return event_bytes > max(SNAPSHOT_AFTER_BYTES, replay_share * snapshot_bytes)

@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import starmap
 from typing import Any, Final, NamedTuple
 
 from millpond.wire.errors import MillpondError, QueueFull
@@ -180,8 +181,8 @@ class Backlogs:
         start = max(progress.head, self._cut_to.get(place, 0))
         self._cut_to[place] = max(start, end)
         hidden = hidden_offset_counter(partition)
-        if lost := sum(
-            part.end - part.start - hidden(*part) for part in progress.settled.missing(start, end)
+        if lost := progress.count_unsettled(start, end) - sum(
+            starmap(hidden, progress.passed.missing(start, end))
         ):
             self._dispatchers.counters.setdefault(place, QueueCounters()).cut += lost
             event(_log, logging.WARNING, "messages_cut", group=group, log=str(partition.name), messages=lost)
@@ -243,4 +244,5 @@ class Backlogs:
         if state is None:
             return 0
         progress, bounds = state.changes.progress, partition.bounds()
-        return max(0, bounds.log_end - max(progress.head, bounds.log_start) - progress.settled.count)
+        settled = progress.passed.count - progress.shelf.count
+        return max(0, bounds.log_end - max(progress.head, bounds.log_start) - settled)

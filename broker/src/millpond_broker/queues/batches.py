@@ -29,8 +29,8 @@ exceed it.
 
 def next_read(table: LeaseTable, now: float, bytes_max: int) -> tuple[int, int]:
     """Return the offset and the size of the read for the next lease."""
-    if table.has_due(now) and (first := table.waiting.first()) is not None:
-        return first[0], 1
+    if (first := table.first_due(now)) is not None:
+        return first, 1
     return table.next_offset, bytes_max
 
 

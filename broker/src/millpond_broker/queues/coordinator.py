@@ -21,12 +21,13 @@ from millpond_broker.core.groups.requests import ClaimName, ReleaseName
 from millpond_broker.core.metadata.commands import QUEUE_SETTINGS_LEVEL, QUEUES_LEVEL
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.queues import messages
-from millpond_broker.core.queues.machine import DeleteProgress, Granted, Loaded, QueueMachine
+from millpond_broker.core.queues.machine import REPLAY_SHARE, DeleteProgress, Granted, Loaded, QueueMachine
 from millpond_broker.groups.coordinator import Groups
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import Coordinate, Coordinated, Reply
 from millpond_broker.peers.others import ASK_SECONDS_MAX, OtherBrokers
+from millpond_broker.queues.transfers import MORE, Transfers, whole_reply
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock
@@ -55,7 +56,12 @@ class QueueCoordinator:
         """
         self._machine = QueueMachine(exists)
         self.host: Final = MachineHost(
-            partition, self._machine, clock=clock, has_lease=has_lease, feature_level=feature_level
+            partition,
+            self._machine,
+            clock=clock,
+            has_lease=has_lease,
+            feature_level=feature_level,
+            replay_share=REPLAY_SHARE,
         )
         self._exists = exists
         self._release = release
@@ -95,6 +101,7 @@ class Queues:
         self._metadata = metadata
         self._broker_id = broker_id
         self._others = others
+        self._transfers = Transfers(clock)
 
         def start(partition: Partition) -> QueueCoordinator:
             return QueueCoordinator(
@@ -119,10 +126,10 @@ class Queues:
         if self._metadata.image.feature_level < QUEUES_LEVEL:
             raise BrokerNotReady(reason="work queues are available once all brokers have been upgraded")
         leader = self._leader_of(request)
-        if leader in (None, self._broker_id):
+        if leader is None or leader == self._broker_id:
             return await self._serve(request)
-        question = Coordinate(messages.group_of(request), messages.encode_request(request))
-        return messages.decode_reply(await self._others.ask(leader, question))
+        group, encoded = messages.group_of(request), messages.encode_request(request)
+        return await whole_reply(lambda data: self._others.ask(leader, Coordinate(group, data)), encoded)
 
     async def release(self, group: str) -> None:
         """Release the name of a group if no topic uses it any more. Raises as `ask`."""
@@ -153,8 +160,10 @@ class Queues:
     async def answer(self, question: Coordinate) -> Reply:
         """Serve a coordinator request from a partition's leader on another broker."""
         try:
+            if question.request.startswith(MORE):
+                return Coordinated(self._transfers.more(question.request))
             reply = await self._serve(messages.decode_request(question.request))
-            return Coordinated(messages.encode_reply(reply))
+            return Coordinated(self._transfers.first(reply))
         except MillpondError as error:
             event(_log, logging.DEBUG, "not_coordinated", group=question.group, error=str(error))
             return Coordinated(b"", Refused.of(error))

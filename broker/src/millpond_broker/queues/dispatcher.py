@@ -21,6 +21,7 @@ from millpond_broker.core.metadata.commands import (
     HOLDERS_LEVEL,
     LETTERS_LEVEL,
     RECEIPTS_LEVEL,
+    SHELF_LEVEL,
     SINGLE_MESSAGES_LEVEL,
 )
 from millpond_broker.core.queues.administration import offsets_with_needed_keys
@@ -45,6 +46,7 @@ from millpond_broker.observe.logs import event
 from millpond_broker.queues.counters import QueueCounters
 from millpond_broker.queues.dead_letters import DeadLetters, DeadLetterWriter
 from millpond_broker.queues.flush_timer import AWAITED_MS, BUSY_MESSAGES, BUSY_MS, NEEDED_MS, FlushTimer
+from millpond_broker.queues.key_reader import KeyReader
 from millpond_broker.queues.message_keys import MessageKeys
 from millpond_broker.queues.ordering import OFFER_SECONDS, Taker, Turns
 from millpond_broker.queues.rates import Rates
@@ -61,7 +63,11 @@ LEASE_POLL_SECONDS: Final = 0.05
 LATE_SECONDS: Final = 0.2
 """If a wait overruns by this much, the process or the machine was stalled."""
 IDLE_SECONDS: Final = 60.0
-"""A dispatcher ends after this long without a worker. The next worker starts a new one."""
+"""A dispatcher ends after this long without a worker, unless it has shelved messages, which are costly to
+load. The next worker starts a new one.
+"""
+VIEW_SECONDS: Final = 3.0
+"""How long a reader of a queue waits for its dispatcher to load."""
 UNPARKED_SECONDS: Final = 1.0
 """The delay of a message that cannot be parked, because its worker has not heard of the queue's order yet,
 or this broker not of the feature level.
@@ -116,6 +122,7 @@ class Dispatcher:
             partition, group, letters, wake=self.look, may_join=lambda: level() >= LETTERS_LEVEL
         )
         self._clock = clock
+        self._key_reader = KeyReader(partition, self.look, self.note_lost)
         self._began = clock.monotonic()
         self._load = self._step = 0
         self._granted: Sequence[int] = ()
@@ -179,7 +186,9 @@ class Dispatcher:
         for worker in list(self.table.interrupted):
             del self.table.interrupted[worker]
             if (taker := self._takers.get(worker)) is not None:
-                taker.end(BrokerNotReady(reason="an administrator has changed the queue or its messages"))
+                taker.end(
+                    BrokerNotReady(reason="the queue has changed, or takes back messages that cannot begin")
+                )
                 self.leave(taker)
 
     @property
@@ -193,6 +202,7 @@ class Dispatcher:
         if (
             table is None
             or table.is_in_order
+            or table.placement.source
             or self._has_room_at
             or partition.leader is not self.leader
             or partition.log is None
@@ -221,7 +231,7 @@ class Dispatcher:
         stored.
         """
         table = self.table
-        if table is None or table.is_in_order or table.is_full:
+        if table is None or table.is_in_order or table.is_full or table.placement.needs_tick:
             self._wake.set()
         elif table.changes.has_changes:
             self._store_soon(table)
@@ -229,7 +239,7 @@ class Dispatcher:
     def _store_soon(self, table: LeaseTable) -> None:
         self._has_changes.set()
         pending = table.changes.pending
-        if table.is_urgent or pending.again or table.parked.count:
+        if table.is_urgent or pending.again or pending.moves or (pending.has_claims and table.parked.count):
             self.flush_timer.hurry(AWAITED_MS)
         elif table.is_in_order or table.is_full or pending.leased_to or pending.posting is not None:
             self.flush_timer.hurry(NEEDED_MS)
@@ -294,6 +304,8 @@ class Dispatcher:
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             assert isinstance(loaded, Loaded), "it was a request to load"
+            for _ in loaded.progress.shelf.build_index():
+                await asyncio.sleep(0)
             self._load = loaded.load
             self.table = self.build_table(loaded)
             self.is_quiet = False
@@ -319,6 +331,8 @@ class Dispatcher:
         )
         table.key_of = MessageKeys(self.partition).find
         table.follow(self._settings())
+        if self._level() >= SHELF_LEVEL:
+            table.allow_shelving()
         return table
 
     async def _keep_keys(self, table: LeaseTable) -> None:
@@ -350,15 +364,13 @@ class Dispatcher:
                     keeps_keys = True
                     working.append(tasks.create_task(self._keep_keys(table), name="keys"))
                 table.advance(bounds.log_start, bounds.high_watermark)
-                self.interrupt()
-                self._tell_cancelled(table)
-                table.tick(now, self._clock.now_ms())
+                self._tick(table, now)
                 if table.holders.plan(table.workers, may_store=self._level() >= HOLDERS_LEVEL):
                     table.changes.pending.has_claims = True
                 has_letters = table.letters.has_next
                 if self._takers or table.changes.has_changes or has_letters or len(table.receipts):
                     idle_since = now
-                elif now - idle_since >= IDLE_SECONDS:
+                elif now - idle_since >= IDLE_SECONDS and not table.changes.progress.shelf.count:
                     self.is_quiet = not table.workers and not table.doubtful
                     break
                 if table.changes.has_changes:
@@ -383,6 +395,23 @@ class Dispatcher:
             for task in working:
                 task.cancel()
 
+    def _tick(self, table: LeaseTable, now: float) -> None:
+        if self._level() >= SHELF_LEVEL:
+            table.allow_shelving()
+        now_ms = self._clock.now_ms()
+        table.tick(now, now_ms)
+        self.interrupt()
+        self._tell_cancelled(table)
+        try:
+            self._key_reader.feed(table, now, now_ms)
+        except MillpondError as error:
+            self._end_takers(error)
+
+    def _end_takers(self, error: MillpondError) -> None:
+        for taker in list(self._takers.values()):
+            taker.end(error)
+            self.leave(taker)
+
     def _tell_cancelled(self, table: LeaseTable) -> None:
         for worker, ticket, offset in to_be_stopped(table) if table.changes.cancelled else ():
             if (taker := self._takers.get(worker)) is not None:
@@ -394,9 +423,7 @@ class Dispatcher:
         what they hold.
         """
         began = self._clock.monotonic()
-        for taker in list(self._takers.values()):
-            taker.end(BrokerNotReady(reason="no controller answers this broker"))
-            self.leave(taker)
+        self._end_takers(BrokerNotReady(reason="no controller answers this broker"))
         while self._is_leading and not self._has_lease():
             await self._sleep(LEASE_POLL_SECONDS)
         table.extend_deadlines(self._clock.monotonic() - began)
@@ -591,18 +618,28 @@ class Dispatchers:
 
     async def view(self, group: str, topic_id: bytes, number: int) -> LeaseTable:
         """Return the lease table, for reading only. No dispatcher is started, unless there are dead letters
-        that the previous leader could not post. Raises as `of`.
+        that the previous leader could not post, or shelved messages. Raises as `of`.
         """
         found = self._find(group, topic_id, number)
         if found.table is not None:
             return found.table
-        loaded = await self._ask(ReadProgress(found.key))
+        loaded = await self._ask(ReadProgress(found.key, only_if_small=self._level() >= SHELF_LEVEL))
+        if loaded is None:
+            return await self._wait_for_table(self.of(group, topic_id, number))
         assert isinstance(loaded, Loaded), "it was a request to read"
         table, bounds = found.build_table(loaded), found.partition.stable_bounds()
         table.advance(bounds.log_start, bounds.high_watermark)
         if len(table.letters):
             self.of(group, topic_id, number)
         return table
+
+    async def _wait_for_table(self, dispatcher: Dispatcher) -> LeaseTable:
+        until = self._clock.monotonic() + VIEW_SECONDS
+        while dispatcher.table is None:
+            if self._clock.monotonic() >= until:
+                raise BrokerNotReady(reason="the queue's waiting messages are being loaded")
+            await asyncio.sleep(LEASE_POLL_SECONDS)
+        return dispatcher.table
 
     def _find(self, group: str, topic_id: bytes, number: int) -> Dispatcher:
         """Return the running dispatcher, or a new one that is not started."""

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import pairwise
 from operator import is_not
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
@@ -23,6 +24,7 @@ from millpond_broker.core.metadata.commands import (
 )
 from millpond_broker.core.queues import receiving
 from millpond_broker.core.queues.administration import (
+    LISTED_MAX,
     Description,
     Listed,
     State,
@@ -30,6 +32,7 @@ from millpond_broker.core.queues.administration import (
     change,
     describe,
     list_records,
+    listing_ends,
 )
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Settled, Settlement, Verdict
@@ -181,7 +184,14 @@ class WorkQueues:
         """
         self._check_feature_level()
         table = await self._dispatchers.view(*queue)
-        return list_records(table, state, self._clock.now_ms(), start, limit, reason=reason)
+        found, limit = list[Listed](), min(limit, LISTED_MAX)
+        for first, end in pairwise([start, *listing_ends(table, state, start)]):
+            now_ms = self._clock.now_ms()
+            found += list_records(table, state, now_ms, first, limit - len(found), reason=reason, end=end)
+            if len(found) >= limit:
+                break
+            await asyncio.sleep(0)
+        return found
 
     async def find(self, queue: Queue, key: bytes) -> Found | None:
         """Return the newest message with this key, and its state; None if the partition has none."""

@@ -51,6 +51,7 @@ from millpond_broker.core.queues.dead_letter_format import encode_dead_letters
 from millpond_broker.core.queues.lease_table import AWAY_SECONDS, LEADER_LEASE_SECONDS, LeaseTable
 from millpond_broker.core.queues.leases import Lease, Settled, Settlement, Terms, Verdict
 from millpond_broker.core.queues.machine import LoadProgress, ReadProgress, StoreProgress
+from millpond_broker.core.queues.placement.record_keys import HEADER, hashed
 from millpond_broker.core.queues.progress import Limit, Progress
 from millpond_broker.core.queues.rate import Bucket
 from millpond_broker.storage.files import Files
@@ -240,6 +241,7 @@ class Group:
                 table.disconnect("before", now)
             # No earlier worker can reconnect, so skip the wait for that.
             table.tick(now + LEADER_LEASE_SECONDS + AWAY_SECONDS, now_ms)
+            table.allow_shelving()
             tables[number] = table
         return tables
 
@@ -352,6 +354,7 @@ class Group:
             for taker in self._takers:
                 table.renew(taker.name, now)
             table.tick(now, now_ms)
+            has_news |= self._pass_keys(number, table, now, now_ms)
         for _ in range(questions):
             self._answer(*self._questions.popleft())
         has_given = [
@@ -460,6 +463,31 @@ class Group:
         if jobs:
             taker.fill(jobs, now)
         return bool(jobs)
+
+    def _pass_keys(self, number: int, table: LeaseTable, now: float, now_ms: int) -> bool:
+        """In a fair queue, pass the keys of some new records to their table. Return False if none wait."""
+        if (start := table.wanted_key) is None or number in self._damaged:
+            return False
+        try:
+            records = self._home.log_at(number).read(start, _READ_BYTES)
+        except CorruptBatch as error:
+            self._mark_damaged(number, error)
+            return False
+        except OffsetOutOfRange:  # the next step passes what retention has removed
+            return True
+        first = records[0].offset if records else table.high_watermark
+        if first > start:  # their files were lost
+            table.skip_to(first)
+            return True
+        records = [record for at, record in enumerate(records, start) if record.offset == at]
+        source = table.placement.source
+        name = source.removeprefix(HEADER)
+        keys = [record.key if name == source else record.headers.get(name) for record in records]
+        span = range(start, start + len(records))
+        found = hashed(span, span, keys, source)
+        while (wanted := table.wanted_key) is not None and wanted in span:
+            table.take_keys(found, now, now_ms)
+        return True
 
     def _count_available(self, places: Sequence[int], now: float) -> int:
         tables = [self._tables[number] for number in places if number not in self._damaged]

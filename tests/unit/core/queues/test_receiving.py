@@ -58,7 +58,7 @@ def test_a_receipt_counts_after_any_fail_over():
     assert settled(queue, lease, 1).lost == ()
     assert settled(queue, lease, 1).unknown == ((1, 2),), "it came twice"
     assert settled(queue, lease._replace(ticket=1), 2).lost == ((2, 3),)
-    assert [*queue.progress.settled] == [(1, 2)]
+    assert [*queue.progress.passed] == [(1, 2)]
 
 
 def test_a_message_that_is_not_settled_in_time_has_failed_unless_its_deadline_was_put_off():

@@ -40,7 +40,8 @@ next one. What each level adds:
 - 11: topics set their number of idempotency keys;
   replicas compare their logs after an unclean stop; a leader that nobody reaches hands over;
   a change of `min_insync` keeps the ELR; damaged batches can be given up; a backup holds commits;
-  queues store their workers, and groups their patterns; brokers check ordered queues before a topic grows.
+  queues store their workers, and groups their patterns; brokers check ordered queues before a topic grows;
+  queues shelve the messages that only wait.
 """
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
@@ -118,6 +119,8 @@ SINGLE_MESSAGES_LEVEL: Final = 10
 """The feature level from which single messages can be found, cancelled and parked (rules Q14 to Q16)."""
 HOLDERS_LEVEL: Final = 11
 """The feature level from which queues store their workers (rule Q3), and brokers check growth (rule Q7)."""
+SHELF_LEVEL: Final = 11
+"""The feature level from which the state of a queue can have a shelf (rule Q17)."""
 PATTERNS_LEVEL: Final = 11
 """The feature level from which a group remembers its patterns (rule G10)."""
 KEPT_ELR_LEVEL: Final = 10

@@ -24,15 +24,17 @@ the `LeaseTable`:
 | out      | `receipts`                 | as leased; a missed deadline is a failure. In a transaction       |
 |          |                            | (`joining`): settled by the commit, waiting after an abort        |
 | waiting  | `waiting`                  | leased or out again, once due                                     |
+| shelved  | `Progress.shelf`           | waiting, admitted or parked, once it is woken (`placement`)       |
+| admitted | `placement`                | in a fair queue: leased or out, when its key has its turn         |
 | parked   | `parked`                   | waiting, once the coordinator grants it a slot (`slots`)          |
 | doubtful | `doubtful`                 | an earlier leader may have leased it: leased if a worker reclaims |
 |          |                            | it in time, otherwise waiting (rule Q3)                           |
 | dead     | `letters`                  | posted to `<topic>.dlq`, then settled (rule Q9)                   |
-| settled  | `Progress.head`, `settled` | final, unless an administrator reopens it (rule Q10)              |
+| settled  | `Progress.head`, `passed`  | final, unless an administrator reopens it (rule Q10)              |
 | reopened | `Progress.reopened`        | waiting, once it has a new ticket                                 |
 
 A message that is cancelled (`cancelling`) while it is leased, out or doubtful is settled where it would
 otherwise wait or die.
 
-The rules Q0 to Q16 are in docs/internals/protocol.md.
+The rules Q0 to Q19 are in docs/internals/protocol.md.
 """

@@ -2,25 +2,28 @@
 
 from __future__ import annotations
 
+import heapq
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
-from itertools import islice
+from functools import cache
+from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Terms
 from millpond_broker.core.queues.progress import (
-    OTHER_REASONS,
-    REASON_CHARACTERS_MAX,
-    REASONS_MAX,
     Change,
+    Progress,
     Redelivery,
 )
+from millpond_broker.core.queues.shelf.page import OTHER_REASONS, REASON_CHARACTERS_MAX, REASONS_MAX
 
 LISTED_MAX: Final = 10_000
 """The maximum number of records listed in one answer."""
+LISTED_PAGES: Final = 2
+"""How many pages of the shelf one part of a listing searches."""
 
 
 class State(Enum):
@@ -105,7 +108,7 @@ def describe(
     held, waiting = _held_and_waiting(table, now_ms)
     letters = table.letters.offsets()
     counted = Range(progress.head, _unsettled_end(table, end))
-    is_open = OffsetSet(progress.settled.missing(*counted))
+    is_open = OffsetSet(progress.passed.missing(*counted))
     dead = sum(progress.dead.values()) + len(letters)
     for step in table.changes.unstored_steps():
         dead += sum(step.dead.values())
@@ -114,20 +117,21 @@ def describe(
     busy = _offsets_not_ready(table, held, waiting, letters)
     leased = sum(offset in counted for offset in held)
     free = (part for open_ in is_open for part in busy.missing(*open_))
+    shelved, blocked = progress.shelf.count_in(*counted), table.placement.count_blocked(counted.end, now_ms)
+    first_open = next((at for at, end in is_open if end - at > count_hidden(at, end)), OFFSET_MAX)
+    oldest = min(first_open, progress.shelf.first)
     return Description(
-        ready=sum(part.end - part.start - count_hidden(*part) for part in free),
+        ready=sum(part.end - part.start - count_hidden(*part) for part in free) + shelved - blocked,
         leased=leased,
-        waiting=sum(offset in counted for offset in waiting),
+        waiting=sum(offset in counted for offset in waiting) + blocked,
         dead=dead,
         expired=progress.expired,
-        oldest_offset=next(
-            (part.start for part in is_open if part.end - part.start > count_hidden(*part)), None
-        ),
+        oldest_offset=oldest if oldest in counted else None,
         workers=[
             ConnectedWorker(name, sum(held.left.count for held in worker.held.values()), worker.terms)
             for name, worker in table.workers.items()
         ],
-        reasons=_count_reasons(progress.dead, progress.again.values()),
+        reasons=_count_reasons(progress),
         finished=progress.finished.count,
         is_full=table.is_full,
         has_begun=not table.is_new,
@@ -135,11 +139,34 @@ def describe(
 
 
 def list_records(
-    table: LeaseTable, state: State, now_ms: int, start: int, limit: int, *, reason: str = ""
+    table: LeaseTable,
+    state: State,
+    now_ms: int,
+    start: int,
+    limit: int,
+    *,
+    reason: str = "",
+    end: int = OFFSET_MAX,
 ) -> list[Listed]:
-    """List records in this state from offset `start` on, whose latest failure's reason contains `reason`."""
-    found = _list_in_state(table, state, now_ms, start, has_failed=bool(reason))
+    """List records in this state from `start` up to `end`, whose latest failure has `reason` in it."""
+    found: Iterable[Listed] = _list_in_state(table, state, now_ms, start, has_failed=bool(reason))
+    found = takewhile(lambda each: each.offset < end, found)
+    if state in (State.READY, State.WAITING):
+        found = heapq.merge(found, _list_shelved(table, state, now_ms, Range(start, end)))
     return list(islice((each for each in found if reason in each.reason), min(limit, LISTED_MAX)))
+
+
+def listing_ends(table: LeaseTable, state: State, start: int) -> list[int]:
+    """Return offsets that divide a listing into parts, none of which takes long even if nothing matches."""
+    pages = table.changes.progress.shelf.pages if state in (State.READY, State.WAITING) else ()
+    return [*sorted(first for first in pages if first > start)[LISTED_PAGES::LISTED_PAGES], OFFSET_MAX]
+
+
+def _list_shelved(table: LeaseTable, state: State, now_ms: int, records: Range) -> Iterator[Listed]:
+    is_blocked = cache(table.placement.is_blocked)
+    for offset, due_ms, key, note in table.changes.progress.shelf.rows(*records):
+        if (due_ms > now_ms or is_blocked(key, now_ms)) == (state is State.WAITING):
+            yield Listed(offset, note.failures, note.reason, due_ms if due_ms > now_ms else 0)
 
 
 def locate(table: LeaseTable, offset: int, now_ms: int) -> Located:
@@ -158,6 +185,8 @@ def _locate_open(table: LeaseTable, offset: int, now_ms: int) -> Located:
         return Located(State.LEASED, listed, has_begun=True)
     if entry.due_ms > now_ms and not entry.is_out:  # also if an ordered worker holds it already
         return Located(State.WAITING, listed._replace(due_ms=entry.due_ms))
+    if any(_list_shelved(table, State.WAITING, now_ms, Range(offset, offset + 1))):
+        return Located(State.WAITING, listed)
     for name, worker in table.workers.items():
         if any(offset in held.left for held in worker.held.values()):
             has_begun = offset in table.possibly_started_offsets(worker, now_ms)
@@ -204,11 +233,12 @@ def _settle(table: LeaseTable, records: OffsetSet) -> int:
     records.discard(0, progress.head)
     for offset in table.letters.offsets():  # they may have been posted, without an answer
         records.discard(offset, offset + 1)
-    found = OffsetSet(part for each in records for part in progress.settled.missing(*each))
+    found = OffsetSet(part for each in records for part in progress.cover_unsettled(*each))
+    count = sum(progress.count_unsettled(*part) for part in found)
     for part in found:
         changes.settle(part)
     table.drop(found)
-    return found.count
+    return count
 
 
 def _finish_dead_letters(table: LeaseTable, records: OffsetSet) -> int:
@@ -233,11 +263,7 @@ def _reopen(table: LeaseTable, records: OffsetSet) -> int:
         return 0
     if table.is_closed:
         _settle_up_to(table, max(part.end for part in records))
-    found = OffsetSet()
-    for start, end in records:
-        found.add(start, min(end, progress.head))
-        for part in progress.settled.within(start, end):
-            found.add(*part)
+    found = OffsetSet(part for each in records for part in progress.settled_in(*each))
     already = [progress.finished, *(step.reopened for step in changes.unstored_steps())]
     for part in [part for each in found for there in already for part in there.within(*each)]:
         found.discard(*part)
@@ -353,8 +379,10 @@ def _offsets_not_ready(table: LeaseTable, *parts: Iterable[int]) -> OffsetSet:
     return found
 
 
-def _count_reasons(dead: Mapping[str, int], again: Iterable[Redelivery]) -> dict[str, int]:
-    found = Counter(dead)
+def _count_reasons(progress: Progress) -> dict[str, int]:
+    found, again = Counter(progress.dead), progress.again.values()
+    for page in progress.shelf.pages.values():
+        found.update(page.reasons)
     found.update(
         entry.reason[:REASON_CHARACTERS_MAX] for entry in again if entry.failures and not entry.is_out
     )
@@ -386,7 +414,7 @@ def _list_in_state(
         case State.READY:
             busy = _offsets_not_ready(table, held, waiting, letters)
             offsets = _offsets_in_neither(
-                Range(max(start, progress.head), _unsettled_end(table)), progress.settled, busy
+                Range(max(start, progress.head), _unsettled_end(table)), progress.passed, busy
             )
     for offset in offsets:
         if offset >= start:
@@ -407,7 +435,7 @@ def _closed_letters(table: LeaseTable, first: int) -> Iterator[int]:
     progress, open_end = table.changes.progress, _unsettled_end(table)
     for start, end in progress.finished.missing(first, table.high_watermark):
         yield from range(start, min(end, progress.head))
-        for part in progress.settled.within(max(start, progress.head), min(end, open_end)):
+        for part in progress.settled_in(max(start, progress.head), min(end, open_end)):
             yield from range(*part)
         yield from range(max(start, progress.head, open_end), end)
 

@@ -25,7 +25,7 @@ def cancel(table: LeaseTable, offset: int, now_ms: int) -> bool:
             changes.cancelled.add(*records)
             changes.pending.again[offset] = (entry or NEVER_LEASED)._replace(is_cancelled=True)
         return True
-    if offset >= table.next_offset if entry is None else entry.is_fresh:
+    if table.is_unleased(offset) if entry is None else entry.is_fresh:
         changes.note_never_ran(offset)
     changes.pending.reopened.discard(*records)
     changes.settle(records)

@@ -9,7 +9,12 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from millpond_broker.core.coordination import EventCodec
-from millpond_broker.core.metadata.commands import HOLDERS_LEVEL, RECEIPTS_LEVEL, SINGLE_MESSAGES_LEVEL
+from millpond_broker.core.metadata.commands import (
+    HOLDERS_LEVEL,
+    RECEIPTS_LEVEL,
+    SHELF_LEVEL,
+    SINGLE_MESSAGES_LEVEL,
+)
 
 
 class ProgressLoaded(NamedTuple):
@@ -89,6 +94,31 @@ class ProgressMarked(NamedTuple):
     have_slots: tuple[bool, ...]
 
 
+class ProgressMoved(NamedTuple):
+    """The `progress.Move`s of a step, as columns. It comes before the step's other events."""
+
+    group: str
+    topic_id: str
+    partition: int
+    starts: tuple[int, ...]
+    ends: tuple[int, ...]
+    keys: tuple[int, ...]
+    sizes_bytes: tuple[int, ...]
+    tickets: tuple[int, ...]
+
+
+class PageStored(NamedTuple):
+    """A `shelf.store.Piece` in a copy of a state."""
+
+    group: str
+    topic_id: str
+    partition: int
+    first_offset: int
+    is_first: bool
+    is_last: bool
+    text: str
+
+
 class HoldersListed(NamedTuple):
     """`holders` may hold leases from now on, and those `gone` no longer (see `holders.py`)."""
 
@@ -118,6 +148,8 @@ CODEC: Final = EventCodec(
         "progress-changed": ProgressChanged,
         "progress-extended": ProgressExtended,
         "progress-marked": ProgressMarked,
+        "progress-moved": ProgressMoved,
+        "page-stored": PageStored,
         "holders-listed": HoldersListed,
         "progress-deleted": ProgressDeleted,
         "load-reached": LoadReached,
@@ -125,6 +157,8 @@ CODEC: Final = EventCodec(
     levels={
         "progress-extended": RECEIPTS_LEVEL,
         "progress-marked": SINGLE_MESSAGES_LEVEL,
+        "progress-moved": SHELF_LEVEL,
+        "page-stored": SHELF_LEVEL,
         "holders-listed": HOLDERS_LEVEL,
     },
 )

@@ -9,20 +9,24 @@ the time of day, which is only stored: a clock that jumps may delay a record, ne
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from itertools import groupby
 from typing import Final
 
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.holders import ANYBODY, Holders
-from millpond_broker.core.queues.leases import AttemptHistory, Held, Lease, Settlement, Terms, Worker
+from millpond_broker.core.queues.leases import AttemptHistory, Held, Lease, Settlement, Terms, Verdict, Worker
 from millpond_broker.core.queues.order import SUSPECT_DEATHS, begun
 from millpond_broker.core.queues.outcomes import Outcomes
 from millpond_broker.core.queues.pending_changes import Death, PendingChanges
 from millpond_broker.core.queues.pending_dead_letters import Letters
+from millpond_broker.core.queues.placement.basic import Placement, Places
+from millpond_broker.core.queues.placement.choice import Choice
+from millpond_broker.core.queues.placement.record_keys import NO_RECORD, RecordKeys
 from millpond_broker.core.queues.progress import NEVER_LEASED, Change, Progress, Redelivery
 from millpond_broker.core.queues.receipts import Receipts
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
 from millpond_broker.core.queues.slots import PARKED_MAX, Parked
-from millpond_broker.core.queues.waiting import Waiting
+from millpond_broker.core.queues.waiting import Waiting, among
 
 AWAY_SECONDS: Final = 5.0
 """The time that a worker has to reconnect after its stream broke, or after a fail-over."""
@@ -36,11 +40,18 @@ AHEAD_MIN: Final = 200
 AHEAD_SECONDS: Final = 0.2
 """`leased_to` leads by only this time at the current pace: after a fail-over, the records below it wait."""
 OPEN_MAX: Final = 10_000
-"""The maximum number of records that are leased or await redelivery. Beyond it, nothing new is leased (rule
-Q13).
-"""
+"""With this many open records, nothing new is leased (rule Q13)."""
+TURN_RECORDS: Final = 32
+"""How many retries are leased before as many new records, while both are there (rule Q17)."""
+SORTED_MAX: Final = 2000
+"""The most new records that are sorted in one call."""
+LATE_SECONDS: Final = 0.25
+"""The time between two ticks while due records stay shelved for lack of room."""
 REOPENED_MAX: Final = 1_000
 """The most reopened records that get a ticket in one step."""
+
+Picked = tuple[Range, Redelivery, float]
+"""Records to lease, their history, and how long they must wait before they start."""
 
 
 class LeaseTable:
@@ -79,22 +90,22 @@ class LeaseTable:
         self.parked: Final = Parked(self.changes, self.waiting)
         self._claims: Sequence[int] = ()
         """The claims of the step that is being stored."""
-        self.outcomes: Final = Outcomes(self.changes, self.waiting, jitter, has_letters=has_letters)
+        self._places: Final = Places(self.changes, self.waiting, self.parked)
+        self.placement = Placement(self._places)
+        self._choice: Final = Choice(may_shelve=progress.shelf.count > 0)
+        self._tick_at: float | None = None
+        self._stable_end = OFFSET_MAX
+        self._retries = self._new_turns = 0
+        """How many retries were leased in their turn, and how many new records may still go first."""
+        self.outcomes: Final = Outcomes(self._places, jitter, has_letters=has_letters)
         self.workers: Final[dict[str, Worker]] = {}
-        self._ordered_workers: Final[set[str]] = set()
         self.settings: QueueSettings = DEFAULTS
         self.has_letters: Final = has_letters
         self._progress = progress
         self.log_start = 0
         self.high_watermark = self._next = max(progress.head, min(progress.leased_to, epoch_start))
-        # Records that an earlier leader may have leased. Workers have some time to reconnect and reclaim
-        # them.
-        self.doubtful = OffsetSet(progress.settled.missing(progress.head, self._next))
-        for offset, entry in progress.again.items():
-            if entry.is_dead or entry.is_out or entry.is_parked:
-                self.doubtful.discard(offset, offset + 1)
-        for part in progress.reopened:
-            self.doubtful.discard(*part)
+        self.doubtful = progress.possibly_leased(self._next)
+        """Records that an earlier leader may have leased. Workers have some time to reclaim them."""
         self.is_new = progress.leased_to == 0
         """Whether the group has never had a worker in this partition."""
         self.is_in_order = False
@@ -120,13 +131,20 @@ class LeaseTable:
     def advance(self, log_start: int, high_watermark: int) -> None:
         """Update the bounds of the leasable records. Records before `log_start` count as settled."""
         self.high_watermark = max(self.high_watermark, high_watermark)
-        self.waiting.hold_from(high_watermark)
+        self._stable_end = high_watermark
+        self._hold_back()
         self.log_start = max(self.log_start, log_start)
         self._settle_before(log_start)
 
+    def _hold_back(self) -> None:
+        """A new leader redelivers all that the last one may have leased, which can include records of open
+        transactions (rule 21).
+        """
+        self.waiting.hold_from(min(self._stable_end, self.placement.barrier))
+
     def _settle_before(self, log_start: int) -> None:
         if log_start > self._progress.head:
-            gone = OffsetSet(self._progress.settled.missing(self._progress.head, log_start))
+            gone = self._progress.cover_unsettled(0, log_start)
             for offset in self.letters.kept if len(self.letters) else ():
                 gone.discard(offset, offset + 1)
             if not gone:
@@ -134,8 +152,7 @@ class LeaseTable:
             # The coordinator must be told too, or it would keep the state of these records for ever.
             self.changes.pending.settled += gone
             self.letters.drop_before(log_start)
-            self._progress.apply(Change([*gone]))
-            self._discard_waiting(gone)
+            self._settle_at_once(gone)
             for part in gone:
                 self.doubtful.discard(*part)
                 self.receipts.end(part)
@@ -143,24 +160,28 @@ class LeaseTable:
 
     def skip_to(self, end: int) -> None:
         """Settle the offsets from the next one to lease up to `end`, where the log has lost its records."""
-        for part in self._progress.settled.missing(self._next, end):
+        for part in self._progress.passed.missing(self._next, end):
             self.changes.settle(part)
         self._advance_next_offset(end)
 
     def _advance_next_offset(self, offset: int) -> None:
         """Advance the next offset to lease to at least `offset`, and past any settled records there."""
         self._next = max(self._next, offset)
-        settled = self._progress.settled
+        settled = self._progress.passed
         for part in settled.within(self._next, OFFSET_MAX) if settled.count else ():
             if part.start > self._next:
                 break
             self._next = part.end
 
-    def _discard_waiting(self, records: OffsetSet) -> None:
+    def _settle_at_once(self, records: OffsetSet) -> None:
         """Cancel redeliveries. Ordered workers must reconnect: their messages may wait for one of these."""
         self.parked.discard(records)
-        if self.waiting.discard(records):
+        if any(offset in self._progress.again for offset in self.waiting.discard(records)):
             self._interrupt_ordered_workers()
+        for offset in among(self._places.waking, records):
+            del self._places.waking[offset]
+        self.placement.drop(records)
+        self._progress.apply(Change([*records]))
 
     def _interrupt_ordered_workers(self) -> None:
         if self.is_in_order:
@@ -168,8 +189,7 @@ class LeaseTable:
 
     def drop(self, records: OffsetSet) -> None:
         """Settle records regardless of who holds them. The change is about to be stored."""
-        self._progress.apply(Change([*records]))
-        self._discard_waiting(records)
+        self._settle_at_once(records)
         for part in records:
             self.doubtful.discard(*part)
         for offset in self.receipts.offsets():
@@ -192,15 +212,15 @@ class LeaseTable:
 
     @property
     def unsettled(self) -> int:
-        """The number of records that are leased or await redelivery. Those whose settlement only has to be
-        stored do not count, since they would hold up a fast worker. Nor do parked ones, up to a bound.
+        """The number of open records (rule Q13). Those whose settlement only has to be stored do not count,
+        since they would hold up a fast worker. Nor do parked ones.
         """
         progress = self._progress
-        settled = progress.settled.count
+        settled = progress.passed.count
         if settled:
-            settled -= sum(end - start for start, end in progress.settled.within(self._next, OFFSET_MAX))
+            settled -= sum(end - start for start, end in progress.passed.within(self._next, OFFSET_MAX))
         if self.parked.count:
-            settled += min(self.parked.count, PARKED_MAX)
+            settled += self.parked.count if self._choice.may_shelve else min(self.parked.count, PARKED_MAX)
         return self._next - progress.head - settled - progress.reopened.count - self.changes.settling
 
     @property
@@ -238,7 +258,7 @@ class LeaseTable:
         self.holders.join(worker)
         known.away_since, known.silent_since = None, now
         known.terms, known.redriven_only = terms, redriven_only
-        (self._ordered_workers.add if terms.is_in_order else self._ordered_workers.discard)(worker)
+        self._choice.join(worker, terms)
         self._update_delivery_order()
         self._look_at = min(self._look_at, now + self.silence_s)
         named: dict[int, OffsetSet] = {}
@@ -286,12 +306,13 @@ class LeaseTable:
     def admit(self, *, redriven_only: bool) -> bool:
         """Register a receive call that has no stream, and return whether it may get messages now."""
         self.is_new = self.is_new and redriven_only
+        self._choice.choose(self.settings)
         return not self.settings.is_paused and (self.is_closed or not redriven_only)
 
     def leave(self, worker: str, now_ms: int) -> None:
         """Remove a worker that has finished. Its remaining records are redelivered without a failure."""
         known = self.workers.pop(worker, None)
-        self._ordered_workers.discard(worker)
+        self._choice.leave(worker)
         self.members += 1
         for held in [] if known is None else known.held.values():
             for part in list(held.left):
@@ -328,8 +349,10 @@ class LeaseTable:
 
     def _update_delivery_order(self) -> None:
         """Deliver in order if the queue's settings or any one worker ask for it."""
-        self.is_in_order = bool(self._ordered_workers) or self.settings.order != "none"
+        self.is_in_order = self._choice.order(self.settings) != "none"
         self.waiting.sort(in_order=self.is_in_order)
+        if self.workers:  # otherwise the placement stays, since the next worker is likely to want the same
+            self._choice.choose(self.settings)
 
     @property
     def is_free(self) -> bool:
@@ -370,27 +393,121 @@ class LeaseTable:
         is_due = first is None or first[1] <= now
         return 1 if is_due and not worker.held and not self._has_unstored_redeliveries else 0
 
+    # --- placement (rules Q17 to Q19) -----------------------------------------------------------------
+
+    def allow_shelving(self) -> None:
+        """Note that a shelf can be stored, and that the caller reads the keys for `wanted_key`."""
+        if not self._choice.may_shelve:
+            self._choice.may_shelve = True
+            self._update_delivery_order()
+
+    def give_up_keys(self) -> None:
+        """Keep an order without keys from now on, since those of some records cannot be read."""
+        self._choice.has_keys = False
+        self._choice.choose(self.settings)
+
+    def _tick_placement(self, now: float, now_ms: int) -> None:
+        if (placement := self._choice.next_placement(self._places)) is not None:
+            offsets = [*self.waiting.offsets(), *self.parked.take_all(), *self.placement.admitted]
+            self.waiting.discard(OffsetSet([(0, OFFSET_MAX)]))
+            self.placement = placement
+            placement.place(sorted(offsets), now, now_ms)
+            if self.owner is not None:  # nobody knows the keys of what it holds
+                self._interrupt_ordered_workers()
+        placement, self._tick_at = self.placement, None
+        if not (self.is_in_order and self.doubtful):
+            free = len(self.waiting) + len(placement.admitted) + len(self._places.waking)
+            placement.tick(now_ms, held=self.unsettled - free, open_max=OPEN_MAX)
+        if (at_ms := placement.tick_ms) is not None:
+            self._tick_at = now + ((at_ms - now_ms) / 1000 if at_ms > now_ms else LATE_SECONDS)
+        if placement.is_clogged(now_ms):
+            self._interrupt_ordered_workers()
+        if placement.source and not self.is_closed:
+            placement.note_unsorted(self._stable_end - self._next, now)
+            self.look_ahead(now)
+        self._hold_back()
+
+    @property
+    def wanted_key(self) -> int | None:
+        """The record whose key is to be passed to `take_keys`, as `placement.source` defines it."""
+        if not self.placement.source or self._choice.is_pending:
+            return None
+        if (unread := self.placement.unread) is not None:
+            return unread
+        if self._next >= self._sortable_end or self.is_closed or (self.is_in_order and self.doubtful):
+            return None
+        may_sort = self.changes.may_move and self.placement.may_sort(OPEN_MAX - self.unsettled)
+        return self._next if may_sort else None
+
+    @property
+    def _sortable_end(self) -> int:
+        return min(self.high_watermark, self._stable_end, self._progress.leased_to)
+
+    def take_keys(self, keys: RecordKeys, now: float, now_ms: int) -> int:
+        """Place records by their keys, among which is `wanted_key`. Return roughly how many."""
+        placement, first = self.placement, self._next
+        if placement.unread is not None:
+            placement.learn(*keys, now_ms)
+            self._hold_back()
+            return len(keys.hashes)
+        end, room = min(keys.end, self._sortable_end, first + SORTED_MAX), OPEN_MAX - self.unsettled
+        end = next(self._progress.passed.missing(first, end)).end
+        at, shelved = first, self._progress.shelf.count
+        for key, equal in groupby(keys.hashes[first - keys.start : end - keys.start]):
+            records = Range(at, at + len(list(equal)))
+            if key == NO_RECORD:
+                self.changes.settle(records)
+                at = records.end
+                continue
+            opened = at - first - (self._progress.shelf.count - shelved)
+            at += placement.sort(records, key, keys.size_bytes, room - opened, now_ms)
+            if at < records.end:
+                break
+        self._advance_next_offset(at)
+        placement.note_unsorted(self._stable_end - self._next, now)
+        self.look_ahead(now)
+        return at - first
+
+    def is_unleased(self, offset: int) -> bool:
+        """Whether it is certain that a record without a `Redelivery` was never leased."""
+        places = self.waiting, self._places.waking, self.placement.admitted, self._progress.shelf
+        return offset >= self._next or any(offset in each for each in places)
+
     # --- leases ---------------------------------------------------------------------------------------
 
     @property
     def next_offset(self) -> int:
-        """The first record that was never leased."""
+        """The first record that was never leased or sorted."""
         return self._next
 
     def has_due(self, now: float) -> bool:
-        """Whether a redelivery is due now."""
-        return self.waiting.next_at <= now
+        """Whether the next lease is of a record before `next_offset`."""
+        return self.first_due(now) is not None
+
+    def first_due(self, now: float) -> int | None:
+        """Return the record before `next_offset` that is leased next: one that comes again, or was sorted."""
+        if self._choice.is_pending:
+            return None
+        admitted = self.placement.first_admitted()
+        if self.waiting.next_at > now or (first := self.waiting.first()) is None:
+            return admitted
+        may_pass = self._new_turns > 0 and not self.is_in_order and first[0] not in self._progress.slots
+        if may_pass and (admitted is not None or self._count_leasable_new_records(self._stable_end)):
+            return admitted
+        return first[0]
 
     def available(self, now: float) -> int:
         """Roughly how many records can be leased now."""
-        if self.settings.is_paused:
+        if self.settings.is_paused or self._choice.is_pending:
             return 0
         again = len(self.waiting) if self.waiting.next_at <= now else 0
+        if self.placement.source:
+            return again + (0 if self.placement.first_admitted() is None else len(self.placement.admitted))
         return again + self._count_leasable_new_records(self.high_watermark)
 
     def _count_leasable_new_records(self, end: int) -> int:
         """How many records below `end` that were never leased can be leased now."""
-        if end <= self._next or self.is_closed:
+        if end <= self._next or self.is_closed or self.placement.source or self._choice.is_pending:
             return 0
         end = min(end, self.high_watermark, self._progress.leased_to, self._next + OPEN_MAX - self.unsettled)
         return end - self._next if end > self._next else 0
@@ -399,52 +516,86 @@ class LeaseTable:
         """Lease up to this many records to a worker: first those whose retry is due, then new ones up to
         `end`. A worker that `tick` has given up has to connect again.
         """
-        known = self.workers.get(worker)
-        if known is None or known.away_since is not None or self.settings.is_paused:
+        if (records_max := self._capacity(worker, records_max, now)) <= 0:
             return []
-        if worker in self.holders.unlisted:
-            return []
-        if known.redriven_only and not self.is_closed:
-            return []  # the group consumes all dead letters, not only redriven ones
-        if self.is_in_order:
-            records_max = min(records_max, self._ordered_capacity(worker, known, now))
-        leases, order = [], known.terms.order_with(self.settings.order)
-        for records, entry, wait_s in self.pick(records_max, now, end):
-            tried = AttemptHistory(
-                entry.failures, entry.deaths, known.terms.retries_s, known.terms.may_dead_letter
-            )
-            is_last = self.outcomes.is_last(tried)
-            ticket = self.changes.new_ticket()
-            lease = Lease(
-                ticket, records, entry.failures, entry.deaths, wait_s, is_last, order, entry.is_fresh
-            )
-            if entry.limit is not None:
-                lease = lease._replace(slot=entry.limit.key)
-            known.held[lease.ticket] = Held(lease, OffsetSet([records]), now + wait_s)
-            leases.append(lease)
+        leases = [self._lease(worker, picked, now) for picked in self.pick(records_max, now, end)]
         self.look_ahead(now)
         return leases
 
-    def pick(self, records_max: int, now: float, end: int | None) -> list[tuple[Range, Redelivery, float]]:
-        """Take free records to lease, with their history, and how long they must wait before they start."""
+    def take_due(self, worker: str, records_max: int, now: float, end: int) -> Lease | None:
+        """Lease `first_due`, and those directly behind it and before `end` that may share its lease."""
+        records_max = self._capacity(worker, records_max, now)
+        picked = self._pick_due(records_max, now, end) if records_max > 0 else None
+        return None if picked is None else self._lease(worker, picked, now)
+
+    def _capacity(self, worker: str, records_max: int, now: float) -> int:
+        known = self.workers.get(worker)
+        if known is None or known.away_since is not None or self.settings.is_paused:
+            return 0
+        if worker in self.holders.unlisted or self._choice.is_pending:
+            return 0
+        if known.redriven_only and not self.is_closed:
+            return 0  # the group consumes all dead letters, not only redriven ones
+        return (
+            min(records_max, self._ordered_capacity(worker, known, now)) if self.is_in_order else records_max
+        )
+
+    def _lease(self, worker: str, picked: Picked, now: float) -> Lease:
+        (records, entry, wait_s), known = picked, self.workers[worker]
+        terms, history = known.terms, (entry.failures, entry.deaths)
+        is_last = self.outcomes.is_last(AttemptHistory(*history, terms.retries_s, terms.may_dead_letter))
+        order, slot = terms.order_with(self.settings.order), None if entry.limit is None else entry.limit.key
+        lease = Lease(
+            self.changes.new_ticket(), records, *history, wait_s, is_last, order, entry.is_fresh, slot
+        )
+        known.held[lease.ticket] = Held(lease, OffsetSet([records]), now + wait_s)
+        return lease
+
+    def pick(self, records_max: int, now: float, end: int | None) -> list[Picked]:
+        """Take free records to lease. With an `end`, the caller has read the new ones up to there, and reads
+        the others one by one.
+        """
         picked = []
-        while records_max > 0 and self.has_due(now):
-            offset, due_at = self.waiting.pop()
-            entry = self._progress.again.get(offset)
-            if entry is not None:  # it was not dropped from the log meanwhile
-                picked.append((Range(offset, offset + 1), entry, max(0.0, due_at - now)))
-                records_max -= 1
-        start, settled = self._next, self._progress.settled
+        while records_max > 0 and (due := self._pick_due(records_max, now, OFFSET_MAX if end is None else 0)):
+            picked.append(due)
+            records_max -= due[0].end - due[0].start
+        if self._new_turns > 0 and self.waiting.next_at <= now:
+            records_max = min(records_max, self._new_turns)
+        start, passed = self._next, self._progress.passed
         end = start + min(
             records_max, self._count_leasable_new_records(self.high_watermark if end is None else end)
         )
-        for part in settled.within(start, end) if settled.count else ():
+        for part in passed.within(start, end) if passed.count else ():
             end = part.start
             break
         if end > start:
             self._advance_next_offset(end)
+            self._new_turns -= end - start
             picked.append((Range(start, end), NEVER_LEASED, 0.0))
         return picked
+
+    def _pick_due(self, records_max: int, now: float, end: int) -> Picked | None:
+        if (start := self.first_due(now)) is None:
+            return None
+        end, again = max(start + 1, min(end, start + records_max)), self._progress.again
+        if start not in self.waiting:
+            if self.waiting.next_at <= now:
+                end = min(end, start + self._new_turns)
+            records = self.placement.take_admitted(end)
+            self._new_turns -= records.end - start
+            return records, NEVER_LEASED, 0.0
+        (_, due_at), entry, at = self.waiting.pop(), again.get(start, NEVER_LEASED), start + 1
+        if entry is NEVER_LEASED:
+            end = next((part.start for part in self._progress.passed.within(start, end)), end)
+            if not self._progress.head <= start < end:  # it was settled while it was being reopened
+                return None
+            while at < end and at not in again and self.waiting.pop_if_next(at, now):
+                at += 1
+        if entry.failures or self._progress.shelf.count:
+            self._retries += at - start
+            if self._retries >= TURN_RECORDS:
+                self._retries, self._new_turns = 0, TURN_RECORDS
+        return Range(start, at), entry, max(0.0, due_at - now)
 
     def look_ahead(self, now: float) -> None:
         """Advance the stored `leased_to` before leasing reaches it, and give tickets to reopened records."""
@@ -491,6 +642,11 @@ class LeaseTable:
         tried = AttemptHistory(held.lease.failures, held.lease.deaths, known.terms.retries_s)
         if settlement.is_unstarted and held.lease.is_fresh:
             tried = tried._replace(is_fresh=True)
+        if held.lease.slot is not None and self.parked.count:
+            self.changes.pending.has_claims = True
+        if self.is_in_order and settlement.verdict is Verdict.ACK:
+            for part in parts:
+                self.placement.finish(part)
         self.outcomes.conclude(settlement, parts, tried, now_ms)
 
     def take_back(self, ticket: int, records: Range) -> list[tuple[Range, AttemptHistory]]:
@@ -533,6 +689,7 @@ class LeaseTable:
             self.doubtful = OffsetSet()
         if not self.doubtful and self.holders.awaited:
             self.holders.stop_waiting()
+        self._tick_placement(now, now_ms)
         if self.parked.count or self._progress.slots:
             self.parked.tick(now, has_workers=bool(self.workers))
         if self._progress.reopened and self.workers:
@@ -549,7 +706,7 @@ class LeaseTable:
                 self._look_at = min(self._look_at, ends)
                 continue
             del self.workers[name]
-            self._ordered_workers.discard(name)
+            self._choice.leave(name)
             self.members += 1
             is_silent = now >= worker.silent_since + self.silence_s
             self._free_dead_workers_records(
@@ -594,6 +751,10 @@ class LeaseTable:
         are due already wait for a worker instead.
         """
         times = [self._look_at] if self.workers else []
+        if self._choice.is_pending:
+            return now
+        if self._tick_at is not None:
+            times.append(self._tick_at)
         if self.doubtful:
             times.append(self._doubtful_until)
         if self.parked.count and self.workers:
@@ -630,16 +791,22 @@ class LeaseTable:
         if self._claims:
             self.parked.answered(self._claims, granted, now)
             self._claims = ()
+        woken = (offset for move in step.moves if move.ticket for offset in range(move.start, move.end))
+        free = [offset for offset in woken if offset in self._places.waking]
+        for part in step.settled if self.placement.source else ():
+            self.placement.finish(part)
         for offset, entry in step.again.items():
             if offset not in self._progress.again:  # retention has removed the message meanwhile
                 self._interrupt_ordered_workers()
                 continue
             if entry.is_dead:
                 self.letters.add(offset, entry)
-            elif entry.limit is not None and entry.is_parked:
-                self.parked.add(offset, entry.limit)
+                self.placement.finish(Range(offset, offset + 1))
             elif not (entry.is_out or entry.is_cancelled):
-                self.waiting.add(offset, now + (entry.due_ms - now_ms) / 1000)
+                free.append(offset)
+        if free:
+            self.placement.place(sorted(free), now, now_ms)
+            self._hold_back()
         self._advance_next_offset(self._progress.head)
         self._settle_before(self.log_start)
         return step.deaths

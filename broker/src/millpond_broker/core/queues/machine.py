@@ -16,7 +16,8 @@ from millpond.wire.ranges import Range
 from millpond_broker.core.coordination import Decision, Event
 from millpond_broker.core.queues import events as e
 from millpond_broker.core.queues.holders import ANYBODY, HoldersChange
-from millpond_broker.core.queues.progress import Change, Limit, Posting, Progress, Redelivery
+from millpond_broker.core.queues.progress import Change, Limit, Move, Posting, Progress, Redelivery
+from millpond_broker.core.queues.shelf.store import Piece
 from millpond_broker.core.queues.slots import Line
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 
@@ -25,6 +26,9 @@ ROWS_MAX: Final = 50
 
 RANGES_MAX: Final = 10_000
 """The maximum number of ranges of offsets in one event of a snapshot."""
+
+REPLAY_SHARE: Final = 0.5
+"""See `is_snapshot_due`. The pages of a snapshot load far faster than events of their size."""
 
 _UNMARKED: Final = Redelivery._fields.index("is_fresh")
 """How many fields of a redelivery are stored without a `ProgressMarked`."""
@@ -77,6 +81,8 @@ class ReadProgress(NamedTuple):
     """Read a group's progress, for a caller that does not deliver. The reply is `Loaded`, with load 0."""
 
     key: Key
+    only_if_small: bool = False
+    """Whether the reply is None if records are shelved. It needs `SHELF_LEVEL`."""
 
 
 class DeleteProgress(NamedTuple):
@@ -174,6 +180,8 @@ class QueueMachine:
 
     def _decide_read(self, request: ReadProgress) -> Decision:
         stored = self._stored.get(request.key)
+        if request.only_if_small and stored is not None and stored.progress.shelf.count:
+            return Decision()
         return Decision(reply=Loaded(0, Progress() if stored is None else stored.progress.copy()))
 
     def _decide_delete(self, request: DeleteProgress) -> Decision:
@@ -213,6 +221,12 @@ class QueueMachine:
         progress = self._stored[event[:3]].progress
         progress.apply(Change(again=_with_marks(progress.again, event)))
 
+    def _apply_moved(self, event: e.ProgressMoved) -> None:
+        self._stored[event[:3]].progress.apply(Change(moves=[*map(Move, *event[3:])]))
+
+    def _apply_page(self, event: e.PageStored) -> None:
+        self._stored[event[:3]].progress.apply(Change(pages=[Piece(*event[3:])]))
+
     def _apply_listed(self, event: e.HoldersListed) -> None:
         stored = self._stored[event[:3]]
         stored.holders = stored.holders.difference(event.gone).union(event.holders)
@@ -229,6 +243,8 @@ class QueueMachine:
         e.ProgressChanged: _apply_changed,
         e.ProgressExtended: _apply_extended,
         e.ProgressMarked: _apply_marked,
+        e.ProgressMoved: _apply_moved,
+        e.PageStored: _apply_page,
         e.HoldersListed: _apply_listed,
         e.ProgressDeleted: _apply_deleted,
         e.LoadReached: _apply_load_reached,
@@ -259,6 +275,8 @@ def _snapshot_events(copies: Sequence[tuple[Key, _StoredProgress]], load: int) -
             yield from changed(key, stored.step, Change(finished=whole.finished[at : at + RANGES_MAX]))
         for at in range(0, len(whole.reopened), RANGES_MAX):
             yield from changed(key, stored.step, Change(reopened=whole.reopened[at : at + RANGES_MAX]))
+        for piece in stored.progress.shelf.pieces():
+            yield e.PageStored._make(key + piece)
 
 
 def changed(key: Key, step: int, change: Change) -> list[Event]:
@@ -289,7 +307,13 @@ def changed(key: Key, step: int, change: Change) -> list[Event]:
         tuple(joined[1] for joined in transactions if joined),
     )
     is_extended = rest != e.ProgressExtended(*key)
-    return [event._replace(posting=posting), *([rest] if is_extended else []), *_marks(key, change.again)]
+    return [
+        *([e.ProgressMoved(*key, *zip(*change.moves, strict=True))] if change.moves else []),
+        event._replace(posting=posting),
+        *([rest] if is_extended else []),
+        *_marks(key, change.again),
+        *(e.PageStored._make(key + piece) for piece in change.pages),
+    ]
 
 
 def _marks(key: Key, again: Sequence[tuple[int, Redelivery]]) -> list[e.ProgressMarked]:

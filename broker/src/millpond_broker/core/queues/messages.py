@@ -5,8 +5,8 @@ The same encoding as that of events: fields are only added at the end, with defa
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
 
 from millpond_broker.core.coordination import Event, EventCodec
 from millpond_broker.core.groups.requests import ClaimName, ReleaseName
@@ -22,7 +22,8 @@ from millpond_broker.core.queues.machine import (
     change_of,
     changed,
 )
-from millpond_broker.core.queues.progress import Change, Progress
+from millpond_broker.core.queues.progress import Change, Move, Progress
+from millpond_broker.core.queues.shelf.store import Piece
 
 
 class _Load(NamedTuple):
@@ -38,6 +39,7 @@ class _Read(NamedTuple):
     group: str
     topic_id: str
     partition: int
+    only_if_small: bool = False
 
 
 class _Store(NamedTuple):
@@ -80,6 +82,8 @@ _CODEC: Final = EventCodec(
         "granted": Granted,
         # From feature level 11 on.
         "holders": HoldersChange,
+        "moved": e.ProgressMoved,
+        "page": e.PageStored,
     }
 )
 
@@ -104,7 +108,7 @@ def encode_request(request: Request) -> bytes:
         epochs, starts = zip(*request.epochs, strict=True)
         return _CODEC.encode(_Load(*request.key, request.log_end, epochs, starts))
     if isinstance(request, ReadProgress):
-        return _CODEC.encode(_Read(*request.key))
+        return _CODEC.encode(_Read(*request.key, request.only_if_small))
     claims = tuple(request.change.claims)
     first = _Claim(request.load, claims, request.weight) if claims else _Store(request.load)
     listed = [] if request.holders is None else [request.holders]
@@ -120,8 +124,8 @@ def decode_request(data: bytes) -> Request:
         epochs = tuple(zip(first.epochs, first.epoch_starts, strict=True))
         return LoadProgress(first[:3], epochs, first.log_end)
     if isinstance(first, _Read):
-        return ReadProgress(first[:3])
-    step: Any = others[0]
+        return ReadProgress(first[:3], first.only_if_small)
+    step = next(each for each in others if isinstance(each, e.ProgressChanged))
     holders = next((each for each in others if isinstance(each, HoldersChange)), None)
     if isinstance(first, _Claim):
         change = _change_from_events(others)._replace(claims=first.claims)
@@ -132,11 +136,23 @@ def decode_request(data: bytes) -> Request:
 
 def encode_reply(reply: Answer) -> bytes:
     """Encode a reply of the queue coordinator."""
+    return b"\n".join(reply_parts(reply))
+
+
+def reply_parts(reply: Answer) -> Iterator[bytes]:
+    """Encode a reply in small parts. All but the first are pages of a shelf, for `add_pages`."""
     if reply is None or isinstance(reply, Granted):
-        return _CODEC.encode(reply or _Done())
-    return _encode_events(
-        _Loaded(reply.load, reply.holders), *changed(("", "", 0), 0, reply.progress.whole())
-    )
+        yield _CODEC.encode(reply or _Done())
+        return
+    key = "", "", 0
+    yield _encode_events(_Loaded(reply.load, reply.holders), *changed(key, 0, reply.progress.whole()))
+    for piece in reply.progress.shelf.pieces():
+        yield _CODEC.encode(e.PageStored._make(key + piece))
+
+
+def add_pages(progress: Progress, data: bytes) -> None:
+    """Add later parts of a reply, one on each line, to the progress in its first part."""
+    progress.apply(Change(pages=[Piece(*_CODEC.decode(line)[3:]) for line in data.splitlines()]))
 
 
 def decode_reply(data: bytes) -> Answer:
@@ -157,8 +173,12 @@ def _encode_events(*parts: Event) -> bytes:
 
 
 def _change_from_events(events: Sequence[Event]) -> Change:
-    change, *rest = events
-    assert isinstance(change, e.ProgressChanged), "it comes first"
-    extended = next((each for each in rest if isinstance(each, e.ProgressExtended)), None)
-    marks = next((each for each in rest if isinstance(each, e.ProgressMarked)), None)
-    return change_of(change, extended, marks)
+    (change,) = (each for each in events if isinstance(each, e.ProgressChanged))
+    extended = next((each for each in events if isinstance(each, e.ProgressExtended)), None)
+    marks = next((each for each in events if isinstance(each, e.ProgressMarked)), None)
+    return change_of(change, extended, marks)._replace(
+        moves=tuple(
+            it for each in events if isinstance(each, e.ProgressMoved) for it in map(Move, *each[3:])
+        ),
+        pages=tuple(Piece(*each[3:]) for each in events if isinstance(each, e.PageStored)),
+    )

@@ -8,10 +8,10 @@ from typing import Final
 from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.leases import RETRIES_SECONDS, AttemptHistory, Settled, Settlement, Verdict
 from millpond_broker.core.queues.order import SUSPECT_DEATHS
-from millpond_broker.core.queues.pending_changes import Cause, Death, PendingChanges
+from millpond_broker.core.queues.pending_changes import Cause, Death
+from millpond_broker.core.queues.placement.basic import Places
 from millpond_broker.core.queues.progress import Redelivery
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
-from millpond_broker.core.queues.waiting import Waiting
 
 REPEATED_MAX: Final = 1000
 """The maximum number of records in a range of an outcome that are checked for being a repetition."""
@@ -22,12 +22,11 @@ WITHOUT_RIGHT_SECONDS: Final = 60.0
 class Outcomes:
     """Decides what happens to records after their lease has ended."""
 
-    def __init__(
-        self, changes: PendingChanges, waiting: Waiting, jitter: Callable[[], float], *, has_letters: bool
-    ) -> None:
+    def __init__(self, places: Places, jitter: Callable[[], float], *, has_letters: bool) -> None:
         self.settings: QueueSettings = DEFAULTS
-        self._changes = changes
-        self._waiting = waiting
+        self._changes = places.changes
+        self._waiting = places.waiting
+        self._waking = places.waking
         self._jitter = jitter
         self._has_letters = has_letters
 
@@ -64,6 +63,9 @@ class Outcomes:
         dead = []
         for start, end in list(gone):
             for offset in range(start, min(end, start + REPEATED_MAX)):
+                if offset in self._changes.progress.shelf or offset in self._waking:
+                    gone.discard(offset, offset + 1)
+                    continue
                 known = self._changes.latest_redelivery(offset)
                 if known is None or known.ticket <= ticket or known.is_out:
                     continue

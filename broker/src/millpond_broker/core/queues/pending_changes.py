@@ -14,14 +14,18 @@ from typing import Final, Literal, NamedTuple
 from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.leases import Answer
 from millpond_broker.core.queues.progress import (
-    OTHER_REASONS,
-    REASONS_MAX,
     Change,
+    Move,
     Posting,
     Progress,
     Redelivery,
+    redelivery_of,
 )
-from millpond_broker.core.queues.progress import REASON_CHARACTERS_MAX as COUNTED_CHARACTERS_MAX
+from millpond_broker.core.queues.shelf.page import (
+    OTHER_REASONS,
+    REASONS_MAX,
+)
+from millpond_broker.core.queues.shelf.page import REASON_CHARACTERS_MAX as COUNTED_CHARACTERS_MAX
 
 TICKETS_OF_LOAD: Final = 1 << 32
 REASON_CHARACTERS_MAX: Final = 1000
@@ -31,7 +35,7 @@ STEP_CHARACTERS_MAX: Final = 40_000
 coordinator's log.
 """
 STEP_RECORDS_MAX: Final = 4_000
-"""The maximum number of redeliveries in one step."""
+"""The maximum number of redeliveries in one step, and of moves."""
 NEVER_RAN_MAX: Final = 1000
 """How many cancelled records are remembered as never begun, for callers that wait or ask again."""
 
@@ -69,10 +73,11 @@ class Step:
     """The number of records that were settled with `PendingChanges.settle`."""
     has_claims: bool = False
     """Whether the step is to be stored even without changes, to ask for slots or to list workers."""
+    moves: list[Move] = field(default_factory=list)
 
     def __bool__(self) -> bool:
         # The other fields are only ever set together with one of these.
-        return self.has_claims or bool(
+        return bool(self.has_claims or self.moves) or bool(
             self.settled or self.again or self.answers or self.leased_to or self.posting or self.reopened
         )
 
@@ -88,6 +93,7 @@ class Step:
             self.expired,
             tuple(self.dead.items()),
             self.is_closed,
+            moves=tuple(self.moves),
         )
 
 
@@ -148,6 +154,18 @@ class PendingChanges:
                 if entry.is_fresh:
                     self.note_never_ran(offset)
 
+    def move(self, move: Move) -> None:
+        """Shelve or wake records. Unlike other changes, this applies to `progress` at once: no answer depends
+        on it, and woken records are not leased before it is stored.
+        """
+        self.progress.move(move)
+        self.pending.moves.append(move)
+
+    @property
+    def may_move(self) -> bool:
+        """Whether the next step has room for more moves."""
+        return len(self.pending.moves) < STEP_RECORDS_MAX
+
     def note_never_ran(self, offset: int) -> None:
         """Remember that a record is cancelled and settled, and that no handler had begun it."""
         self.never_ran[offset] = None
@@ -166,6 +184,8 @@ class PendingChanges:
         for step in self.unstored_steps():
             if offset in step.again:
                 return step.again[offset]
+        for row in self.progress.shelf.rows(offset, offset + 1) if self.progress.shelf.count else ():
+            return redelivery_of(row) if row.note.was_leased else None
         return self.progress.again.get(offset)
 
     # --- what is on its way ---------------------------------------------------------------------------
@@ -178,10 +198,7 @@ class PendingChanges:
 
     def settled_in(self, records: Range) -> list[Range]:
         """The parts of `records` that are settled, or will be once the pending steps are stored."""
-        progress = self.progress
-        settled = OffsetSet([(records.start, min(records.end, progress.head))])
-        for part in progress.settled.within(*records):
-            settled.add(*part)
+        settled = OffsetSet(self.progress.settled_in(*records))
         for step in self.unstored_steps():
             for start, end in step.settled:
                 settled.add(max(start, records.start), min(end, records.end))
@@ -213,17 +230,20 @@ class PendingChanges:
         return self.storing.change()
 
     def _split_oversized_step(self) -> Step | None:
-        """Split off a step with the first redeliveries, if there are too many for one step. Answers wait for
-        the last part.
+        """Split off a step with the first moves and redeliveries, if there are too many for one step. Answers
+        wait for the last part.
         """
         step, characters = Step(leased_to=self.pending.leased_to), 0
-        for offset, entry in self.pending.again.items():
-            characters += len(entry.reason)
-            if len(step.again) >= STEP_RECORDS_MAX or characters > STEP_CHARACTERS_MAX:
-                break
-            step.again[offset] = entry
-        else:
-            return None
+        if len(self.pending.moves) <= STEP_RECORDS_MAX:
+            for offset, entry in self.pending.again.items():
+                characters += len(entry.reason)
+                if len(step.again) >= STEP_RECORDS_MAX or characters > STEP_CHARACTERS_MAX:
+                    break
+                step.again[offset] = entry
+            else:
+                return None
+        step.moves = self.pending.moves[:STEP_RECORDS_MAX]
+        del self.pending.moves[:STEP_RECORDS_MAX]
         for offset in step.again:
             del self.pending.again[offset]
         self.pending.leased_to = 0
@@ -233,7 +253,7 @@ class PendingChanges:
         """Apply the step that `next_change` returned, now that it is durable, and return it."""
         step, self.storing = self.storing, None
         assert step is not None, "a step was under way"
-        self.progress.apply(step.change())
+        self.progress.apply(step.change()._replace(moves=()))
         self.settling -= step.settling
         for part in step.settled if self.cancelled.count else ():
             self.cancelled.discard(*part)

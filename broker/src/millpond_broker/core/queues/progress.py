@@ -7,17 +7,13 @@ change it, works on a copy. Both change it by the same `Change`, so that they ca
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
-
-REASONS_MAX: Final = 50
-"""The most distinct reasons of dead letters that are counted separately."""
-REASON_CHARACTERS_MAX: Final = 200
-"""The length to which reasons are cut for counting. Longer ones that begin alike count as one."""
-OTHER_REASONS: Final = "other"
+from millpond_broker.core.queues.shelf.page import OTHER_REASONS, REASON_CHARACTERS_MAX, REASONS_MAX, Note
+from millpond_broker.core.queues.shelf.store import Piece, Row, Shelf
 
 
 class Limit(NamedTuple):
@@ -79,6 +75,18 @@ class Posting(NamedTuple):
     """How many letters the next batch has; 0: one at a time. More than 0 needs `LETTERS_LEVEL`."""
 
 
+class Move(NamedTuple):
+    """Records that go to the shelf: one with its `Redelivery`, or several without any. With a `ticket`, the
+    records are woken instead, and those that were leased before get this ticket (rule Q17).
+    """
+
+    start: int
+    end: int
+    key: int = 0
+    size_bytes: int = 0
+    ticket: int = 0
+
+
 class Change(NamedTuple):
     """A change to a queue's `Progress`, which the coordinator stores atomically as one step."""
 
@@ -102,6 +110,10 @@ class Change(NamedTuple):
     """Whether the group gets only reopened records of this partition."""
     claims: Sequence[int] = ()
     """Parked records for which the leader asks for slots. Only those that are granted are stored."""
+    moves: Sequence[Move] = ()
+    """Applied in order, and before the other fields. This and the next field need `SHELF_LEVEL`."""
+    pages: Sequence[Piece] = ()
+    """In a copy of a state: pages of the shelf, whose records were given as settled until now."""
 
 
 @dataclass(slots=True)
@@ -111,8 +123,8 @@ class Progress:
     head: int = 0
     """All records below this offset are settled, or were dropped from the log."""
     leased_to: int = 0
-    settled: OffsetSet = field(default_factory=OffsetSet)
-    """The settled records from `head` on."""
+    passed: OffsetSet = field(default_factory=OffsetSet)
+    """The records from `head` on that are settled or shelved. Only open ones lie between its ranges."""
     again: dict[int, Redelivery] = field(default_factory=dict)
     posting: Posting | None = None
     reopened: OffsetSet = field(default_factory=OffsetSet)
@@ -126,9 +138,12 @@ class Progress:
     """Whether only reopened records are leased, as in a dead-letter topic."""
     slots: dict[int, int] = field(default_factory=dict)
     """The key of each record in `again` that has a slot, by offset."""
+    shelf: Shelf = field(default_factory=Shelf)
 
     def apply(self, change: Change) -> None:
         """Apply a change. This is the only way in which a leader changes the stored state."""
+        for move in change.moves:
+            self.move(move)
         self.leased_to = max(self.leased_to, change.leased_to)
         self.posting = change.posting or self.posting
         for offset, entry in change.again:
@@ -140,10 +155,12 @@ class Progress:
                     self.slots.pop(offset, None)
                 self.reopened.discard(offset, offset + 1)
         for start, end in change.settled:
-            self.settled.add(max(start, self.head), end)
+            self.passed.add(max(start, self.head), end)
             self.reopened.discard(start, end)
             if self.again:
                 self._drop_redeliveries(start, end)
+            if self.shelf.count:
+                self.shelf.discard(start, end)
         self._advance_head()
         self.is_closed = self.is_closed or change.is_closed
         self.expired += change.expired
@@ -153,6 +170,27 @@ class Progress:
             self.finished.add(*part)
         for part in change.reopened:
             self._reopen(*part)
+        for piece in change.pages:
+            self.shelf.put(piece)
+            self._lower_head(self.shelf.first)
+
+    def move(self, move: Move) -> None:
+        """Shelve open records, or wake shelved ones."""
+        start, end, key, size_bytes, ticket = move
+        if ticket:
+            for row in self.shelf.rows(start, end):
+                if row.note.was_leased:
+                    self.again[row.offset] = redelivery_of(row, ticket)
+            self.shelf.discard(start, end)
+            self.passed.discard(start, end)
+            return
+        due_ms, note = 0, Note(size_bytes)
+        if (entry := self.again.pop(start, None)) is not None:
+            history = entry.failures, entry.deaths, entry.reason, entry.is_fresh
+            due_ms, note = entry.due_ms, Note(size_bytes, True, *history, entry.limit or ())
+            self.slots.pop(start, None)
+        self.shelf.add(start, end, due_ms, key, note)
+        self.passed.add(start, end)
 
     def _count_dead_letters(self, reason: str, count: int) -> None:
         reason = reason[:REASON_CHARACTERS_MAX]
@@ -160,11 +198,14 @@ class Progress:
             reason = OTHER_REASONS
         self.dead[reason] = self.dead.get(reason, 0) + count
 
+    def _lower_head(self, offset: int) -> None:
+        if offset < self.head:
+            self.passed.add(offset, self.head)
+            self.head = offset
+
     def _reopen(self, start: int, end: int) -> None:
-        if start < self.head:
-            self.settled.add(start, self.head)
-            self.head = start
-        self.settled.discard(start, end)
+        self._lower_head(start)
+        self.passed.discard(start, end)
         self.reopened.add(start, end)
 
     def hand_out(self, offsets: Sequence[int]) -> None:
@@ -183,16 +224,17 @@ class Progress:
         """Count all records before a new log start as settled."""
         if log_start > self.head:
             self._drop_redeliveries(self.head, log_start)
-            self.settled.discard(self.head, log_start)
+            self.passed.discard(self.head, log_start)
             self.reopened.discard(self.head, log_start)
             self.finished.discard(0, log_start)
+            self.shelf.discard(0, log_start)
             self.head = log_start
             self._advance_head()
         self.leased_to = max(self.leased_to, self.head)
 
     def cut_from(self, end: int) -> None:
         """Drop the state from `end` on, where the log has lost its records and will get others."""
-        for offsets in (self.settled, self.reopened, self.finished):
+        for offsets in (self.passed, self.reopened, self.finished, self.shelf):
             offsets.discard(end, OFFSET_MAX)
         self._drop_redeliveries(end, self.leased_to)
         self.head, self.leased_to = min(self.head, end), min(self.leased_to, end)
@@ -205,12 +247,40 @@ class Progress:
         return Counter(key for at, key in self.slots.items() if at not in freed and at not in settled)
 
     def is_open(self, offset: int) -> bool:
-        """Whether the record is not settled."""
-        return offset >= self.head and offset not in self.settled
+        """Whether the record is neither settled nor shelved."""
+        return offset >= self.head and offset not in self.passed
+
+    def possibly_leased(self, end: int) -> OffsetSet:
+        """Return the records before `end` that a worker may hold."""
+        found = OffsetSet(self.passed.missing(self.head, end))
+        for offset, entry in self.again.items():
+            if entry.is_dead or entry.is_out or entry.is_parked:
+                found.discard(offset, offset + 1)
+        for part in self.reopened:
+            found.discard(*part)
+        return found
+
+    def settled_in(self, start: int, end: int) -> Iterator[Range]:
+        """Yield the settled records of a range, in order."""
+        if start < min(end, self.head):
+            yield Range(start, min(end, self.head))
+        for part in self.passed.within(start, end):
+            yield from self.shelf.missing(*part)
+
+    def count_unsettled(self, start: int, end: int) -> int:
+        """Count the records of a range that are not settled."""
+        missing = self.passed.missing(max(start, self.head), end)
+        return sum(part.end - part.start for part in missing) + self.shelf.count_in(start, end)
+
+    def cover_unsettled(self, start: int, end: int) -> OffsetSet:
+        """Return the unsettled records of a range, and the settled ones between shelved ones: there may be
+        millions of such gaps.
+        """
+        return OffsetSet([*self.passed.missing(max(start, self.head), end), self.shelf.span(start, end)])
 
     def whole(self) -> Change:
-        """The change that recreates this state when applied to an empty `Progress`."""
-        settled = [Range(0, self.head), *self.settled] if self.head else [*self.settled]
+        """The change that recreates this state in an empty `Progress`, if the pages of the shelf follow."""
+        settled = [Range(0, self.head), *self.passed] if self.head else [*self.passed]
         return Change(
             settled,
             tuple(self.again.items()),
@@ -227,7 +297,8 @@ class Progress:
         """Return an independent copy."""
         return replace(
             self,
-            settled=self.settled.copy(),
+            passed=self.passed.copy(),
+            shelf=self.shelf.copy(),
             again=self.again.copy(),
             reopened=self.reopened.copy(),
             finished=self.finished.copy(),
@@ -246,8 +317,17 @@ class Progress:
                 self.slots.pop(offset, None)
 
     def _advance_head(self) -> None:
-        for part in self.settled:
+        for part in self.passed:
             if part.start <= self.head:
-                self.head = max(self.head, part.end)
-                self.settled.discard(part.start, part.end)
+                self.head = max(self.head, min(part.end, self.shelf.first))
+                self.passed.discard(part.start, self.head)
             break
+
+
+def redelivery_of(row: Row, ticket: int = 0) -> Redelivery:
+    """Return the history of a shelved record."""
+    note = row.note
+    limit = Limit(*note.limit) if note.limit else None
+    return Redelivery(
+        ticket, row.due_ms, note.failures, note.deaths, note.reason, is_fresh=note.is_fresh, limit=limit
+    )

@@ -34,6 +34,8 @@ def restore_steps(progress: Progress, log_end: int) -> Iterator[Change]:
         yield Change(finished=finished)
     for reopened in _chunks(whole.reopened, RANGES_MAX):
         yield Change(reopened=reopened)
+    for piece in progress.shelf.pieces():
+        yield Change(pages=[piece])
     yield Change(leased_to=whole.leased_to, expired=whole.expired, dead=whole.dead, is_closed=whole.is_closed)
 
 

@@ -6,18 +6,19 @@ slot is part of a record's `Redelivery`, and is free once that is replaced or th
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left, insort
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.pending_changes import PendingChanges
 from millpond_broker.core.queues.progress import Change, Limit, Redelivery
-from millpond_broker.core.queues.waiting import Waiting
+from millpond_broker.core.queues.waiting import Waiting, among
 
 PARKED_MAX: Final = 40_000
-"""How many parked records do not count as open (rule Q13). Leader and coordinator keep each in memory."""
+"""How many parked records do not count as open (rule Q13), if none can be shelved."""
 CLAIMS_MAX: Final = 1000
 """The most claims in one step."""
 ASK_SECONDS: Final = 0.1
@@ -41,6 +42,7 @@ class Parked:
         self._limits: dict[int, Limit] = {}
         self._offsets: dict[int, list[int]] = {}
         """By key, the one that was claimed for least recently first."""
+        self._shortened: dict[int, None] = {}
         self.count = 0
         self.ask_at = 0.0
         """When to store a step only for its claims."""
@@ -51,6 +53,20 @@ class Parked:
     def __contains__(self, offset: int) -> bool:
         return offset in self._limits
 
+    def count_of(self, key: int) -> int:
+        """Count the records that wait for this key."""
+        return len(self._offsets.get(key, ()))
+
+    def take_shortened(self) -> Iterable[int]:
+        """Return the keys that have lost records since the last call, while others were shelved."""
+        keys, self._shortened = self._shortened, {}
+        return keys
+
+    def take_all(self) -> list[int]:
+        """Remove all records, and return them."""
+        offsets, self._limits, self._offsets, self.count = list(self._limits), {}, {}, 0
+        return offsets
+
     def add(self, offset: int, limit: Limit) -> None:
         """Park a record, once that is stored."""
         self._limits[offset] = limit
@@ -59,10 +75,8 @@ class Parked:
 
     def discard(self, records: OffsetSet) -> None:
         """Remove records that are settled."""
-        are_few = records.count < self.count
-        for offset in [at for part in records for at in range(*part)] if are_few else list(self._limits):
-            if offset in self._limits and offset in records:
-                self._remove(offset)
+        for offset in among(self._limits, records):
+            self._remove(offset)
 
     def _remove(self, offset: int) -> None:
         key = self._limits.pop(offset).key
@@ -71,13 +85,15 @@ class Parked:
         if not offsets:
             del self._offsets[key]
         self.count -= 1
+        if self._changes.progress.shelf.count:
+            self._shortened[key] = None
 
     def tick(self, now: float, *, has_workers: bool) -> None:
         """Ask for slots if it is time. Without workers, give up those that other partitions could use."""
         changes = self._changes
         if has_workers and self.count and now >= self.ask_at:
             self.ask_at = now + ASK_SECONDS
-            changes.pending.has_claims = changes.storing is None and bool(self.claims(Change()))
+            changes.pending.has_claims |= changes.storing is None and bool(self.claims(Change()))
         elif not has_workers and (idle := [at for at in changes.progress.slots if at in self._waiting]):
             self._waiting.discard(OffsetSet((offset, offset + 1) for offset in idle))
             for offset in idle:
@@ -104,7 +120,7 @@ class Parked:
             if offset in self._limits:  # it was not settled meanwhile
                 self._remove(offset)
                 progress.apply(Change(again=[(offset, progress.again[offset]._replace(has_slot=True))]))
-                self._waiting.add(offset, now)
+                self._waiting.add(offset, -math.inf)  # its slot is idle until it is leased
         if len(claims) >= CLAIMS_MAX and granted:
             self.ask_at = now
 

@@ -1,0 +1,62 @@
+"""The open records of an ordered queue by key, and the room for those behind a key's first (rule Q18)."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from typing import Final
+
+BYTES_MAX: Final = 16 << 20
+"""The size of all followers of one partition, which a worker may have in memory."""
+SIZE_BYTES_MIN: Final = 4 << 10
+"""The least size that a record counts with, which bounds the number of followers."""
+SHARES: Final = 4
+"""One key's followers may take this fraction of what is free, so that some room is left for any key."""
+
+
+class Followers:
+    """Counts the bytes of the open records that wait for an earlier one of their key."""
+
+    def __init__(self) -> None:
+        self.offsets: Final[dict[int, list[int]]] = {}
+        """The open records of each key, in order."""
+        self.known: Final[dict[int, tuple[int, int]]] = {}
+        """The key and size of each of them."""
+        self.bytes_of: Final[dict[int, int]] = {}
+        self.bytes = 0
+
+    def room(self, key: int, offset: int, size_bytes: int) -> int:
+        """Return how many more records of this size a key may open, from this offset on."""
+        offsets = self.offsets.get(key)
+        free = BYTES_MAX - self.bytes - SHARES * self.bytes_of.get(key, 0)
+        count = max(0, -(-free // ((SHARES + 1) * max(size_bytes, SIZE_BYTES_MIN))))
+        return count + (offsets is None or offset < offsets[0])
+
+    def add(self, offset: int, key: int, size_bytes: int) -> None:
+        """Add a record that is not here."""
+        self.known[offset] = key, max(size_bytes, SIZE_BYTES_MIN)
+        if (offsets := self.offsets.get(key)) is None:
+            self.offsets[key], self.bytes_of[key] = [offset], 0
+            return
+        size_bytes = self.known[max(offset, offsets[0])][1]
+        insort(offsets, offset)
+        self.bytes_of[key] += size_bytes
+        self.bytes += size_bytes
+
+    def remove(self, offset: int) -> int:
+        """Remove a record that is here, and return its key."""
+        key, size_bytes = self.known.pop(offset)
+        offsets = self.offsets[key]
+        del offsets[bisect_left(offsets, offset)]
+        if not offsets:
+            del self.offsets[key], self.bytes_of[key]
+            return key
+        if offset < offsets[0]:
+            size_bytes = self.known[offsets[0]][1]
+        self.bytes_of[key] -= size_bytes
+        self.bytes -= size_bytes
+        return key
+
+    @staticmethod
+    def is_much(size_bytes: int) -> bool:
+        """Whether this is over half of the room."""
+        return 2 * size_bytes > BYTES_MAX

@@ -1,0 +1,79 @@
+"""Hashes the keys by which the records of a batch are ordered or take turns. The hashes are stored."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import mmh3
+
+from millpond.wire.batch import Batch, declared_body_bytes, decode_batch_parts
+from millpond.wire.compacted import keys_of
+from millpond.wire.errors import CorruptBatch
+from millpond.wire.header import Attributes
+
+KEY: Final = "key"
+"""The source for the record's key. Records without one share a key."""
+KEY_IF_ANY: Final = "key if any"
+"""The same, but each record without a key has its own."""
+ONE_KEY: Final = "one key"
+"""The source for which all records have the same key."""
+HEADER: Final = "header:"
+"""The beginning of a source that names a header."""
+NO_RECORD: Final = 0
+"""In place of a hash, for an offset that has no record for workers."""
+_NO_KEY: Final = 1
+
+
+class RecordKeys(NamedTuple):
+    """A hash for each offset from `start` on, and roughly the size of each record."""
+
+    start: int
+    hashes: Sequence[int]
+    size_bytes: int = 0
+
+    @property
+    def end(self) -> int:
+        return self.start + len(self.hashes)
+
+
+def record_keys(batch: Batch, source: str) -> RecordKeys:
+    """Return the keys of a batch that has records. Raises UnsupportedFormat, except with ONE_KEY."""
+    header = batch.header
+    span = range(header.base_offset, header.next_offset)
+    try:
+        size_bytes = declared_body_bytes(batch) // header.record_count
+        offsets, keys = (span, None) if source == ONE_KEY else _decode(batch, source)
+    except CorruptBatch:  # workers get such records without keys, and reject them
+        size_bytes, offsets, keys = 0, span, None
+    return hashed(span, offsets, keys or [None] * len(offsets), source, size_bytes)
+
+
+def _decode(batch: Batch, source: str) -> tuple[Sequence[int], Sequence[bytes | None] | None]:
+    if not source.startswith(HEADER):
+        found = keys_of(batch)
+        return found.offsets, found.keys
+    name, offsets, keys = source.removeprefix(HEADER), list[int](), list[bytes | None]()
+    for part in decode_batch_parts(batch):
+        offsets += part.offsets
+        keys += [None] * len(part.offsets) if part.headers is None else [it.get(name) for it in part.headers]
+    return offsets, keys
+
+
+def hashed(
+    span: range, offsets: Sequence[int], keys: Sequence[bytes | None], source: str, size_bytes: int = 0
+) -> RecordKeys:
+    """Hash the keys of the records at `offsets`, which are all that `span` has."""
+    if source == KEY_IF_ANY:
+        keys = [b"\0offset %d" % at if key is None else key for at, key in zip(offsets, keys, strict=True)]
+    known = {key: _NO_KEY if key is None else mmh3.hash64(key, 1, signed=False)[0] | 2 for key in set(keys)}
+    hashes = list(map(known.__getitem__, keys))
+    if len(offsets) < len(span):
+        by_offset = dict(zip(offsets, hashes, strict=True))
+        hashes = [by_offset.get(offset, NO_RECORD) for offset in span]
+    return RecordKeys(span.start, hashes, 1 << size_bytes.bit_length())
+
+
+def has_records(batch: Batch) -> bool:
+    """Whether a batch has records for workers, unless it is aborted."""
+    return batch.header.record_count > 0 and not batch.header.attributes & Attributes.CONTROL

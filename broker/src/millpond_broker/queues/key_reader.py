@@ -1,0 +1,86 @@
+"""Reads the keys that a queue with an order or with turns needs before it leases (rules Q18 and Q19)."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from millpond.wire.compacted import is_lost
+from millpond.wire.errors import UnsupportedFormat
+from millpond.wire.ranges import Range
+from millpond_broker.core.queues.lease_table import LeaseTable
+from millpond_broker.core.queues.placement.record_keys import (
+    NO_RECORD,
+    ONE_KEY,
+    RecordKeys,
+    has_records,
+    record_keys,
+)
+from millpond_broker.observe.logs import event
+from millpond_broker.replication.gaps import with_gaps_marked
+from millpond_broker.replication.partition import Partition
+from millpond_broker.replication.warmth import Wake
+from millpond_broker.storage.scan import StoredBatch
+
+_log: Final = logging.getLogger(__name__)
+
+READ_BYTES: Final = 128 << 10
+WORK_MAX: Final = 8000
+"""How many records one call decodes or sorts before the event loop gets its turn."""
+BATCH_WORK: Final = 20
+"""How many records a batch counts as, besides its own and one for each KiB."""
+
+
+class KeyReader:
+    """Passes the keys of a partition's records to one lease table."""
+
+    def __init__(self, partition: Partition, wake: Wake, on_lost: Callable[[Range], None]) -> None:
+        """`wake` is called when `feed` can go on. `on_lost`: as in `SentBatches`."""
+        self._partition = partition
+        self._wake = wake
+        self._on_lost = on_lost
+        self._source, self._keys = "", RecordKeys(0, ())
+        """The batch that was decoded last."""
+        self._has_warned = False
+
+    def feed(self, table: LeaseTable, now: float, now_ms: int) -> None:
+        """Pass keys while the table wants them, without waiting for the disk. Raises the errors of reads."""
+        partition, work = self._partition, 0
+        read: deque[StoredBatch] = deque()
+        while (offset := table.wanted_key) is not None and offset < partition.stable_end:
+            if work >= WORK_MAX:
+                self._wake()
+                return
+            if self._source == table.placement.source and self._keys.start <= offset < self._keys.end:
+                work += BATCH_WORK + table.take_keys(self._keys, now, now_ms)
+            elif not read or read[0].batch.header.base_offset > offset:
+                if not partition.is_warm(offset, READ_BYTES, self._wake):
+                    return
+                stored = partition.read(offset, READ_BYTES, partition.stable_end)
+                if not (read := deque(with_gaps_marked(partition, offset, stored))):
+                    return
+                work += BATCH_WORK
+            elif (each := read.popleft()).batch.header.next_offset > offset:
+                self._decode(table, each, offset)
+                work += 1 + len(self._keys.hashes) // 2 + (each.batch.header.size_bytes >> 10)
+
+    def _decode(self, table: LeaseTable, stored: StoredBatch, offset: int) -> None:
+        header, self._source = stored.batch.header, table.placement.source
+        if not has_records(stored.batch) or self._partition.aborted_among([stored]):
+            self._keys = RecordKeys(offset, [NO_RECORD] * min(header.next_offset - offset, WORK_MAX))
+            if is_lost(header) and offset == table.next_offset:
+                table.skip_to(header.next_offset)
+                self._on_lost(Range(offset, header.next_offset))
+            return
+        try:
+            self._keys = record_keys(stored.batch, self._source)
+        except UnsupportedFormat as error:
+            if not self._has_warned:
+                self._has_warned = True
+                event(
+                    _log, logging.WARNING, "keys_unreadable", log=str(self._partition.name), error=str(error)
+                )
+            table.give_up_keys()
+            self._keys = record_keys(stored.batch, ONE_KEY)

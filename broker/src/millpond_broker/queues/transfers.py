@@ -1,0 +1,70 @@
+"""Sends a queue's state to another broker in parts, since its shelf may have any size (rule Q17).
+
+A reply that is not complete begins with a line that starts with `+`. Sent as a request, that line returns the
+next part. A transfer that fails begins again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from itertools import count, islice
+from typing import Final
+
+from millpond.wire.errors import BrokerNotReady
+from millpond_broker.core.queues.machine import Loaded
+from millpond_broker.core.queues.messages import Answer, add_pages, decode_reply, reply_parts
+from millpond_broker.system import Clock
+
+MORE: Final = b"+"
+PARTS_MAX: Final = 12
+"""How many pages go together. Packing one takes a few milliseconds."""
+KEEP_SECONDS: Final = 10.0
+"""How long the rest of a reply waits for its next request."""
+TRANSFERS_MAX: Final = 256
+
+
+class Transfers:
+    """The rests of a coordinator's replies."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._numbers = count()
+        self._rests: dict[bytes, tuple[float, Iterator[bytes]]] = {}
+
+    def first(self, reply: Answer) -> bytes:
+        """Return a reply, or its beginning. Raises BrokerNotReady if too many are under way."""
+        if self._rests:
+            now = self._clock.monotonic()
+            self._rests = {line: rest for line, rest in self._rests.items() if rest[0] > now}
+        return self._part_of(reply_parts(reply))
+
+    def more(self, line: bytes) -> bytes:
+        """Return the next part of a reply. Raises BrokerNotReady if it was dropped."""
+        if line not in self._rests:
+            raise BrokerNotReady(reason="the transfer of a queue's state was interrupted")
+        return self._part_of(self._rests.pop(line)[1])
+
+    def _part_of(self, rest: Iterator[bytes]) -> bytes:
+        lines = list(islice(rest, PARTS_MAX))
+        if len(lines) == PARTS_MAX:
+            if len(self._rests) >= TRANSFERS_MAX:
+                raise BrokerNotReady(reason=f"{TRANSFERS_MAX} states of queues are being transferred")
+            # The time tells this transfer from those before a restart.
+            lines.insert(0, b"%s%d.%d" % (MORE, self._clock.now_ms(), next(self._numbers)))
+            self._rests[lines[0]] = self._clock.monotonic() + KEEP_SECONDS, rest
+        return b"\n".join(lines)
+
+
+async def whole_reply(ask: Callable[[bytes], Awaitable[bytes]], request: bytes) -> Answer:
+    """Send a request to another broker's coordinator, and collect all parts of its reply."""
+    more, data = _split(await ask(request))
+    reply = decode_reply(data)
+    while more:
+        assert isinstance(reply, Loaded), "only states have several parts"
+        more, data = _split(await ask(more))
+        add_pages(reply.progress, data)
+    return reply
+
+
+def _split(data: bytes) -> tuple[bytes, bytes]:
+    return data.partition(b"\n")[::2] if data.startswith(MORE) else (b"", data)

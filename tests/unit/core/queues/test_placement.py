@@ -1,0 +1,300 @@
+"""What only waits holds up nothing else (rules Q17 to Q19). All bounds are small, and are crossed."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+
+import pytest
+
+from millpond.wire.ranges import Range
+from millpond_broker.core.coordination import load, slices
+from millpond_broker.core.queues import messages
+from millpond_broker.core.queues.administration import State, change, describe, list_records, locate
+from millpond_broker.core.queues.cancelling import cancel
+from millpond_broker.core.queues.lease_table import LeaseTable
+from millpond_broker.core.queues.leases import Settlement, Terms, Verdict
+from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, ReadProgress, StoreProgress
+from millpond_broker.core.queues.placement.record_keys import hashed
+from millpond_broker.core.queues.progress import Limit
+from millpond_broker.core.queues.restoring import restore_steps
+from tests.support.seeds import seeds
+from tests.support.small_bounds import SMALL_BOUNDS
+
+KEY = "g", "t", 0
+HOUR = 3600.0
+ACK = {"verdict": Verdict.ACK}
+
+
+@pytest.fixture(autouse=True)
+def small_bounds(monkeypatch):
+    for each in SMALL_BOUNDS:
+        monkeypatch.setattr(*each)
+
+
+def fail(delay_s=HOUR):
+    return {"verdict": Verdict.NACK, "delay_s": delay_s, "reason": "down"}
+
+
+class Queue:
+    """A partition with these keys, its coordinator, and one worker that keeps the order of what it has."""
+
+    def __init__(self, keys, size_bytes=0, **terms):
+        self.keys, self.size_bytes = [key.encode() for key in keys], size_bytes
+        self.terms = Terms(retries_s=[1.0] * 99, **terms)
+        self.now, self.machine, self.begun, self.done = 100.0, QueueMachine(), [], []
+        self.take_over()
+
+    @property
+    def now_ms(self):
+        return round(1000 * self.now)
+
+    def ask(self, request):
+        decision = self.machine.decide(messages.decode_request(messages.encode_request(request)), self.now_ms)
+        for event in decision.events:
+            self.machine.apply(event)
+        return messages.decode_reply(messages.encode_reply(decision.reply))
+
+    def take_over(self):
+        """Replace the coordinator and the leader."""
+        records, self.machine = [it for part in slices(self.machine) for it in part], QueueMachine()
+        load(self.machine, records)
+        loaded, now = self.ask(LoadProgress(KEY, ((0, 0),), len(self.keys))), self.now
+        self.load, self.step = loaded.load, 0
+        self.table = LeaseTable(
+            loaded.progress,
+            load=self.load,
+            epoch_start=len(self.keys),
+            epoch_began=now,
+            now=now,
+            jitter=float,
+            is_quiet=True,
+        )
+        self.table.allow_shelving()
+        self.shelf = loaded.progress.shelf
+        self.connect()
+
+    def connect(self):
+        self.held, self.failed = {}, set()
+        self.table.interrupted.clear()
+        self.table.connect("w", (), self.now, self.terms)
+
+    def lead(self):
+        table, span = self.table, range(len(self.keys))
+        table.advance(0, len(span))
+        table.renew("w", self.now)
+        table.tick(self.now, self.now_ms)
+        while table.wanted_key is not None:
+            keys = hashed(span, span, self.keys, table.placement.source, self.size_bytes)
+            table.take_keys(keys, self.now, self.now_ms)
+        if table.interrupted:
+            self.connect()
+
+    def store(self):
+        if (step := self.table.next_change()) is not None:
+            self.step += 1
+            reply = self.ask(StoreProgress(KEY, self.load, self.step, step))
+            self.table.stored(self.now, self.now_ms, () if reply is None else reply.offsets)
+        if not self.table.changes.has_changes:  # as in the SDK, only followers wait for a failed message
+            self.failed = {
+                at for at in self.failed if any(self.line(it) == self.line(at) for it in self.held)
+            }
+
+    def line(self, offset):
+        return {"none": offset, "key": self.keys[offset], "strict": 0}[self.terms.order]
+
+    def work(self, handle, credit):
+        for lease in self.table.take("w", credit, self.now):
+            for offset in range(*lease.records):
+                assert offset not in self.held
+                self.held[offset] = lease, self.now + lease.wait_s
+                self.failed.discard(offset)
+        busy = set()
+        for offset in sorted({*self.held, *self.failed}):
+            lease, begin_at = self.held.get(offset, (None, float("inf")))
+            if self.line(offset) not in busy and begin_at <= self.now and (outcome := handle(offset, lease)):
+                del self.held[offset]
+                self.begun.append(offset)
+                (self.done.append if outcome is ACK else self.failed.add)(offset)
+                self.table.settle(
+                    "w", Settlement(None, lease.ticket, Range(offset, offset + 1), **outcome), self.now_ms
+                )
+            busy.add(self.line(offset))
+
+    def run(self, handle=lambda *_: ACK, steps=400, credit=5):
+        for _ in range(steps):
+            self.now += 0.05
+            self.lead()
+            self.work(handle, credit)
+            self.store()
+
+    def counts(self):
+        return describe(self.table, self.now_ms)[:3]
+
+    def listed(self, state, **more):
+        return [each.offset for each in list_records(self.table, state, self.now_ms, 0, 1000, **more)]
+
+
+def in_an_outage(**terms):
+    """Every other of 300 messages waits for an hour."""
+    queue = Queue(map(str, range(300)), **terms)
+    queue.run(lambda offset, _: fail() if offset % 2 else ACK)
+    return queue
+
+
+@pytest.mark.parametrize("terms", [{}, {"order": "key"}, {"fair": "key"}], ids=str)
+def test_retries_hold_up_nobody_and_keep_their_attempts_through_a_fail_over(terms):
+    queue = in_an_outage(**terms)
+    assert (sorted(queue.done), queue.counts()) == ([*range(0, 300, 2)], (0, 0, 150))
+    queue.take_over()
+    assert queue.table.doubtful.count <= 2
+    queue.run(steps=50)
+    assert queue.listed(State.WAITING, reason="dow") == [*range(1, 300, 2)]
+    assert describe(queue.table, queue.now_ms).reasons == {"down": 150}
+    queue.now += HOUR
+    assert queue.counts()[2] == 0
+    queue.run(lambda _, lease: ACK if lease.failures == 1 else None)
+    assert (sorted(queue.done), queue.table.changes.progress.head) == ([*range(300)], 300)
+
+
+def test_shelved_messages_can_be_found_cancelled_purged_and_removed_by_retention():
+    queue = in_an_outage()
+    assert locate(queue.table, 201, queue.now_ms).state is State.WAITING
+    assert cancel(queue.table, 201, queue.now_ms)
+    change(queue.table, None, [Range(100, 200)], [Range(250, 254)], queue.now)
+    assert queue.table.changes.pending.answers[-1][1:] == (50, 2)
+    queue.table.advance(50, 300)
+    queue.store()
+    assert describe(queue.table, queue.now_ms).oldest_offset == 51
+    queue.take_over()
+    queue.now += HOUR
+    queue.run()
+    assert sorted(queue.done[150:]) == sorted([*range(51, 100, 2), *range(203, 300, 2), 250, 252])
+
+
+def test_a_restore_brings_the_shelved_messages_that_the_log_has():
+    queue = in_an_outage()
+    saved, queue.machine = queue.ask(ReadProgress(KEY)).progress, QueueMachine()
+    del queue.keys[200:]
+    for _ in range(2):  # a restore may be repeated
+        number = queue.ask(LoadProgress(KEY, ((0, 0),), 200)).load
+        for step, each in enumerate(restore_steps(saved, 200), 1):
+            queue.ask(StoreProgress(KEY, number, step, each))
+    queue.take_over()
+    queue.run(steps=5)
+    assert (queue.listed(State.WAITING), queue.counts()) == ([*range(1, 200, 2)], (0, 0, 100))
+
+
+@pytest.mark.parametrize("terms", [{}, {"order": "key"}, {"fair": "key"}], ids=str)
+def test_retries_that_come_due_together_share_the_workers_with_new_messages(terms):
+    queue = in_an_outage(**terms)
+    queue.now += HOUR
+    queue.keys += [b"new %d" % number for number in range(150)]
+    queue.run(credit=1, steps=150)
+    assert 25 <= sum(offset >= 300 for offset in queue.done[150:250]) <= 75
+
+
+@pytest.mark.parametrize(("outcome", "waiting"), [(None, 0), (fail(), 200)])
+def test_the_backlog_of_a_blocked_key_stays_in_the_broker(outcome, waiting):
+    queue = Queue(["big"] * 200 + [*"abc"] * 10, order="key")
+    queue.table.key_of = queue.keys.__getitem__
+    queue.run(lambda offset, _: outcome if offset < 200 else ACK, steps=100)
+    assert (len(queue.done), len(queue.held) <= 4) == (30, True)
+    assert queue.counts()[2] == len(queue.listed(State.WAITING)) == waiting
+    assert cancel(queue.table, 150, queue.now_ms)
+    assert 150 in queue.table.changes.never_ran
+    queue.store()
+    queue.take_over()
+    queue.now += HOUR
+    queue.run(steps=600)
+    assert queue.done[30:] == [*range(150), *range(151, 200)]
+
+
+@pytest.mark.parametrize("order", ["key", "strict"])
+def test_only_one_large_message_waits_in_a_worker_behind_another(order):
+    queue = Queue(["big"] * 20, size_bytes=1 << 20, order=order)
+    queue.run(lambda *_: None, steps=20)
+    assert [*queue.held] == [0, 1]
+
+
+def test_followers_of_failed_messages_are_taken_back_when_they_fill_their_room():
+    queue = Queue([str(number // 3) for number in range(150)], order="key")
+    queue.run(lambda *_: fail())
+    assert (len(queue.begun), len(queue.held) <= 12) == (50, True)
+
+
+@pytest.mark.parametrize("order", ["key", "strict"])
+def test_an_order_that_is_asked_for_later_covers_what_is_shelved(order):
+    queue = Queue(["a", "b"] * 50)
+    queue.run(lambda offset, _: fail(HOUR - offset))
+    queue.keys += [b"a", b"c"]
+    queue.terms = queue.terms._replace(order=order)
+    queue.connect()
+    queue.run()
+    assert queue.done == ([101] if order == "key" else [])
+    queue.now += HOUR
+    queue.run()
+    assert [offset for offset in queue.done if offset % 2 == 0] == [*range(0, 101, 2)]
+
+
+def test_a_long_line_for_a_slot_holds_up_nobody_and_keeps_its_order():
+    def handle(offset, lease):
+        if offset < 150 and lease.slot is None:
+            return {"verdict": Verdict.RELEASE, "limit": Limit(7, 1), "is_unstarted": True}
+        return ACK if offset >= 150 or is_back else None
+
+    queue, is_back = Queue("x" * 160), False
+    queue.run(handle, steps=100)
+    assert (len(queue.done), queue.counts(), queue.table.parked.count <= 4) == (10, (149, 1, 0), True)
+    queue.take_over()
+    is_back = True
+    queue.run(handle, steps=600)
+    assert queue.done[10:] == [*range(150)]
+
+
+def test_keys_take_turns_and_a_lone_key_gets_all():
+    queue = Queue(["big"] * 300 + ["small"] * 20, fair="key")
+    queue.run(credit=1, steps=600)
+    assert queue.done.index(300) < 3
+    assert queue.done.index(319) < 50
+    assert [offset for offset in queue.done if offset < 300] == [*range(300)]
+
+
+def test_more_keys_than_there_is_room_for_get_even_turns():
+    queue = Queue([str(number // 10) for number in range(300)], fair="key")
+    queue.run(credit=1, steps=600)
+    turns = Counter(offset // 10 for offset in queue.done[:120])
+    assert (len(turns), max(turns.values()) <= 8, len(queue.done)) == (30, True, 300)
+
+
+@pytest.mark.search
+@pytest.mark.parametrize("seed", seeds(20, in_search=300))
+def test_all_is_done_once_and_in_order_whatever_changes(seed):
+    draw, queue, gone = random.Random(seed), Queue([]), set()
+    kinds = [Terms(), Terms(order="key"), Terms(order="key"), Terms(order="strict"), Terms(fair="key")]
+    names = draw.choice([2, 10, 100])
+
+    def handle(offset, _lease):
+        earlier = set(range(offset)) - gone - set(queue.done)
+        assert not [at for at in earlier if queue.line(at) == queue.line(offset)]
+        return draw.choice([ACK, ACK, None, fail(draw.choice([0, 1, 5, 20]))])
+
+    for step in range(300):
+        queue.now += draw.choice([0.01, 0.5])
+        queue.keys += [b"%d" % draw.randrange(names)] * draw.choice([0, 0, 0, 0, 1, 3])
+        if step == 0 or draw.random() < 0.02:
+            queue.terms = draw.choice(kinds)._replace(retries_s=[1.0] * 99)
+            queue.connect()
+        if draw.random() < 0.03 and queue.table.high_watermark:
+            gone.add(offset := draw.randrange(queue.table.high_watermark))
+            change(queue.table, None, [Range(offset, offset + 1)], [], queue.now)
+        if draw.random() < 0.03 and not queue.table.changes.pending.settled:
+            queue.take_over()
+        queue.lead()
+        queue.work(handle, draw.randrange(8))
+        if draw.random() < 0.6:
+            queue.store()
+    queue.now += 30
+    queue.run(lambda *given: [handle(*given), ACK][1], steps=700)
+    assert sorted(at for at in queue.done if at not in gone) == sorted(set(range(len(queue.keys))) - gone)
+    assert queue.ask(ReadProgress(KEY)).progress.head == len(queue.keys)
