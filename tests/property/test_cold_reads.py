@@ -33,6 +33,21 @@ def test_more_cold_partitions_than_a_stream_reads_at_once_are_all_read_off_the_l
     play(story, brokers=1, voters=1)
 
 
+def test_cold_readers_get_everything_within_the_smallest_memory_although_one_takes_nothing():
+    async def story(world, client):
+        await archive(world, client, 4)
+        memory = world.hosts[1].broker.fetch_memory
+        memory._bytes_max = 1024
+        async with client.consumer("archive", buffer_bytes=65536) as idle:
+            first = await anext(idle)
+            for values in await asyncio.gather(*(values_of(client, "archive") for _ in range(4))):
+                assert sorted(values) == sorted(VALUES)
+            assert {first.value, *[(await anext(idle)).value for _ in VALUES[1:]]} == set(VALUES)
+        await within(5, lambda: memory.size_bytes == 0)
+
+    play(story, brokers=1, voters=1)
+
+
 @pytest.mark.parametrize("change", ["trim", "compaction"])
 def test_what_is_removed_during_a_cold_read_is_not_sent_and_others_go_on(change):
     async def story(world, client):

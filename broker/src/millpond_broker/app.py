@@ -313,7 +313,9 @@ def _broker_options(config: Config) -> BrokerOptions:
             stream_bytes_max=limits.produce_stream_bytes_max, total_bytes_max=limits.produce_bytes_max
         ),
         fetch=FetchLimits(
-            credit_bytes_max=limits.fetch_stream_bytes_max, chunk_bytes=limits.fetch_chunk_bytes
+            credit_bytes_max=limits.fetch_stream_bytes_max,
+            chunk_bytes=limits.fetch_chunk_bytes,
+            total_bytes_max=limits.fetch_bytes_max,
         ),
         streams_max=limits.streams_max,
         partitions_max=limits.partitions_max,

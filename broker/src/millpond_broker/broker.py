@@ -64,6 +64,7 @@ from millpond_broker.serving.admin_topics import Topics
 from millpond_broker.serving.admin_voters import Voters
 from millpond_broker.serving.clients import Clients
 from millpond_broker.serving.fetch import FetchSession
+from millpond_broker.serving.fetch_memory import FetchMemory
 from millpond_broker.serving.produce import Backlog, ProduceSession
 from millpond_broker.serving.producer_ids import ProducerIds
 from millpond_broker.storage.directory import DataDirectory
@@ -169,6 +170,7 @@ class Broker:
         self._voter_role = voter_role
         self._streams: dict[Stream, None] = {}  # in the order in which they were opened, and are ended
         self._stream_ended = asyncio.Event()
+        self.fetch_memory: Final = FetchMemory(options.fetch.total_bytes_max)
         self._watching = 0
         self._backlog = Backlog(options.produce)
         # The fields below are None until `run` sets them.
@@ -467,7 +469,7 @@ class Broker:
         """Open the session of a new fetch stream. Raises BrokerNotReady."""
         self._check_can_open_stream()
         partitions = self._running_replicas()
-        session = FetchSession(partitions, self.options.fetch, self.metrics)
+        session = FetchSession(partitions, self.options.fetch, self.metrics, self.fetch_memory)
         self.metrics.fetch_streams += 1
         self._streams[session] = None
         try:

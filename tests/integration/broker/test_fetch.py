@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -15,6 +16,7 @@ from millpond.v1 import admin_pb2, fetch_pb2
 from tests.integration.broker.conftest import NewTopic
 from tests.support.raw_client import Bidi, RawClient, batch, code_of, detail_of, drain, values_of
 from tests.support.served_broker import OPTIONS, Served, serving
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.interpreter
 
@@ -260,3 +262,28 @@ async def test_surplus_streams_are_refused_for_a_later_attempt(tmp_path: Path) -
         for stream in streams:
             await stream.done_writing()
             assert await stream.read() is grpc.aio.EOF
+
+
+async def test_a_reader_that_takes_nothing_loses_the_memory_that_another_needs(tmp_path: Path) -> None:
+    options = replace(OPTIONS, fetch=replace(OPTIONS.fetch, total_bytes_max=1024))
+    async with (
+        serving(tmp_path / "data", options=options) as served,
+        RawClient(served.address) as client,
+        RawClient(served.address) as narrow,
+    ):
+        await narrow.channel.close()
+        narrow.channel = grpc.aio.insecure_channel(served.address, [("grpc.http2.bdp_probe", 0)])
+        topic, memory = await client.create_topic("large"), served.broker.fetch_memory
+        value = os.urandom(900_000)
+        await client.send(topic, batch([value]))
+        request = fetch_pb2.FetchRequest(credit_bytes=MIB, start=[start(1, topic, 0)])
+        stalled = narrow.fetch()
+        await stalled.write(request)
+        await until(lambda: memory.size_bytes)
+        async with fetching(client) as stream:
+            await stream.write(request)
+            (fetched,) = await answers(stream, bool)
+            assert values_of(fetched.batches) == [value]
+        with pytest.raises(grpc.aio.AioRpcError, match=r"limits\.fetch_bytes_max"):
+            await answers(stalled, lambda _: False)
+        assert memory.size_bytes == 0

@@ -237,6 +237,9 @@ class LimitsConfig:
     """
     fetch_stream_bytes_max: int = _integer_setting(1 << 10, 1 << 30, default=16 << 20)
     """The most bytes that the broker sends ahead on a fetch stream, even if the client grants more."""
+    fetch_bytes_max: int = _integer_setting(1 << 10, 1 << 36, default=256 << 20)
+    """The most bytes that all fetch streams together have read and not yet sent. At the limit they take
+    turns, and the streams of readers that take nothing are ended. Those reconnect and lose no records."""
     fetch_chunk_bytes: int = _integer_setting(1 << 10, 16 << 20, default=1 << 20)
     """The number of bytes that are read and sent from one partition before the next one has its turn; always
     at least one batch. Smaller chunks share a stream more evenly, larger ones cost less overhead."""

@@ -76,6 +76,20 @@ class ReadAhead:
         # Up to PER_STREAM of these, the oldest, are read. At most one for each subscription.
         self._chunks: dict[Watcher, _Chunk] = {}
 
+    @property
+    def chunks_in_memory(self) -> int:
+        """How many chunks have come from the disk, and wait to be taken."""
+        if not self._chunks:
+            return 0
+        return sum(bool(chunk.batches) for chunk in islice(self._chunks.values(), PER_STREAM))
+
+    def start_over(self) -> None:
+        """Drop all chunks, and wake their readers."""
+        readers = list(self._chunks)
+        self.close()
+        for reader in readers:
+            reader.wake()
+
     def take(self, reader: Watcher, log: Log, offsets: range, bytes_max: int) -> list[StoredBatch] | None:
         """Return batches from the first of `offsets` on, where the last call has ended. If there are none,
         the reader reads the log itself. None means that it has to wait, and is woken.

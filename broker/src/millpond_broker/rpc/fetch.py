@@ -61,9 +61,9 @@ class FetchService:
                     session.ping(request.ping)
 
             responses = _responses(session)
-            await Stream(
-                context, session, fetch_pb2.FetchRequest, take, responses, direct=self._direct
-            ).serve()
+            stream = Stream(context, session, fetch_pb2.FetchRequest, take, responses, direct=self._direct)
+            session.abort = stream.abort
+            await stream.serve()
 
 
 def _responses(session: FetchSession) -> Messages:
@@ -72,9 +72,12 @@ def _responses(session: FetchSession) -> Messages:
             yield None
             continue
         has_read(taken.fetched)
-        yield fetch_pb2.FetchResponse(
+        message = fetch_pb2.FetchResponse(
             fetched=map(_encode_fetched, taken.fetched), pong=taken.pong
         ).SerializeToString()
+        del taken  # a stalled stream keeps one copy, and an idle one none
+        yield message
+        del message
 
 
 def _encode_fetched(fetched: Fetched) -> fetch_pb2.Fetched:

@@ -96,6 +96,8 @@ class Stream(Generic[M]):
         self._outbox = Outbox(responses)
         self.flush: Final = partial(copy_context().run, self._outbox.flush)
         """Writes the responses within the call if possible, with the context variables of this stream."""
+        self.abort: Final = self._outbox.stop
+        """Ends the stream with an error, even if its direct connection is full. gRPC finishes its write."""
         self._messages = 0
         self._offer: Offer | None = None
         self._socket: FrameSocket | None = None

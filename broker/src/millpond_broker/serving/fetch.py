@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from millpond.wire.errors import InvalidRequest, MillpondError, OffsetOutOfRange
+from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, OffsetOutOfRange
 from millpond_broker.access.quotas import Hold
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.replication.cold_reads import ReadAhead
@@ -24,6 +24,7 @@ from millpond_broker.replication.gaps import with_gaps_marked
 from millpond_broker.replication.lag import hidden_offset_counter
 from millpond_broker.replication.partition import Bounds, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
+from millpond_broker.serving.fetch_memory import FetchMemory, Share
 from millpond_broker.storage.scan import StoredBatch
 
 SUBSCRIPTIONS_MAX: Final = 20_000
@@ -35,12 +36,14 @@ within gRPC's size limit."""
 
 @dataclass(frozen=True, kw_only=True)
 class FetchLimits:
-    """The limits of one stream."""
+    """The limits of one stream, and of all together."""
 
     credit_bytes_max: int
     """Credit above this limit is ignored; the consumer grants it again later."""
     chunk_bytes: int
     """The size that is read from one partition per turn, and the size of a message."""
+    total_bytes_max: int = 256 << 20
+    """The bound of `FetchMemory`."""
 
 
 class Ends(NamedTuple):
@@ -128,7 +131,15 @@ class Subscription:
 class FetchSession:
     """The subscriptions of one stream."""
 
-    def __init__(self, partitions: ReplicaManager, limits: FetchLimits, metrics: BrokerMetrics) -> None:
+    def __init__(
+        self, partitions: ReplicaManager, limits: FetchLimits, metrics: BrokerMetrics, memory: FetchMemory
+    ) -> None:
+        self._memory = memory
+        self._share: Final = Share(lambda: self.wake(), self._give_up_memory)  # noqa: PLW0108 - set later
+        # The bytes of the last message, which is written by the next `take`.
+        self._unsent_bytes = 0
+        self.abort: Callable[[MillpondError], None] = lambda _error: None
+        """Ends the stream without another `take`. Whoever serves the stream sets it."""
         self._partitions = partitions
         self._limits = limits
         self._ahead: Final = ReadAhead(partitions.cold_reads)
@@ -230,6 +241,8 @@ class FetchSession:
         if not subscription.is_ready:
             subscription.is_ready = True
             self._ready.append(subscription)
+            if self._ahead.chunks_in_memory:
+                self._count_memory()
             self.wake()
 
     def has_room(self) -> bool:
@@ -273,15 +286,38 @@ class FetchSession:
             raise self._error
         if self._input_ended:
             return None
+        self._unsent_bytes = 0
+        self._count_memory()
         fetched = self._collect_responses() if self._ready or self._ends else []
         if not (fetched or self._pong):
             return NOTHING
         pong, self._pong = self._pong, 0
         return FetchMessage(fetched, pong)
 
+    def _count_memory(self) -> None:
+        ahead_bytes = self._ahead.chunks_in_memory * self._limits.chunk_bytes
+        self._memory.hold(self._share, self._unsent_bytes + ahead_bytes)
+
+    def _give_up_memory(self) -> None:
+        if self._unsent_bytes:
+            self._unsent_bytes = 0
+            self.abort(
+                BrokerNotReady(reason="this reader took nothing while limits.fetch_bytes_max was reached")
+            )
+        self._ahead.start_over()
+        self._count_memory()
+
+    def _room_bytes(self) -> int:
+        if self.hold.is_on() or self._credit_bytes <= 0 or not self._ready:
+            return 0
+        room_bytes = self._memory.room(self._share, self._limits.chunk_bytes)
+        if not room_bytes and self._share.size_bytes:  # those in line must not wait for each other
+            self._ahead.start_over()
+        return room_bytes
+
     def _collect_responses(self) -> list[Fetched]:
         answers: list[Fetched] = []
-        room_bytes = 0 if self.hold.is_on() else self._limits.chunk_bytes
+        room_bytes = self._room_bytes()
         for _ in range(len(self._ready)):  # at most one turn per subscription and message
             if room_bytes <= 0 or self._credit_bytes <= 0 or len(answers) >= ANSWERS_MAX:
                 break
@@ -294,6 +330,8 @@ class FetchSession:
                 answers.append(answer)
                 room_bytes -= len(answer.batches)
                 self._credit_bytes -= len(answer.batches)
+                self._unsent_bytes += len(answer.batches)
+        self._count_memory()
         while self._ends and len(answers) < ANSWERS_MAX:
             answers.append(self._ends.popleft())
             self._has_room.set()
@@ -373,6 +411,8 @@ class FetchSession:
             subscription.partition.unwatch(subscription)
         self._subscriptions.clear()
         self._ready.clear()
+        self._unsent_bytes = 0
+        self._memory.leave(self._share)
 
 
 def _compacted_to(partition: Partition) -> int:

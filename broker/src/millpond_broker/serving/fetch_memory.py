@@ -1,0 +1,106 @@
+"""Bounds what all fetch streams of a broker have read and not yet sent (rule 38).
+
+At the bound, streams wait in line. Stalled readers would keep them there, and so lose their share.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+SCARCE_CHUNK_BYTES: Final = 64 << 10
+"""How much a stream reads at once while over half of the memory is taken, so that many more get a share."""
+STANDSTILL_SECONDS: Final = 1.0
+"""If the line has not moved for this long, the oldest shares are taken back until half is free. While it
+moves, the network is only busy.
+"""
+POLL_SECONDS: Final = 0.125
+KEPT_SECONDS_MAX: Final = 30.0
+"""A share of this age is taken back even if the line moves."""
+
+
+@dataclass(eq=False, slots=True)
+class Share:
+    """One stream's part. `wake` says that its turn has come, and `give_up` must make it hold nothing."""
+
+    wake: Callable[[], None]
+    give_up: Callable[[], None]
+    size_bytes: int = 0
+    has_turn: bool = False
+
+
+class FetchMemory:
+    """The shares of all streams. Nothing more is read once their sum has reached `bytes_max`."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self.size_bytes = 0
+        self._since: dict[Share, float] = {}
+        """The shares that are not empty, the oldest first."""
+        self._line: OrderedDict[Share, None] = OrderedDict()
+        self._moved_at = 0.0
+        """When a stream last got room while others waited, or the line formed."""
+        self._is_calling = False
+        self._timer: asyncio.TimerHandle | None = None
+
+    def room(self, share: Share, wanted_bytes: int) -> int:
+        """Return how much a stream may read now. If that is 0, it is woken when its turn comes."""
+        has_turn, share.has_turn = share.has_turn, False
+        others_bytes = self.size_bytes - share.size_bytes
+        if others_bytes < self._bytes_max and (has_turn or share.size_bytes or not self._line):
+            if self._timer is not None:
+                self._moved_at = asyncio.get_running_loop().time()
+            return (
+                wanted_bytes if 2 * others_bytes <= self._bytes_max else min(wanted_bytes, SCARCE_CHUNK_BYTES)
+            )
+        self._line[share] = None
+        if has_turn:
+            self._line.move_to_end(share, last=False)
+        if self._timer is None:
+            self._moved_at = asyncio.get_running_loop().time()
+            self._watch_line()
+        return 0
+
+    def hold(self, share: Share, size_bytes: int) -> None:
+        """Set the size of a share. Its age counts from when it last shrank, or was empty."""
+        if size_bytes == share.size_bytes:
+            return
+        if size_bytes < share.size_bytes:
+            del self._since[share]
+        if size_bytes:
+            self._since.setdefault(share, asyncio.get_running_loop().time())
+        self.size_bytes += size_bytes - share.size_bytes
+        share.size_bytes = size_bytes
+        if self._line and not self._is_calling:
+            self._call_next()
+
+    def leave(self, share: Share) -> None:
+        """The stream has ended."""
+        self._line.pop(share, None)
+        self.hold(share, 0)
+
+    def _call_next(self) -> None:
+        """Wake one stream in each turn of the loop while there is room. None is awaited: it may stall."""
+        self._is_calling = bool(self._line) and self.size_bytes < self._bytes_max
+        if self._is_calling:
+            share, _ = self._line.popitem(last=False)
+            share.has_turn = True
+            share.wake()
+            asyncio.get_running_loop().call_soon(self._call_next)
+
+    def _watch_line(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._take_back)
+
+    def _take_back(self) -> None:
+        self._timer = None
+        now = asyncio.get_running_loop().time()
+        stands = bool(self._line) and now - self._moved_at >= STANDSTILL_SECONDS
+        for share, since in list(self._since.items()):
+            if now - since < KEPT_SECONDS_MAX and not (stands and 2 * self.size_bytes > self._bytes_max):
+                break
+            share.give_up()
+        if self._line:
+            self._watch_line()
