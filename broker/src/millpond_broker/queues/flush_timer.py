@@ -25,6 +25,8 @@ report whether it waits.
 """
 AWAITED_MS: Final = 10
 """How long changes wait if a client is waiting for an outcome, or messages are to be redelivered."""
+AT_ONCE_MS: Final = 0
+"""For a transaction. Its producer runs one at a time, and needs two steps for each."""
 
 
 class FlushTimer:
@@ -56,7 +58,9 @@ class FlushTimer:
 
     def _set_timer(self) -> None:
         loop = asyncio.get_running_loop()
-        at = loop.time() + (self._interval_ms - self._clock.now_ms() % self._interval_ms) / 1000
+        at = loop.time()
+        if self._interval_ms:
+            at += (self._interval_ms - self._clock.now_ms() % self._interval_ms) / 1000
         if self._timer is not None:
             if self._timer.when() <= at:
                 return

@@ -45,9 +45,9 @@ class ReceiptCall:
             await self.wait_for_notification()
         return self._dispatcher.table
 
-    async def answers(self, count: int = 1) -> list[Answer]:
+    async def answers(self, count: int = 1, interval_ms: int = AWAITED_MS) -> list[Answer]:
         """Wait until `count` changes made with `caller` are stored, and return their answers."""
-        self._dispatcher.flush_timer.hurry(AWAITED_MS)
+        self._dispatcher.flush_timer.hurry(interval_ms)
         self._dispatcher.look()
         while len(self._answers) < count:
             await self.wait_for_notification()

@@ -14,6 +14,7 @@ from millpond_broker.core.queues.leases import Settled
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.core.transactions.requests import Inquiry
 from millpond_broker.queues.dispatcher import Dispatcher, Dispatchers
+from millpond_broker.queues.flush_timer import AT_ONCE_MS
 from millpond_broker.queues.receipt_calls import ReceiptCall
 from millpond_broker.system import Clock
 from millpond_broker.transactions.markers import Marker
@@ -38,7 +39,7 @@ class TransactionalMessages:
         """Make messages part of a transaction. Return the ranges that the caller no longer held."""
         async with ReceiptCall(found) as call:
             joining.join(await call.wait_for_table(), call.caller, transaction, held)
-            (answer,) = await call.answers()
+            (answer,) = await call.answers(1, AT_ONCE_MS)
             assert isinstance(answer, Settled), "it names what was lost"
             return answer.lost
 
@@ -54,7 +55,7 @@ class TransactionalMessages:
                 is_committed=marker.is_committed,
             )
             if answers:
-                await call.answers(answers)
+                await call.answers(answers, AT_ONCE_MS)
 
     async def run(self) -> None:
         """Release the messages of aborted transactions, until cancelled."""
