@@ -1,13 +1,15 @@
-"""The routes of the console, with 2,000 topics and with a million dead letters, on one broker."""
+"""The routes of the console, with 2,000 topics and with a million dead letters or jobs, on one broker."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any, Final
 
 import millpond.sync
 from bench.metadata import Row, row
+from millpond.tasks import App
 from millpond.testing import LocalCluster
 from tests.support.gateway import Gateway, running
 
@@ -28,11 +30,13 @@ def _request(gateway: Gateway, path: str) -> Row:
     return row(path, "ms", [_timed(gateway, path)[1] for _ in range(3)])
 
 
-def _steps(gateway: Gateway, name: str, path: str, method: str = "GET") -> Iterator[Row]:
+def _steps(
+    gateway: Gateway, name: str, path: str, method: str = "GET", total: int = LETTERS
+) -> Iterator[Row]:
     answers = [_timed(gateway, path, method)]
     while (after := answers[-1][0]["next"]) is not None:
         answers.append(_timed(gateway, f"{path}&after={after}", method))
-    assert sum(answer["scanned"] for answer, _ in answers) == LETTERS, "each was looked at once"
+    assert sum(answer["scanned"] for answer, _ in answers) == total, "each was looked at once"
     yield row(f"{name}: one step", "ms", [ms for _, ms in answers])
     yield row(f"{name}: all steps", "s", [sum(ms for _, ms in answers) / 1000])
 
@@ -81,10 +85,29 @@ def many_letters() -> Iterator[Row]:
             yield _request(gateway, path)
 
 
+def many_jobs(jobs: int = LETTERS) -> Iterator[Row]:
+    """Cancelling every tenth of a million queued jobs by a filter."""
+    with (
+        LocalCluster() as cluster,
+        running(cluster.bootstrap) as gateway,
+        closing(App("shop", bootstrap=cluster.bootstrap)) as app,
+    ):
+
+        @app.task(name="mail")
+        def mail(tenant: str) -> None: ...
+
+        for _ in range(jobs // BATCH):
+            mail.enqueue_many([(f"tenant-{number % KINDS}",) for number in range(BATCH)])
+        path = "/v1/apps/shop/bulk?action=cancel&state=queued&text=tenant-0"
+        yield from _steps(gateway, "cancelling one in ten", path, "POST", jobs)
+        left = gateway.ok("GET", "/v1/apps/shop/counts?limit=1")["counts"]["queued"]
+        assert left == jobs - jobs // KINDS, "the others stay"
+
+
 def _headers(offset: int) -> dict[str, bytes]:
     facts = {"group": "g", "topic": "jobs", "partition": 0, "offset": offset, "attempts": 1}
     facts["reason"] = f"Error{offset % KINDS}: user {offset}"
     return {f"millpond-dead-{name}": str(value).encode() for name, value in facts.items()}
 
 
-LONG_SECTIONS = {"console-topics": many_topics, "console-letters": many_letters}
+LONG_SECTIONS = {"console-topics": many_topics, "console-letters": many_letters, "console-jobs": many_jobs}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
@@ -24,6 +25,8 @@ SEARCHES_MAX: Final = 4
 """For how many groups a partition keeps an index. The one that was not asked about for longest is dropped."""
 POLL_SECONDS: Final = 0.01
 """The time between two checks of whether the holder of a cancelled message has let go of it."""
+TOGETHER: Final = 16
+"""How many messages are cancelled before other tasks get a turn."""
 
 
 class Found(NamedTuple):
@@ -115,6 +118,27 @@ class SingleMessages:
             answer = Cancelled(state, is_cancelled, offset in table.changes.never_ran)
             await _wait_until_stored(call, table)
             return answer
+
+    async def cancel_unheld(
+        self, group: str, partition: Partition, offsets: Sequence[int]
+    ) -> dict[int, bool]:
+        """Cancel the messages that nobody holds, durably. Return for each of those whether it never ran."""
+        dispatcher = self._dispatchers.of(group, partition.topic_id, partition.name.partition)
+        async with ReceiptCall(dispatcher) as call:
+            table, bounds = await call.wait_for_table(), partition.stable_bounds()
+            table.advance(bounds.log_start, bounds.high_watermark)
+            settled = {}
+            for count, offset in enumerate(offsets, 1):
+                is_free = offset < bounds.high_watermark and offset not in table.doubtful
+                if is_free and not is_held(table, offset) and cancel(table, offset, self._clock.now_ms()):
+                    settled[offset] = offset in table.changes.never_ran
+                    dispatcher.interrupt()
+                if count % TOGETHER == 0:
+                    await asyncio.sleep(0)
+                    if dispatcher.table is not table:
+                        break  # the wait raises why
+            await _wait_until_stored(call, table)
+            return settled
 
     def _state_of(self, table: LeaseTable, offset: int) -> State:
         if offset in table.doubtful:

@@ -2,26 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from functools import partial
+from itertools import compress
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
 from millpond._core.scans import Cursor, Scan, cursor_of, foreign_cursor, in_turn
-from millpond._core.tasks.call import queue_of
-from millpond._core.tasks.jobs import Jobs, call_in, known_of
+from millpond._core.tasks.call import Call, queue_of
+from millpond._core.tasks.jobs import TOGETHER, Jobs, call_in, known_of
 from millpond._core.tasks.port import Found
 from millpond._core.tasks.status import JOB, STATES, JobInfo, State, Status, View, concluded, decode_status
 from millpond.tasks.backends.names import LANE, prefix_of
 from millpond.wire.errors import InvalidConfig, InvalidRequest, UnknownGroup, UnknownJob, UnknownTopic
-from millpond.wire.record import Record
+from millpond.wire.record import Record, TopicPartition
 
 if TYPE_CHECKING:
     from millpond.client import Client
 
+T = TypeVar("T")
 Stored = Record[bytes | None, bytes | None]
 Action = Literal["retry", "cancel", "purge"]
+
+AT_ONCE: Final = 50
+"""How many jobs are changed at the same time, if each needs calls of its own."""
+RECENT_MS: Final = 600_000
+"""For this long after a scan, a job without a status is known not to be done: that is kept for an hour."""
 
 _STATUSES: Final = "statuses"
 _QUEUE_STATES: Final = ("ready", "leased", "waiting", "dead")
@@ -50,10 +58,18 @@ class ScannedJob(NamedTuple):
     message_id: str | None = None
 
 
+class WaitingJob(ScannedJob):
+    """A job whose message waited at `seen_ms`. It can be cancelled without searching for that again."""
+
+    call: Call
+    seen_ms: int = 0
+
+
 class JobScans:
     """The scans of `TaskAdmin`. A step has None in place of what is not a job in the wanted state."""
 
     def __init__(self, client: Client, app: str, jobs: Jobs) -> None:
+        self._client = client
         self._admin = client.admin
         self._prefix = prefix_of(app)
         self._jobs = jobs
@@ -89,7 +105,7 @@ class JobScans:
         if place == "scheduled":
             scheduled = await self._admin.scan_scheduled(topic, after=cursor, each=each, values=True)
             views = await self._views([Found("scheduled", it.value or b"") for it in scheduled.items])
-            return Scan(await self._described(views, state), scheduled.rest)
+            return Scan([*map(self._as_waiting, await self._described(views, state), views)], scheduled.rest)
         step = await self._admin.scan_queue(
             topic,
             topic,
@@ -101,8 +117,17 @@ class JobScans:
             Found(it.state, it.record.value or b"", it.attempts, it.reason, it.due, it.worker, has_begun=True)
             for it in step.items
         ]
-        jobs = zip(await self._described(await self._views(found), state), step.items, strict=True)
-        return Scan([job and ScannedJob(job.info, topic, it.record, it.id) for job, it in jobs], step.rest)
+        views = await self._views(found)
+        described = zip(await self._described(views, state), step.items, strict=True)
+        jobs = [job and ScannedJob(job.info, topic, it.record, it.id) for job, it in described]
+        return Scan([*map(self._as_waiting, jobs, views)], step.rest)
+
+    def _as_waiting(self, job: ScannedJob | None, view: View | None) -> ScannedJob | None:
+        if job is None or view is None or job.info.state not in ("scheduled", "queued", "retrying"):
+            return job
+        waiting = WaitingJob(*job)
+        waiting.call, waiting.seen_ms = view.status.call, self._jobs.port.now_ms()
+        return waiting
 
     async def _views(self, messages: Sequence[Found]) -> list[View | None]:
         """Join messages with their statuses. None stands for a message that does not count."""
@@ -192,7 +217,51 @@ class JobScans:
             count += await self._admin.change_messages(
                 topic, records, "purge" if action == "purge" else "redrive"
             )
-        return count + sum(await self._jobs.port.together([self._change_one(job, action) for job in others]))
+        for start in range(0, len(others), TOGETHER):
+            part = others[start : start + TOGETHER]
+            ended = await self._cancel_waiting(part) if action == "cancel" else set()
+            left = [job for job in part if job.info.id not in ended]
+            count += len(ended) + sum(await self._for_each(left, partial(self._change_one, action=action)))
+        return count
+
+    async def _for_each(
+        self, items: Sequence[T], work: Callable[[T], Coroutine[Any, Any, bool]]
+    ) -> list[bool]:
+        results = []
+        for start in range(0, len(items), AT_ONCE):
+            results += await self._jobs.port.together([work(each) for each in items[start : start + AT_ONCE]])
+        return results
+
+    async def _cancel_waiting(self, jobs: Sequence[ScannedJob]) -> set[str]:
+        """Cancel the jobs that still wait where a scan has found them, and return their ids."""
+        since_ms = self._jobs.port.now_ms() - RECENT_MS
+        waiting = {job.info.id: job for job in jobs if isinstance(job, WaitingJob) and job.seen_ms > since_ms}
+        if not waiting:
+            return set()
+        return await self._jobs.cancel_many(
+            [job.call for job in waiting.values()],
+            lambda calls: self._withdraw([waiting[it.id] for it in calls]),
+        )
+
+    async def _withdraw(self, jobs: Sequence[WaitingJob]) -> dict[str, bool]:
+        """Take back the messages that nobody holds. Returns by job whether it may have run."""
+        from millpond._transport.admin.single_messages import cancel_unheld  # noqa: PLC0415 - it loads gRPC
+
+        scheduled = [job.call for job in jobs if job.record is None]
+        taken = compress(scheduled, await self._for_each(scheduled, self._jobs.unschedule))
+        withdrawn = {call.id: False for call in taken}
+        queues: dict[str, dict[TopicPartition, dict[int, str]]] = {}
+        for job in jobs:
+            if (record := job.record) is not None:
+                place = TopicPartition(record.topic, record.partition)
+                queues.setdefault(job.topic, {}).setdefault(place, {})[record.offset] = job.info.id
+        connection = self._client.connection
+        for group, ids in queues.items():
+            offsets = {place: sorted(of_it) for place, of_it in ids.items()}
+            answers = await cancel_unheld(connection, group, offsets, connection.deadline(None))
+            for place, settled in answers.items():
+                withdrawn |= {ids[place][offset]: not never_ran for offset, never_ran in settled.items()}
+        return withdrawn
 
     async def _change_one(self, job: ScannedJob, action: Action) -> bool:
         lane = job.topic.removeprefix(self._topic(""))

@@ -378,28 +378,39 @@ class FindWorkResponse(_message.Message):
     def __init__(self, state: _Optional[_Union[WorkState, str]] = ..., message: _Optional[_Union[ListedWork, _Mapping]] = ..., batches: _Optional[bytes] = ..., begun: bool = ..., has_letters: bool = ..., cancelled: bool = ...) -> None: ...
 
 class CancelWorkRequest(_message.Message):
-    __slots__ = ("group", "topic_id", "partition", "offset", "wait_ms")
+    __slots__ = ("group", "topic_id", "partition", "offset", "wait_ms", "offsets")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     WAIT_MS_FIELD_NUMBER: _ClassVar[int]
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
     group: str
     topic_id: bytes
     partition: int
     offset: int
     wait_ms: int
-    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., wait_ms: _Optional[int] = ...) -> None: ...
+    offsets: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., wait_ms: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class CancelWorkResponse(_message.Message):
-    __slots__ = ("state", "cancelled", "never_ran")
+    __slots__ = ("state", "cancelled", "never_ran", "settled")
+    class SettledEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: bool
+        def __init__(self, key: _Optional[int] = ..., value: bool = ...) -> None: ...
     STATE_FIELD_NUMBER: _ClassVar[int]
     CANCELLED_FIELD_NUMBER: _ClassVar[int]
     NEVER_RAN_FIELD_NUMBER: _ClassVar[int]
+    SETTLED_FIELD_NUMBER: _ClassVar[int]
     state: WorkState
     cancelled: bool
     never_ran: bool
-    def __init__(self, state: _Optional[_Union[WorkState, str]] = ..., cancelled: bool = ..., never_ran: bool = ...) -> None: ...
+    settled: _containers.ScalarMap[int, bool]
+    def __init__(self, state: _Optional[_Union[WorkState, str]] = ..., cancelled: bool = ..., never_ran: bool = ..., settled: _Optional[_Mapping[int, bool]] = ...) -> None: ...
 
 class ChangeWorkRequest(_message.Message):
     __slots__ = ("group", "topic_id", "partition", "settle", "reopen")

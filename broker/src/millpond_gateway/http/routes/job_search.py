@@ -23,6 +23,8 @@ READ_EACH: Final = 1000
 """The most jobs of one partition in a step."""
 CHANGE_MAX: Final = 25
 """The most jobs that a step changes with calls of their own. Dead letters are changed all at once."""
+CANCEL_MAX: Final = 1500
+"""The most waiting jobs that a step cancels. They share their calls."""
 APPLIES_TO: Final = {
     "retry": ("failed", "cancelled", "expired"),
     "cancel": ("scheduled", "queued", "running", "retrying"),
@@ -156,13 +158,15 @@ async def change_jobs(gateway: Gateway, call: Call) -> Affected:
 
     with gateway.readers.count_reader():
         is_quick = wanted.dry_run or wanted.state == "failed"
-        walk = _walk(tasks, wanted, wanted.state, READ_EACH if is_quick else 4 * CHANGE_MAX)
+        are_waiting = wanted.action == "cancel" and wanted.state != "running"
+        most, each = (CANCEL_MAX, READ_EACH // 2) if are_waiting else (CHANGE_MAX, 4 * CHANGE_MAX)
+        walk = _walk(tasks, wanted, wanted.state, READ_EACH if is_quick else each)
         async for step in walk.all():
             jobs = [job for job in step if job is not None and is_chosen(job)]
             if wanted.limit is not None:
                 del jobs[wanted.limit - count :]
-            if not is_quick and len(jobs) > CHANGE_MAX:
-                jobs = jobs[:CHANGE_MAX]
+            if not is_quick and len(jobs) > most:
+                jobs = jobs[:most]
                 walk.go_on_after(step.index(jobs[-1]) + 1)
             for job in jobs:
                 reach.add(_place(job))

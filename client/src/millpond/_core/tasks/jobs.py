@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
@@ -588,7 +588,42 @@ class Jobs:
                 return await self.look(job, call.lane)
         raise too_many_conflicts()
 
-    async def _unschedule(self, call: Call) -> bool:
+    async def cancel_many(
+        self, calls: Sequence[Call], withdraw: Callable[[list[Call]], Awaitable[Mapping[str, bool]]]
+    ) -> set[str]:
+        """Take the steps of `cancel` for many jobs at once, whose messages were just seen waiting. Returns
+        the ids of those that are cancelled. The others need `cancel`.
+
+        `withdraw` takes back the messages that it can, and returns by job whether it may have run.
+        """
+        stored, now_ms = await self.port.get([JOB + call.id for call in calls]), self.port.now_ms()
+        wishes = []
+        for call, (known, version) in zip(calls, map(known_of, stored), strict=True):
+            status = known or Status(call)
+            if status.phase == "open" and status.call.token == call.token and (known or call.claim is None):
+                wishes.append((_cancelling(status, now_ms), version))
+        await self.port.together([self.secure_count(it.call) for it, _ in wishes if it.call.member])
+        wishes = await self._write_many(wishes)
+        withdrawn, now_ms = await withdraw([status.call for status, _ in wishes]), self.port.now_ms()
+        ends = [
+            (cancelled(status, now_ms, may_have_run=withdrawn[status.call.id]), version)
+            for status, version in wishes
+            if status.call.id in withdrawn
+        ]
+        ended = [status for status, _ in await self._write_many(ends)]
+        await self.follow_up(ended)
+        return {status.call.id for status in ended}
+
+    async def _write_many(self, statuses: Sequence[tuple[Status, int]]) -> list[tuple[Status, int]]:
+        """Store the statuses whose versions are still these. Returns those, with their new versions."""
+        now_ms = self.port.now_ms()
+        writes = [put_of(status, version, now_ms) for status, version in statuses]
+        answers = zip(statuses, writes, await self.port.put(writes) if writes else (), strict=True)
+        return [
+            (status, stored.version) for (status, _), write, stored in answers if stored.value == write.value
+        ]
+
+    async def unschedule(self, call: Call) -> bool:
         """Whether the message was still scheduled. That of another principal stays, and a worker drops it."""
         try:
             return await self.port.unschedule(call.lane, call.message_key)
@@ -597,7 +632,7 @@ class Jobs:
             return found is not None and found.place == "scheduled"
 
     async def _withdraw(self, call: Call, known: Known) -> None:
-        if call.due_ms is not None and await self._unschedule(call):
+        if call.due_ms is not None and await self.unschedule(call):
             may_have_run = False
         else:
             is_cancelled, may_have_run = await self.port.withdraw(call.lane, call.message_key)

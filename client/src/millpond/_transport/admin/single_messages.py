@@ -107,6 +107,22 @@ async def cancel(
     return None
 
 
+async def cancel_unheld(
+    connection: Connection, group: str, offsets: Mapping[TopicPartition, list[int]], deadline: Deadline
+) -> dict[TopicPartition, Mapping[int, bool]]:
+    """Cancel the messages that nobody holds. Return the offsets of those, each with whether it never ran.
+
+    Messages that are not returned may be cancelled too, by an older broker or an attempt without an answer.
+    """
+    requests = {}
+    for place, some in offsets.items():
+        await connection.topic(place.topic, deadline)
+        fields = queue_request_fields(connection, group, place)
+        requests[place] = pb.CancelWorkRequest(**fields, offset=some[0], offsets=some)
+    answers = await ask_leaders(connection, "Cancel", requests, deadline)
+    return {place: answer.settled for place, answer in answers.items()}
+
+
 async def _ask(
     connection: Connection, topics: Iterable[str], group: str, key: bytes, deadline: Deadline
 ) -> dict[TopicPartition, pb.FindWorkResponse]:

@@ -1,0 +1,74 @@
+"""Jobs that are cancelled in bulk, or acknowledged in transactions, on simulated brokers."""
+
+import asyncio
+
+from millpond._core.tasks.call import NULL, Call
+from millpond._core.tasks.jobs import Jobs
+from millpond.receipts import Outcome
+from millpond.tasks import TaskAdmin
+from millpond_broker.queues import flush_timer
+from tests.sim.cluster.script import play
+
+TOPIC = "tasks.shop.queue-default"
+
+
+async def send(tasks, names, **fields):
+    now_ms = tasks._port.now_ms()
+    await tasks._jobs.send([Call(name, "mail", "default", NULL, now_ms, 10**8, **fields) for name in names])
+
+
+async def scanned(tasks, state):
+    found, cursor = [], None
+    while True:
+        step = await tasks.scan(state=state, after=cursor)
+        found += filter(None, step.items)
+        if (cursor := step.rest(len(step.items))) is None:
+            return found
+
+
+def test_waiting_jobs_are_cancelled_together_and_one_that_was_taken_meanwhile_by_itself(monkeypatch):
+    singly, cancel = [], Jobs.cancel
+    monkeypatch.setattr(Jobs, "cancel", lambda jobs, job, lane: singly.append(job) or cancel(jobs, job, lane))
+
+    async def story(_world, client):
+        async with TaskAdmin(client, "shop") as tasks:
+            await send(tasks, [f"now-{number}" for number in range(100)])
+            await send(tasks, ["later"], due_ms=tasks._port.now_ms() + 10**7)
+            await send(tasks, ["urgent"], priority="high")
+            found = await scanned(tasks, None)
+            failed, held = [(await client.receipts.receive(TOPIC, TOPIC, wait=5))[0] for _ in range(2)]
+            await client.receipts.settle([Outcome(receipt=failed.receipt, outcome="nack", delay=3600)])
+            begun = {failed.key.decode(), held.key.decode()}
+            spared = {f"now-{number}" for number in range(0, 100, 3)} - begun
+            chosen = [job for job in found if job.info.id not in spared]
+            assert await tasks.change(chosen, "cancel") == 102 - len(spared)
+            assert singly == [held.key.decode()]
+            await client.receipts.settle([Outcome(receipt=held.receipt, outcome="release")])
+            assert (await tasks.wait(singly[0])).state == "cancelled"
+            attempts = {job.info.id: job.info.attempts for job in await scanned(tasks, "cancelled")}
+            assert attempts == {job.info.id: int(job.info.id in begun) for job in chosen}
+            queue = await client.admin.describe_queue(TOPIC, TOPIC)
+            assert (queue.ready, queue.waiting) == (len(spared), 0)
+            assert {job.info.id for job in await scanned(tasks, "queued")} == spared
+            assert not await client.admin.list_scheduled(TOPIC)
+
+    play(story, 1, 1)
+
+
+def test_a_transaction_waits_for_no_tick_of_its_queue(monkeypatch):
+    intervals, hurry = [], flush_timer.FlushTimer.hurry
+
+    async def story(_world, client):
+        await client.admin.create_topic("t", partitions=1)
+        async with client.producer() as producer:
+            await producer.send_many("t", [b"job"] * 11)
+        async with client.producer(transactional_id="x") as producer:
+            for message in await client.receipts.receive("t", "g", max_messages=11, wait=5):
+                began = asyncio.get_running_loop().time()
+                async with producer.transaction() as transaction:
+                    transaction.ack(message)
+                intervals.append(asyncio.get_running_loop().time() - began)
+
+    monkeypatch.setattr(flush_timer.FlushTimer, "hurry", lambda timer, ms: hurry(timer, 10 * ms))
+    play(story, 1, 1)
+    assert max(intervals[1:]) < 0.1, "in virtual time, with ticks that far apart"
