@@ -315,7 +315,7 @@ def _broker_options(config: Config) -> BrokerOptions:
         fetch=FetchLimits(
             credit_bytes_max=limits.fetch_stream_bytes_max,
             chunk_bytes=limits.fetch_chunk_bytes,
-            total_bytes_max=limits.fetch_bytes_max,
+            bytes_max=limits.fetch_bytes_max,
         ),
         streams_max=limits.streams_max,
         partitions_max=limits.partitions_max,

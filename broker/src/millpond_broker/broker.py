@@ -170,9 +170,8 @@ class Broker:
         self._voter_role = voter_role
         self._streams: dict[Stream, None] = {}  # in the order in which they were opened, and are ended
         self._stream_ended = asyncio.Event()
-        self.fetch_memory: Final = FetchMemory(options.fetch.total_bytes_max)
         self._watching = 0
-        self._backlog = Backlog(options.produce)
+        self._backlog, self.fetch_memory = Backlog(options.produce), FetchMemory(options.fetch.bytes_max)
         # The fields below are None until `run` sets them.
         self._partitions: ReplicaManager | None = None
         self._confirmations: Confirmations | None = None

@@ -265,7 +265,7 @@ async def test_surplus_streams_are_refused_for_a_later_attempt(tmp_path: Path) -
 
 
 async def test_a_reader_that_takes_nothing_loses_the_memory_that_another_needs(tmp_path: Path) -> None:
-    options = replace(OPTIONS, fetch=replace(OPTIONS.fetch, total_bytes_max=1024))
+    options = replace(OPTIONS, fetch=replace(OPTIONS.fetch, bytes_max=1024))
     async with (
         serving(tmp_path / "data", options=options) as served,
         RawClient(served.address) as client,

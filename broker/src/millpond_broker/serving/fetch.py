@@ -42,7 +42,7 @@ class FetchLimits:
     """Credit above this limit is ignored; the consumer grants it again later."""
     chunk_bytes: int
     """The size that is read from one partition per turn, and the size of a message."""
-    total_bytes_max: int = 256 << 20
+    bytes_max: int = 256 << 20
     """The bound of `FetchMemory`."""
 
 
