@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import resource
 import socket
 import threading
 from contextlib import ExitStack
@@ -27,8 +28,8 @@ SILENT_SECONDS_MAX: Final = 5.0
 """How long a connection may take for its first byte."""
 COPIED_BYTES_MAX: Final = 256 << 10
 """How much is read at once, and may wait in each direction."""
-CONNECTIONS_MAX: Final = 5000
-"""The maximum number of open connections. Further ones are closed at once."""
+FILES_OF_CONNECTION: Final = 4
+"""A connection takes three descriptors, and leaves one for logs. Beyond their limit, it is closed at once."""
 LOG_SECONDS: Final = 60.0
 """How often the addresses of unencrypted connections are logged."""
 LOGGED_HOSTS_MAX: Final = 20
@@ -54,6 +55,7 @@ class MixedPort:
         self._plain_hosts: dict[asyncio.Task[None], str] = {}
         """The remote hosts of the open unencrypted connections."""
         self._is_log_scheduled = False
+        self._warns_at = 0.0
         self._thread: threading.Thread | None = None
 
     def listen(self, target: str) -> int:
@@ -101,7 +103,13 @@ class MixedPort:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None, "asyncio runs it as one"
-        if len(self._serving) >= CONNECTIONS_MAX:
+        files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        if 0 <= files_max <= FILES_OF_CONNECTION * len(self._serving):
+            if (now := task.get_loop().time()) >= self._warns_at:
+                self._warns_at, most = now + LOG_SECONDS, len(self._serving)
+                event(
+                    _log, logging.WARNING, "few_connections", connections_max=most, open_files_max=files_max
+                )
             writer.transport.abort()
             return
         self._serving.add(task)
