@@ -72,3 +72,22 @@ def test_a_transaction_waits_for_no_tick_of_its_queue(monkeypatch):
     monkeypatch.setattr(flush_timer.FlushTimer, "hurry", lambda timer, ms: hurry(timer, 10 * ms))
     play(story, 1, 1)
     assert max(intervals[1:]) < 0.1, "in virtual time, with ticks that far apart"
+
+
+def test_jobs_beyond_one_listing_are_counted_as_retrying_and_traced(monkeypatch):
+    monkeypatch.setattr("millpond._core.tasks.listing.PEEK_MAX", 2)
+    monkeypatch.setattr("millpond.admin.trace.SCHEDULED_MAX", 2)
+
+    async def story(_world, client):
+        async with TaskAdmin(client, "shop") as tasks:
+            await send(tasks, "abcdef")
+            for _ in range(5):
+                (taken,) = await client.receipts.receive(TOPIC, TOPIC, wait=5)
+                await client.receipts.settle([Outcome(receipt=taken.receipt, outcome="nack", delay=3600)])
+            counts, is_whole = await tasks.counts_within(1000)
+            assert (counts["retrying"], counts["queued"], is_whole) == (5, 1, False)
+            for hours, name in enumerate("xyz", 1):
+                await send(tasks, [name], due_ms=tasks._port.now_ms() + hours * 3_600_000)
+            assert (await client.admin.trace(TOPIC, id="z")).state == "scheduled"
+
+    play(story, 1, 1)

@@ -263,7 +263,12 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
         if message_id is None:
             raise InvalidRequest(reason=f"{topic!r} is not the id of a message, such as emails-0-17")
         left_s = self._connection.left_s(deadline)
-        for each in await self.list_scheduled(topic, limit=SCHEDULED_MAX, timeout=left_s):
+        listed = await self.list_scheduled(topic, limit=SCHEDULED_MAX, timeout=left_s)
+        if len(listed) == SCHEDULED_MAX and all(each.id != message_id for each in listed):
+            # Only now, since older brokers lack this call.
+            found = await self.find_scheduled(topic, message_id, timeout=self._connection.left_s(deadline))
+            listed = [] if found is None else [found]
+        for each in listed:
             if each.id == message_id:
                 why = each.reason or f"it is sent at {_format_time(round(1000 * each.at.timestamp()))}"
                 return MessageTrace(id=message_id, topic=topic, state="scheduled", why=why)

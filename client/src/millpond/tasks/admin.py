@@ -70,7 +70,7 @@ class JobCalls:
 
     async def counts_within(self, limit: int, *, queue: str | None = None) -> tuple[dict[State, int], bool]:
         """Count as `counts` does, but begin no further page after `limit` records. Also return whether all
-        were read. If not, there may be more jobs that are done, cancelled, expired, or wait for a batch.
+        were read. If not, there may be more jobs that are scheduled, done, cancelled or expired.
         """
         return await count_jobs(self._jobs, queue, limit)
 

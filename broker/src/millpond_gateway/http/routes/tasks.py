@@ -161,7 +161,7 @@ class CountJobs(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class JobCounts(msgspec.Struct, kw_only=True):
-    """The number of jobs in each state. Unless it is `complete`, more may be done, cancelled or expired."""
+    """The number of jobs in each state. Unless it is `complete`, more may be scheduled, or have ended."""
 
     counts: dict[str, int]
     complete: bool

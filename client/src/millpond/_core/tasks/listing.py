@@ -5,6 +5,7 @@ Memory is bounded by the size of a page, however many results are kept.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Final, NamedTuple
@@ -90,7 +91,7 @@ async def count_jobs(jobs: Jobs, queue: str | None, limit: int | None) -> tuple[
     """Count the jobs in each state, and say whether all were counted. Unfinished and failed ones are counted
     by their queues. For the others, no further page is begun after `limit` records.
     """
-    counts, port = dict.fromkeys(STATES, 0), jobs.port
+    counts, port, is_whole = dict.fromkeys(STATES, 0), jobs.port, True
     for lane in await port.lanes():
         if queue not in (None, queue_of(lane)):
             continue
@@ -99,10 +100,15 @@ async def count_jobs(jobs: Jobs, queue: str | None, limit: int | None) -> tuple[
         counts["failed"] += places["dead"]
         looked: tuple[Place, ...] = ("scheduled", "leased", "waiting")
         for place in looked:
-            for found in await port.peek(lane, place, PEEK_MAX) if places.get(place, 1) else ():
-                counts["queued"] -= place != "scheduled"
-                if (call := call_in(found)) is not None:
-                    counts[View(Status(call), found).state] += 1
+            peeked = await port.peek(lane, place, PEEK_MAX) if places.get(place, 1) else []
+            states = Counter(View(Status(call), it).state for it in peeked if (call := call_in(it)))
+            unseen = 0
+            if len(peeked) == PEEK_MAX:  # the others count as most of these do
+                is_whole, unseen = False, max(0, places.get(place, 0) - PEEK_MAX)
+                states.update({state: unseen for state, _ in states.most_common(1)})
+            counts["queued"] -= 0 if place == "scheduled" else len(peeked) + unseen
+            for state, count in states.items():
+                counts[state] += count
     counts["queued"] = max(0, counts["queued"])
     read = 0
     async with aclosing(_without_messages(port, Filter((), None, queue, None))) as pages:
@@ -111,7 +117,7 @@ async def count_jobs(jobs: Jobs, queue: str | None, limit: int | None) -> tuple[
                 counts[View(status).state] += status.phase != "failed"
             if limit is not None and (read := read + len(page.writes)) >= limit and page.cursor is not None:
                 return counts, False
-    return counts, True
+    return counts, is_whole
 
 
 async def _with_unpurged(port: Port, views: list[View], statuses: list[Status], limit: int) -> list[View]:
