@@ -21,12 +21,14 @@ from millpond_gateway.http.app import make_app
 from millpond_gateway.http.bodies import BodyBudget
 from millpond_gateway.http.callers import Callers
 from millpond_gateway.http.gateway import Gateway, Gateways
+from millpond_gateway.http.readers import OPEN_MAX
 from millpond_gateway.http.routes.schemas import make_schema_app
 from millpond_gateway.http.server import Server
 from millpond_gateway.mqtt.hubs import Options
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.credential import ANONYMOUS
 from millpond_gateway.shared.listener import BACKLOG
+from millpond_gateway.shared.pool import PROVEN_MAX
 
 CREDENTIALS: Final = ("MILLPOND_TOKEN", "MILLPOND_TOKEN_FILE", "MILLPOND_CERTIFICATE")
 """The environment variables that give the gateway rights of its own. Command-line options set them too."""
@@ -45,6 +47,7 @@ class Kafka:
     certificate_file: str | None = None
     key_file: str | None = None
     creates_topics: bool = True
+    credentials_max: int = PROVEN_MAX
     is_on_demand: bool = False
 
 
@@ -58,6 +61,7 @@ class Mqtt:
     keep_alive_s_max: int = 60
     refused_filters: Collection[str] = ()
     creates_queues: bool = True
+    credentials_max: int = PROVEN_MAX
     allows_anonymous: bool = True
     is_on_demand: bool = False
 
@@ -75,6 +79,8 @@ async def run(
     schemas: str | None = None,
     mqtt: Mqtt | None = None,
     kafka: Kafka | None = None,
+    credentials_max: int = PROVEN_MAX,
+    reads_max: int = OPEN_MAX,
     stops_with_stdin: bool = False,
 ) -> None:
     """Serve HTTP at `http`, host:port, `schemas`, `mqtt` and `kafka`, each unless it is None, until SIGTERM
@@ -85,6 +91,7 @@ async def run(
     origins: other sites whose pages may call over HTTP, or `*`.
     certificate, key: files, to serve HTTPS.
     schemas: host:port where the schema registry is served by itself, at the paths that Confluent's has.
+    credentials_max, reads_max: how many credentials HTTP serves at once, and how many reads of each.
     stops_with_stdin: the end of standard input ends it, too.
 
     Raises InvalidConfig for an address, a file or a setting that cannot be used.
@@ -101,7 +108,7 @@ async def run(
                 is_local=_is_local(listener), names=names, origins=origins, has_rights=_has_own_credential()
             )
             gateways = await stack.enter_async_context(
-                Gateways(lambda credential: Gateway(Cluster(bootstrap, delivery_s, credential)))
+                Gateways(lambda its: Gateway(Cluster(bootstrap, delivery_s, its), reads_max), credentials_max)
             )
             gateways.of(ANONYMOUS)  # starts to connect before the first request arrives
             server = Server(callers.with_cors(make(gateways, callers, bodies)), certificate, key)
@@ -143,6 +150,7 @@ async def _open_mqtt_service(
         keep_alive_s_max=mqtt.keep_alive_s_max,
         refused_filters=mqtt.refused_filters,
         creates_queues=mqtt.creates_queues,
+        credentials_max=mqtt.credentials_max,
         allows_anonymous=mqtt.allows_anonymous,
         has_own_credential=_has_own_credential(),
         is_on_demand=mqtt.is_on_demand,
@@ -171,6 +179,7 @@ async def _open_kafka_service(
         address = listener.getsockname()[:2]
     options = Options(
         creates_topics=kafka.creates_topics,
+        credentials_max=kafka.credentials_max,
         delivery_s=delivery_s,
         rack=os.environ.get(RACK, ""),
         is_on_demand=kafka.is_on_demand,

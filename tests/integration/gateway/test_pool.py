@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Iterator
+from contextlib import ExitStack, closing
 from functools import partial
 
 import pytest
@@ -17,9 +18,9 @@ from millpond_gateway.mqtt.hubs import Hubs, Options
 from millpond_gateway.mqtt.packets import Connect, Version, Will
 from millpond_gateway.mqtt.packets.codec import encode
 from millpond_gateway.mqtt.queues import WorkQueues
-from millpond_gateway.shared import pool
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.listener import Listener
+from tests.support.gateway import running
 from tests.support.waiting import until
 
 
@@ -29,14 +30,13 @@ def secured() -> Iterator[LocalCluster]:
         yield found
 
 
-async def test_a_second_credential_gets_a_hub_only_when_the_first_is_idle(secured, monkeypatch):
-    monkeypatch.setattr(pool, "PROVEN_MAX", 1)
+async def test_a_second_credential_gets_a_hub_only_when_the_first_is_idle(secured):
     async with secured.client() as client:
         tokens = [secured.admin_token, *[await client.admin.create_token("admin") for _ in range(2)]]
     first, second, third = (
         Connect(client_id="c", user_name="any", password=each.encode()) for each in tokens
     )
-    async with Hubs(partial(Cluster, secured.bootstrap, 5.0), WorkQueues, Options()) as hubs:
+    async with Hubs(partial(Cluster, secured.bootstrap, 5.0), WorkQueues, Options(credentials_max=1)) as hubs:
         async with hubs.use_hub(first) as old:
             with pytest.raises(BrokerNotReady, match="too many credentials"):
                 async with hubs.use_hub(second):
@@ -47,7 +47,6 @@ async def test_a_second_credential_gets_a_hub_only_when_the_first_is_idle(secure
 
 
 async def test_a_hub_is_not_replaced_before_the_will_of_its_last_client_is_stored(secured, monkeypatch):
-    monkeypatch.setattr(pool, "PROVEN_MAX", 1)
     begun, allowed, stored = asyncio.Event(), asyncio.Event(), []
     publish_will = Hub.publish_will
 
@@ -63,7 +62,7 @@ async def test_a_hub_is_not_replaced_before_the_will_of_its_last_client_is_store
     leaving = Connect(client_id="c", password=secured.admin_token.encode(), will=Will("gone", b"c"))
     port = socket.create_server(("127.0.0.1", 0))
     async with (
-        Hubs(partial(Cluster, secured.bootstrap, 5.0), WorkQueues, Options()) as hubs,
+        Hubs(partial(Cluster, secured.bootstrap, 5.0), WorkQueues, Options(credentials_max=1)) as hubs,
         Listener(partial(MqttLink, hubs, None), None, None, "--certificate").accepting(port),
     ):
         reader, writer = await asyncio.open_connection(*port.getsockname())
@@ -79,3 +78,19 @@ async def test_a_hub_is_not_replaced_before_the_will_of_its_last_client_is_store
             allowed.set()
         await until(lambda: not any(runner.is_busy for runner in hubs))
         assert stored == ["gone"]
+
+
+def test_flags_bound_the_credentials_and_the_reads_of_each_and_refusals_name_them(secured):
+    with secured.sync_client() as client:
+        client.admin.create_topic("streamed")
+        other = client.admin.create_token("admin")
+    flags = "--max-credentials=1", "--max-reads=2", "--timeout=60"
+    with running(secured.bootstrap, *flags) as gateway, ExitStack() as stack:
+        answers = []
+        for token in [secured.admin_token] * 3 + [other]:
+            caller = stack.enter_context(closing(gateway.connect()))
+            caller.request("GET", "/v1/topics/streamed/stream", headers={"Authorization": f"Bearer {token}"})
+            answers.append(stack.enter_context(caller.getresponse()))
+        assert [each.status for each in answers] == [200, 200, 503, 503]
+        assert b"--max-reads" in answers[2].read()
+        assert b"--max-credentials" in answers[3].read()

@@ -14,7 +14,7 @@ from millpond.errors import BrokerNotReady, Unauthenticated
 from millpond_gateway.http.callers import Callers
 from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.members import Members
-from millpond_gateway.http.readers import Readers
+from millpond_gateway.http.readers import OPEN_MAX, Readers
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.credential import ANONYMOUS, Credential
 from millpond_gateway.shared.pool import Admit, Pool
@@ -23,9 +23,9 @@ from millpond_gateway.shared.pool import Admit, Pool
 class Gateway:
     """One credential's connection to the cluster, and the consumers that are kept between its requests."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, reads_max: int = OPEN_MAX) -> None:
         self.cluster: Final = cluster
-        self.readers: Final = Readers(cluster)
+        self.readers: Final = Readers(cluster, reads_max)
         self.members: Final = Members(cluster)
         self._converter: JsonConverter | None = None
 

@@ -21,7 +21,7 @@ from millpond_gateway.shared.cluster import Cluster
 IDLE_MAX: Final = 32
 """How many idle consumers are kept for later requests."""
 OPEN_MAX: Final = 512
-"""How many requests may read at the same time."""
+"""How many requests may read at the same time, by default."""
 BUFFER_BYTES: Final = 1 << 20
 READ_SECONDS: Final = 5.0
 """How long reading may take when the records already exist."""
@@ -70,7 +70,8 @@ class _Reader:
 class Readers:
     """Reads partitions without a group, and keeps idle consumers for the requests that follow."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, open_max: int = OPEN_MAX) -> None:
+        self._open_max = open_max
         self._cluster = cluster
         self._idle: list[_Reader] = []
         self.open = 0
@@ -133,8 +134,8 @@ class Readers:
     @contextmanager
     def count_reader(self) -> Iterator[None]:
         """Count a request as reading for the duration of the block. Raises Refusal if too many are."""
-        if self.open >= OPEN_MAX:
-            raise Refusal(503, "TOO_BUSY", f"{OPEN_MAX} requests are reading already")
+        if self.open >= self._open_max:
+            raise Refusal(503, "TOO_BUSY", f"{self.open} requests are reading already (--max-reads)")
         self.open += 1
         try:
             yield

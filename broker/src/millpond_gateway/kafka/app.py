@@ -37,7 +37,7 @@ class KafkaGateway:
     ) -> None:
         """`address`: where clients reach this gateway. See `Peers` for `is_advertised`."""
         self._options = options
-        self._clusters: Final = Pool(partial(Cluster, bootstrap, options.delivery_s))
+        self._clusters: Final = Pool(partial(Cluster, bootstrap, options.delivery_s), options.credentials_max)
         self._peers: Final = Peers(peer_at(*address, options.rack), is_advertised=is_advertised)
         self.gateway: Final = Gateway(options, self._clusters, self._peers, self._clusters.background)
         self._listener: Final = Listener(

@@ -11,7 +11,7 @@ from millpond_gateway.kafka.large import LargeWork
 from millpond_gateway.kafka.peers import Peers
 from millpond_gateway.kafka.refusals import RefusalLog
 from millpond_gateway.shared.cluster import Cluster
-from millpond_gateway.shared.pool import Pool
+from millpond_gateway.shared.pool import PROVEN_MAX, Pool
 from millpond_gateway.shared.tasks import Background
 
 T = TypeVar("T")
@@ -30,6 +30,8 @@ class Options:
     """The delivery timeout of the gateway's own producer. Clients' requests have their own timeouts."""
     rack: str = ""
     """The rack that this gateway advertises."""
+    credentials_max: int = PROVEN_MAX
+    """How many credentials may have connections of their own to the cluster."""
     is_on_demand: bool = False
     """Whether the gateway creates nothing in the cluster before its first client connects."""
 

@@ -20,7 +20,7 @@ from millpond_gateway.mqtt.rights import UNRESTRICTED, may, may_connect
 from millpond_gateway.mqtt.sessions.table import SESSIONS
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.credential import ANONYMOUS, Credential, credential_of
-from millpond_gateway.shared.pool import Admit, Pool
+from millpond_gateway.shared.pool import PROVEN_MAX, Admit, Pool
 
 WARM_UP_SECONDS: Final = 5.0
 """How long a starting gateway waits for the anonymous hub."""
@@ -48,6 +48,8 @@ class Options:
     """Whether clients without a credential get in, with the gateway's own rights."""
     has_own_credential: bool = False
     """Whether the gateway has a credential, which the cluster may accept after it has refused it."""
+    credentials_max: int = PROVEN_MAX
+    """How many credentials may have connections of their own to the cluster."""
     is_on_demand: bool = False
     """Whether the gateway creates nothing in the cluster before its first client connects."""
 
@@ -146,7 +148,7 @@ class Hubs(Pool[HubRunner]):
         options: Options,
     ) -> None:
         """`connect` creates a connection to the cluster, and `queues` the service for work queues on it."""
-        super().__init__(lambda credential: HubRunner(self, credential))
+        super().__init__(lambda credential: HubRunner(self, credential), options.credentials_max)
         self.connect: Final = connect
         self.queues: Final = queues
         self.options: Final = options

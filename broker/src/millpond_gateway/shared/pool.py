@@ -19,7 +19,7 @@ from millpond_gateway.shared.credential import ANONYMOUS, Credential
 from millpond_gateway.shared.tasks import Background
 
 PROVEN_MAX: Final = 100
-"""The limit of accepted credentials. Each one has connections to all brokers."""
+"""The default limit of accepted credentials. Each one has connections to all brokers."""
 UNPROVEN_MAX: Final = 16
 """How many new credentials are checked with the cluster at once. This also slows a client that guesses."""
 IDLE_SECONDS: Final = 300.0
@@ -57,7 +57,7 @@ T = TypeVar("T", bound=PooledConnection)
 
 def pool_full_error() -> BrokerNotReady:
     """Return the error for a credential that the pool has no room for."""
-    return BrokerNotReady(reason="too many credentials are in use at this gateway")
+    return BrokerNotReady(reason="too many credentials are in use at this gateway (--max-credentials)")
 
 
 class _Entry(Generic[T]):
@@ -85,9 +85,10 @@ class _Entry(Generic[T]):
 class Pool(Generic[T]):
     """One port's connections to the cluster, one for each credential. Enter it with `async with`."""
 
-    def __init__(self, connect: Callable[[Credential], T]) -> None:
+    def __init__(self, connect: Callable[[Credential], T], proven_max: int = PROVEN_MAX) -> None:
         """`connect` creates a connection without I/O. It raises InvalidConfig for a malformed credential."""
         self._connect = connect
+        self._proven_max = proven_max
         self._entries: dict[Credential, _Entry[T]] = {}
         self._refused: dict[Credential, tuple[_Entry[T], float]] = {}
         """For each refused credential: its closed connection, which raises the reason, and when the refusal
@@ -172,7 +173,10 @@ class Pool(Generic[T]):
             return False
         if credential == ANONYMOUS:
             self.refuses_anonymous = False
-        elif not entry.is_proven and len(proven := self._entries_towards_limit(is_proven=True)) >= PROVEN_MAX:
+        elif (
+            not entry.is_proven
+            and len(proven := self._entries_towards_limit(is_proven=True)) >= self._proven_max
+        ):
             idle = [each for each in proven if proven[each].is_idle]
             if not idle:
                 return False

@@ -133,6 +133,24 @@ DELIVERY_SECONDS: Final = 5.0
     is_flag=True,
     help="Make the topic in which gateways meet when the first of them comes, and not at the start.",
 )
+@click.option(
+    "--max-credentials",
+    "credentials_max",
+    metavar="N",
+    type=click.IntRange(1, 10_000),
+    default=100,
+    show_default=True,
+    help="How many credentials may be in use at each port. Each has its own connections to the brokers.",
+)
+@click.option(
+    "--max-reads",
+    "reads_max",
+    metavar="N",
+    type=click.IntRange(1, 100_000),
+    default=512,
+    show_default=True,
+    help="How many HTTP requests and event streams of one credential may read at once. Each buffers 1 MiB.",
+)
 @click.option("--exit-with-parent", is_flag=True, hidden=True, help="Stop when standard input is closed.")
 @common_with("How many seconds to try before a message is refused with status 503.  [default: 5]")
 def command(
@@ -199,6 +217,8 @@ def command(
             schemas=schemas,
             mqtt=None if mqtt is None else Mqtt(address=mqtt, **mqtt_options),
             kafka=None if kafka is None else Kafka(address=kafka, **kafka_options),
+            credentials_max=options["credentials_max"],
+            reads_max=options["reads_max"],
             stops_with_stdin=exit_with_parent,
         )
     )
@@ -216,7 +236,7 @@ def _protocol_options(protocol: str, address: str | None, options: Mapping[str, 
     if address is not None and is_missing(protocol):
         install = EXTRAS[protocol].install
         raise click.UsageError(f"--{protocol} needs the {protocol} extra: pip install '{install}'")
-    return found
+    return {**found, "credentials_max": options["credentials_max"]}
 
 
 def _print_addresses(addresses: Mapping[str, str], scheme: str, output: str) -> None:
