@@ -27,6 +27,7 @@ async def scanned(tasks, state):
 
 
 def test_waiting_jobs_are_cancelled_together_and_one_that_was_taken_meanwhile_by_itself(monkeypatch):
+    monkeypatch.setattr("millpond_broker.queues.single_messages.STEP_MESSAGES", 16)
     singly, cancel = [], Jobs.cancel
     monkeypatch.setattr(Jobs, "cancel", lambda jobs, job, lane: singly.append(job) or cancel(jobs, job, lane))
 

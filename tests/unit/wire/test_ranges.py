@@ -41,3 +41,10 @@ def test_pop_removes_a_range_and_returns_what_the_set_had_of_it():
     assert offsets.pop(Range(0, 2)) == [(0, 2)]
     assert offsets.pop(Range(6, 9)) == [(6, 9)]
     assert (offsets.pop(Range(6, 9)), offsets.count) == ([], 0)
+
+
+def test_the_offsets_before_one_are_counted_from_either_side():
+    offsets = OffsetSet([(1, 4), (6, 7), (9, 12), (14, 16), (18, 21)])
+    for end in range(23):
+        assert offsets.count_before(end) == sum(offset in offsets for offset in range(end))
+    assert OffsetSet().count_before(5) == 0

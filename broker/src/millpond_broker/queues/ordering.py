@@ -8,7 +8,7 @@ from typing import Final, Protocol
 from millpond.wire.errors import MillpondError
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Answer
-from millpond_broker.core.queues.order import preferred
+from millpond_broker.core.queues.order import CHOICES_MAX, preferred
 
 OFFER_SECONDS: Final = 1.0
 """The time after which messages that no worker has taken are offered again, to other workers."""
@@ -54,6 +54,8 @@ class Turns:
         self._count = count
         self._chosen, self._chosen_of = "", -1
         """The preferred worker, and the value of `LeaseTable.members` for which it was chosen."""
+        self._compared: set[str] = set()
+        """The workers at that time, if hashing alone chose. Only new ones can then beat the chosen one."""
         self._yields_since: float | None = None
         """Since when the owner gets no new messages, so that the partition can move to another worker."""
         self._free_since: float | None = None
@@ -76,7 +78,14 @@ class Turns:
         if table.members != self._chosen_of:
             self._chosen_of = table.members
             partitions = max(self._count(), self._number + 1)
-            self._chosen = preferred(table.workers, self._number, partitions) or ""
+            names = set(table.workers)
+            are_many = len(names) * partitions > CHOICES_MAX
+            if are_many and self._chosen in names:
+                rivals = (self._chosen, *(names - self._compared))
+                self._chosen = preferred(rivals, self._number, CHOICES_MAX + 1) or ""
+            else:
+                self._chosen = preferred(names, self._number, partitions) or ""
+            self._compared = names if are_many else set()
         return self._takers.get(self._chosen)
 
     def may_take(self, table: LeaseTable, taker: Taker, now: float) -> bool:

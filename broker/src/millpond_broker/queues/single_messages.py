@@ -27,6 +27,8 @@ POLL_SECONDS: Final = 0.01
 """The time between two checks of whether the holder of a cancelled message has let go of it."""
 TOGETHER: Final = 16
 """How many messages are cancelled before other tasks get a turn."""
+STEP_MESSAGES: Final = 16 * TOGETHER
+"""How many are stored together. Each looks through those that are not stored yet."""
 
 
 class Found(NamedTuple):
@@ -134,7 +136,7 @@ class SingleMessages:
                     settled[offset] = offset in table.changes.never_ran
                     dispatcher.interrupt()
                 if count % TOGETHER == 0:
-                    await asyncio.sleep(0)
+                    await (asyncio.sleep(0) if count % STEP_MESSAGES else _wait_until_stored(call, table))
                     if dispatcher.table is not table:
                         break  # the wait raises why
             await _wait_until_stored(call, table)

@@ -88,6 +88,15 @@ class OffsetSet:
         for at in range(bisect_right(ends, start), bisect_left(starts, end)):
             yield Range(max(starts[at], start), min(ends[at], end))
 
+    def count_before(self, offset: int) -> int:
+        """The number of lower offsets. It costs the number of ranges on the side that has fewer."""
+        starts, ends = self._starts, self._ends
+        at = bisect_left(starts, offset)
+        beyond = max(0, ends[at - 1] - offset) if at else 0
+        if 2 * at < len(starts):
+            return sum(ends[:at]) - sum(starts[:at]) - beyond
+        return self.count - sum(ends[at:]) + sum(starts[at:]) - beyond
+
     def missing(self, start: int, end: int) -> Iterator[Range]:
         """The offsets of this range that are not in the set, in order. The set must not change meanwhile."""
         at = start

@@ -216,9 +216,7 @@ class LeaseTable:
         since they would hold up a fast worker. Nor do parked ones.
         """
         progress = self._progress
-        settled = progress.passed.count
-        if settled:
-            settled -= sum(end - start for start, end in progress.passed.within(self._next, OFFSET_MAX))
+        settled = progress.passed.count and progress.passed.count_before(self._next)
         if self.parked.count:
             settled += self.parked.count if self._choice.may_shelve else min(self.parked.count, PARKED_MAX)
         return self._next - progress.head - settled - progress.reopened.count - self.changes.settling
