@@ -31,6 +31,7 @@ from millpond._transport.worker.replies import Replies
 from millpond._transport.worker.streams import WorkerOptions
 from millpond.producer import Producer
 from millpond.wire.errors import ClientClosed, InvalidConfig
+from millpond.wire.fair import checked_fair
 from millpond.wire.names import check_group_name
 
 __all__ = ["Message", "Settlement", "Worker"]
@@ -51,6 +52,7 @@ class WorkerArguments(TypedDict, total=False):
     concurrency: int
     order: Literal["none", "key", "strict"]
     keyless_order: bool
+    fair: str | None
     dead_letters: bool
     retries: Retries | None
     time_limit: Duration | None
@@ -73,6 +75,8 @@ class Worker(Openable, Generic[K, V]):
         is a setting of the queue.
     keyless_order: False with order="key" handles messages without a key in any order, as if each had its own
         key.
+    fair: "key" lets the keys of waiting messages take turns, and "header:NAME" the values of that header.
+        Messages without one count as one key. It cannot go with an order, and the queue's setting wins.
     dead_letters: take the dead letters of the topics instead, those of all groups. `group` has to be a new
         name, not that of a group that works on the topics. A message that it settles remains a dead letter
         for the other groups.
@@ -99,6 +103,7 @@ class Worker(Openable, Generic[K, V]):
         concurrency: int = 1,
         order: Literal["none", "key", "strict"] = "none",
         keyless_order: bool = True,
+        fair: str | None = None,
         dead_letters: bool = False,
         retries: Retries | None = None,
         time_limit: Duration | None = 3600.0,
@@ -144,6 +149,7 @@ class Worker(Openable, Generic[K, V]):
                 rate,
                 keyless_order=keyless_order,
                 dead_letters=dead_letters,
+                fair=checked_fair(fair, order),
             ),
             concurrency=concurrency,
             reading=reading,

@@ -40,7 +40,7 @@ from millpond_broker.core.queues.machine import (
 from millpond_broker.core.queues.messages import Answer, Request
 from millpond_broker.core.queues.pending_changes import Death
 from millpond_broker.core.queues.progress import Change
-from millpond_broker.core.queues.rate import Bucket
+from millpond_broker.core.queues.rate import SharedBucket
 from millpond_broker.core.queues.settings import QueueSettings
 from millpond_broker.observe.logs import event
 from millpond_broker.queues.counters import QueueCounters
@@ -50,6 +50,7 @@ from millpond_broker.queues.key_reader import KeyReader
 from millpond_broker.queues.message_keys import MessageKeys
 from millpond_broker.queues.ordering import OFFER_SECONDS, Taker, Turns
 from millpond_broker.queues.rates import Rates
+from millpond_broker.queues.unpacked import UnpackedBatches
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock
@@ -94,7 +95,7 @@ class Dispatcher:
         has_lease: Callable[[], bool],
         settings: Callable[[], QueueSettings],
         level: Callable[[], int],
-        bucket: Callable[[float, float], tuple[Bucket, float]],
+        bucket: Callable[[float, float], tuple[SharedBucket, float]],
         count: Callable[[], int],
         unleased_from: int | None,
         is_quiet: bool,
@@ -127,7 +128,9 @@ class Dispatcher:
         self._load = self._step = 0
         self._granted: Sequence[int] = ()
         """The slots that the last stored step has got."""
-        self._weight = WEIGHTS.get(partition.name.topic.rpartition(".")[2], WEIGHTS["normal"])
+        suffix = partition.name.topic.rpartition(".")[2]
+        self._priority = suffix if suffix in WEIGHTS else "normal"
+        self._weight = WEIGHTS[self._priority]
         self._takers: dict[str, Taker] = {}
         """By worker id, in round-robin order."""
         self._wake = asyncio.Event()
@@ -140,7 +143,7 @@ class Dispatcher:
         self._level = level
         self._settings = settings
         self._find_bucket = bucket
-        self._bucket: Bucket | None = None
+        self._bucket: SharedBucket | None = None
         """The queue's token bucket, if it has a rate limit."""
         self._has_room_at = 0.0
         """When the bucket has tokens again; 0 if nobody waits for that."""
@@ -454,9 +457,9 @@ class Dispatcher:
         for worker in served:
             self._takers[worker] = self._takers.pop(worker)
 
-    def room(self, taker: Taker, rate: float, now: float) -> int:
+    def room(self, taker: Taker, rate: float, now: float, weight: float = 0.0) -> int:
         """Return how many messages a worker may take now. `rate`: the group's messages per second, as the
-        worker specifies it.
+        worker specifies it, as it does the `weight` of this priority.
         """
         table = self.table
         if table is None or taker.worker in table.holders.unlisted:
@@ -470,7 +473,9 @@ class Dispatcher:
         if now < self._has_room_at:
             return 0
         self._bucket, share = self._find_bucket(rate, now)
-        if not (room := self._bucket.room(share, now)):
+        if not (wanted := min(taker.credit, table.available(now))):
+            return 0
+        if not (room := self._bucket.room(share, now, self._priority, weight or self._weight, wanted)):
             self._has_room_at = now + self._bucket.wait_s(share)
             self._wake.set()
         return min(room, taker.credit)
@@ -494,14 +499,14 @@ class Dispatcher:
     def charge_rate_limit(self, messages: int) -> None:
         """Charge messages that a worker has taken to the rate limit."""
         if self._bucket is not None:
-            self._bucket.take(messages)
+            self._bucket.take(self._priority, messages)
 
     def parking(self, table: LeaseTable, settlement: Settlement) -> Settlement:
         """Return the outcome to apply for messages that ask for a slot. They have not used the rate."""
         if table.is_in_order or self._level() < SINGLE_MESSAGES_LEVEL:
             return settlement._replace(limit=None, delay_s=UNPARKED_SECONDS)
         if self._bucket is not None:
-            self._bucket.take(settlement.records.start - settlement.records.end)
+            self._bucket.refund(settlement.records.end - settlement.records.start)
             self._has_room_at = 0.0
             self._wake.set()
         return settlement
@@ -584,6 +589,7 @@ class Dispatchers:
         self._has_letters = has_letters
         self._count = count
         self._rates = rates
+        self.unpacked: Final = UnpackedBatches()
         self._partitions = partitions
         self._settings = settings
         self._level = level

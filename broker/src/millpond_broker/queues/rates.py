@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from millpond_broker.core.cluster.companions import companions_of
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
-from millpond_broker.core.queues.rate import Bucket
+from millpond_broker.core.queues.rate import SharedBucket
 from millpond_broker.core.queues.settings import queue_topic
 
 
@@ -16,11 +16,11 @@ class Rates:
     def __init__(self, image: Callable[[], MetadataImage], broker_id: int) -> None:
         self._image = image
         self._broker_id = broker_id
-        self._buckets: dict[tuple[str, bytes], Bucket] = {}
+        self._buckets: dict[tuple[str, bytes], SharedBucket] = {}
         self._shares: dict[bytes, float] = {}
         self._version = -1
 
-    def find(self, group: str, topic_id: bytes, rate: float, now: float) -> tuple[Bucket, float]:
+    def find(self, group: str, topic_id: bytes, rate: float, now: float) -> tuple[SharedBucket, float]:
         """Return a queue's token bucket, and this broker's share of its `rate`."""
         image = self._image()
         topic = queue_topic(image, topic_id, group)
@@ -30,10 +30,11 @@ class Rates:
             for key in [key for key in self._buckets if key[1] not in image.topics]:
                 del self._buckets[key]
         if topic is None:  # the topic was deleted
-            return Bucket(now), rate
+            return SharedBucket(now), rate
         if topic.topic_id not in self._shares:
             self._shares[topic.topic_id] = self._share_of_led_partitions(image, topic)
-        bucket = self._buckets.setdefault((group, topic.topic_id), Bucket(now))
+        if (bucket := self._buckets.get((group, topic.topic_id))) is None:
+            bucket = self._buckets[group, topic.topic_id] = SharedBucket(now)
         return bucket, rate * self._shares[topic.topic_id]
 
     def _share_of_led_partitions(self, image: MetadataImage, topic: TopicImage) -> float:

@@ -46,7 +46,7 @@ from millpond_broker.peers.control_messages import Coordinate, Reply
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.queues.backlog import Backlogs
 from millpond_broker.queues.backup import Restoring
-from millpond_broker.queues.batches import DUE_BYTES, DUE_MAX, SentBatches, next_read
+from millpond_broker.queues.batches import Parcel, next_read
 from millpond_broker.queues.coordinator import Queues
 from millpond_broker.queues.dead_letters import DeadLetters
 from millpond_broker.queues.dispatcher import Dispatcher, Dispatchers
@@ -59,7 +59,7 @@ from millpond_broker.queues.registry import QueueRegistry
 from millpond_broker.queues.single_messages import Cancelled, Found, SingleMessages
 from millpond_broker.queues.transactions import TransactionalMessages
 from millpond_broker.queues.webhooks import Webhooks
-from millpond_broker.queues.worker_stream import CHUNK_BYTES, Leased, WorkSession
+from millpond_broker.queues.worker_stream import Leased, WorkSession
 from millpond_broker.replication.lag import hidden_offset_counter
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock, chore
@@ -269,9 +269,7 @@ class WorkQueues:
                 if is_admitted and table.available(now) and (room := found.room(call, 0.0, now)):
                     if not wanted.messages_max:
                         return [], True
-                    if not has_waited and await found.partition.warmth.wait(
-                        *next_read(table, now, CHUNK_BYTES)
-                    ):
+                    if not has_waited and await found.partition.warmth.wait(next_read(table, now)):
                         has_waited = True
                         continue
                     has_waited = False
@@ -287,40 +285,35 @@ class WorkQueues:
         self, found: Dispatcher, table: LeaseTable, call: ReceiptCall, room: int, wanted: Wanted
     ) -> list[Leased]:
         now, now_ms = self._clock.monotonic(), self._clock.now_ms()
-        sent = SentBatches(found.partition, found.note_lost)
+        parcel = Parcel(found.partition, self._dispatchers.unpacked, found.note_lost, now)
         lease_s, leased = wanted.lease_s or table.lease_s, list[Leased]()
-
-        def take(count: int, end: int) -> int:
-            leases = receiving.receive(
-                table,
-                call.caller,
-                count,
-                lease_s,
-                now=now,
-                now_ms=now_ms,
-                end=end,
-                may_dead_letter=wanted.may_dead_letter,
-            )
-            for lease in leases:
-                found.charge_rate_limit(lease.records.end - lease.records.start)
-                leased.append(Leased(0, lease, b""))  # first, so that the lease is released if the read fails
-                leased[-1] = Leased(0, lease, sent.of(lease))
-                found.counters.count_delivery(lease, now_ms - sent.sent_ms)
-            return len(leases)
-
         answers = 0
         try:
-            if table.has_due(now):
-                sent.skip_read()
-                first = table.next_offset
-                while len(leased) < min(room, DUE_MAX) and take(1, first):
-                    answers += 1
-                    if sum(len(each.batches) for each in leased) >= DUE_BYTES:
-                        break
-                    if table.has_due(now) and not sent.is_warm(table, now, 1, found.look):
-                        break
-            if not leased and take(room, sent.read(table, now, CHUNK_BYTES)):
-                answers = 1
+            while room > 0 and not parcel.is_full and table.available(now):
+                end = parcel.reach(table, next_read(table, now), found.look if leased else None)
+                if end is None:
+                    break
+                count, end = (1, table.next_offset) if table.has_due(now) else (room, end)
+                leases = receiving.receive(
+                    table,
+                    call.caller,
+                    count,
+                    lease_s,
+                    now=now,
+                    now_ms=now_ms,
+                    end=end,
+                    may_dead_letter=wanted.may_dead_letter,
+                )
+                if not leases:
+                    break
+                answers += 1
+                leased += [Leased(0, lease, b"") for lease in leases]  # to be released if a read fails
+                for at, lease in enumerate(leases, len(leased) - len(leases)):
+                    room -= (messages := lease.records.end - lease.records.start)
+                    found.charge_rate_limit(messages)
+                    found.counters.count_delivery(lease, now_ms - parcel.add(lease.records))
+                    # Each has its own batches: to clients, one that they cannot read spoils all beside it.
+                    leased[at] = Leased(0, lease, parcel.pack())
             if leased:
                 await call.answers(answers)
         except BaseException:  # the caller gets nothing: release the leases for other workers

@@ -1,7 +1,6 @@
 """One stream of a worker: the messages that it leases, and their outcomes.
 
-The worker grants credit in messages. Partitions that have messages are served round-robin. Stored batches are
-sent as they are; the batches sent last for a partition are not sent again.
+The worker grants credit in messages and in bytes. Partitions that have messages are served round-robin.
 """
 
 from __future__ import annotations
@@ -12,13 +11,14 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
+from millpond.wire.batch import Batch
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, NotLeader
 from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.access.quotas import Hold
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Answer, Lease, Settled, Settlement, Terms, Verdict
 from millpond_broker.observe.logs import event
-from millpond_broker.queues.batches import DUE_BYTES, DUE_MAX, SentBatches
+from millpond_broker.queues.batches import Parcel, SentBatches
 from millpond_broker.queues.dispatcher import Dispatcher, Dispatchers
 from millpond_broker.system import Clock
 
@@ -28,6 +28,10 @@ CREDIT_MAX: Final = 10_000
 """The most credit, in messages. Credit beyond it is ignored."""
 CHUNK_BYTES: Final = 1 << 20
 """How much is read from a partition at once."""
+CREDIT_BYTES_MAX: Final = 16 << 20
+"""The most credit in decoded bytes."""
+KEPT_BYTES_MAX: Final = 4 << 20
+"""The most decoded bytes of one partition's batches that a worker keeps for its next leases."""
 SMALL_CREDIT: Final = 100
 """With less credit than this, one batch is read at a time."""
 UNREAD_MAX: Final = 20_000
@@ -48,6 +52,8 @@ class WorkerOptions(NamedTuple):
     group: str
     worker: str
     terms: Terms = Terms()
+    weight: float = 0.0
+    """The weight of the stream's priority; 0: the default."""
 
 
 class Start(NamedTuple):
@@ -71,6 +77,9 @@ class Leased(NamedTuple):
     batches: bytes
     ttl_ms: int = 0
     """The time after which messages of the queue have expired; 0: never."""
+    is_fair: bool = False
+    is_spent: bool = False
+    """Whether the worker may drop its batches of the partition after this lease."""
 
 
 class WorkMessage(NamedTuple):
@@ -88,6 +97,8 @@ class WorkMessage(NamedTuple):
     """
     cancelled: Sequence[tuple[int, int, int]] = ()
     """The handle, ticket and offset of each message that the worker is to stop."""
+    returned: int = 0
+    """Credit that is void, because the credit in bytes is used up."""
 
 
 NOTHING: Final = WorkMessage()
@@ -198,6 +209,10 @@ class WorkSession:
         """Outcomes for partitions whose state is not loaded yet, by handle."""
         self.credit = 0
         """How many more messages the worker can take."""
+        self._granted_bytes = 0
+        """The bytes of the latest grant. 0: the worker counts none."""
+        self._used_bytes = 0
+        """The decoded bytes that were sent since."""
         self._settled: list[Settled] = []
         self._ended: list[tuple[int, MillpondError]] = []
         self._pong = 0
@@ -257,8 +272,9 @@ class WorkSession:
         """Revoke all credit. The worker gets only what it grants from now on."""
         self.credit = 0
 
-    def grant(self, credit: int) -> None:
-        """Add credit for this many messages."""
+    def grant(self, credit: int, credit_bytes: int = 0) -> None:
+        """Add credit for this many messages. All credit ends after `credit_bytes`, unless that is 0."""
+        self._granted_bytes, self._used_bytes = min(credit_bytes, CREDIT_BYTES_MAX), 0
         self.credit = min(self.credit + credit, CREDIT_MAX)
         now = self.clock.monotonic()
         for work in self._works.values():
@@ -316,6 +332,7 @@ class WorkSession:
         self._pong = number
         now = self.clock.monotonic()
         self.announce_redrives()
+        self._dispatchers.unpacked.trim(now)
         for work in list(self._works.values()):
             table = work.dispatcher.table
             if not work.is_connected or table is None:
@@ -359,6 +376,7 @@ class WorkSession:
         works, self._works = self._works, {}
         for work in works.values():
             work.dispatcher.leave(work, is_done=self._is_done)
+        self._dispatchers.unpacked.trim(self.clock.monotonic())
 
     # --- called by dispatchers ------------------------------------------------------------------------
 
@@ -419,6 +437,8 @@ class WorkSession:
         if not (leased or self._settled or self._ended or self._pong or self._redriven or self._cancelled):
             return None if self._input_ended else NOTHING
         message = WorkMessage(leased, self._settled, self._ended, self._pong, self._redriven, self._missed)
+        if self.credit > 0 and self._room_bytes <= 0:
+            message, self.credit = message._replace(returned=self.credit), 0
         if self._cancelled:
             message, self._cancelled = message._replace(cancelled=self._cancelled), []
         if self._settled or self._ended:
@@ -426,11 +446,15 @@ class WorkSession:
         self._settled, self._ended, self._pong, self._redriven, self._missed = [], [], 0, [], []
         return message
 
+    @property
+    def _room_bytes(self) -> int:
+        return self._granted_bytes - self._used_bytes if self._granted_bytes else CREDIT_BYTES_MAX
+
     def _lease_from_ready_partitions(self) -> list[Leased]:
         found: list[Leased] = []
         room_bytes = 0 if self.hold.is_on() else CHUNK_BYTES
         for _ in range(len(self._ready)):
-            if self.credit <= 0 or room_bytes <= 0:
+            if self.credit <= 0 or room_bytes <= 0 or self._room_bytes <= 0:
                 break
             work = self._ready.popleft()
             work.is_ready = False
@@ -448,26 +472,18 @@ class WorkSession:
             work.dispatcher.look()
             return []
         now, credit = self.clock.monotonic(), self.credit
-        room = work.dispatcher.room(work, work.rate, now)
-        bytes_max = CHUNK_BYTES if room >= SMALL_CREDIT else 1
-        if room <= 0 or (table.available(now) and not work.sent.is_warm(table, now, bytes_max, work.warmed)):
+        room = work.dispatcher.room(work, work.rate, now, self.options.weight)
+        if room <= 0:
             return []
-        found: list[Leased] = []
+        if not table.available(now):
+            table.look_ahead(now)
+            return []
+        if _is_fair(table):  # the keys of other partitions must not wait for a whole credit
+            room = min(room, max(1, credit // (len(self._ready) + 1)))
         try:
-            if table.has_due(now):
-                work.sent.skip_read()
-                size, first = 0, table.next_offset
-                while size < DUE_BYTES and len(found) < min(room, DUE_MAX):
-                    leases = table.take(work.worker, 1, now, first)
-                    if not leases:
-                        break
-                    found += self._charge_and_attach_batches(work, table, leases)
-                    size += len(found[-1].batches)
-                    if table.has_due(now) and not work.sent.is_warm(table, now, 1, work.warmed):
-                        break
-            if not found:
-                end = work.sent.read(table, now, bytes_max)
-                found = self._charge_and_attach_batches(work, table, table.take(work.worker, room, now, end))
+            found = None if table.has_due(now) else self._lease_with_batches(work, table, room, now)
+            if found is None:
+                found = self._lease_with_parcel(work, table, room, now)
         except MillpondError as error:
             self.credit = credit  # none of these messages is sent
             self._leave(work, error)
@@ -479,18 +495,76 @@ class WorkSession:
                 work.dispatcher.look()  # other workers may take the rest
         return found
 
-    def _charge_and_attach_batches(
-        self, work: PartitionWork, table: LeaseTable, leases: Sequence[Lease]
-    ) -> list[Leased]:
-        found = []
-        ttl_ms = table.settings.ttl_ms if table.has_letters else None  # dead letters do not expire
-        for lease in leases:
-            messages = lease.records.end - lease.records.start
-            self.credit -= messages
-            work.dispatcher.charge_rate_limit(messages)
-            found.append(Leased(work.handle, lease, work.sent.of(lease), ttl_ms or 0))
-            work.dispatcher.counters.count_delivery(lease, self.clock.now_ms() - work.sent.sent_ms)
+    def _lease_with_batches(
+        self, work: PartitionWork, table: LeaseTable, room: int, now: float
+    ) -> list[Leased] | None:
+        """Lease new messages in stored batches, which the worker keeps. None: they need a parcel."""
+        sent, first = work.sent, table.next_offset
+        batches, size, end = list[Batch](), 0, sent.kept.end
+        if not sent.kept.start <= first < end:
+            if first < sent.whole_from:
+                return None
+            bytes_max = min(KEPT_BYTES_MAX, (self._granted_bytes or CREDIT_BYTES_MAX) // len(self._works))
+            read_bytes = max(1, min(CHUNK_BYTES, bytes_max // 3)) if room >= SMALL_CREDIT else 1
+            if not work.dispatcher.partition.is_warm(first, read_bytes, work.warmed):
+                return []
+            batches, size = sent.read(table, read_bytes, bytes_max)
+            if not batches or table.has_due(now):  # passing a loss may have left only redeliveries
+                return None
+            first, end = table.next_offset, batches[-1].header.next_offset
+        found: list[Leased] = []
+        for lease in table.take(work.worker, room, now, end):
+            data = b""
+            if batches and not found:
+                data = sent.send(first, batches)
+                self._used_bytes += size
+            assert sent.kept.start <= lease.records.start, "no redelivery is due"
+            found.append(self._charge(work, table, lease, data, sent.sent_ms))
         return found
+
+    def _lease_with_parcel(
+        self, work: PartitionWork, table: LeaseTable, room: int, now: float
+    ) -> list[Leased]:
+        """Lease messages from anywhere in the log. The first lease brings the records of all."""
+        partition, unpacked = work.dispatcher.partition, self._dispatchers.unpacked
+        parcel = Parcel(partition, unpacked, work.dispatcher.note_lost, now, self._room_bytes)
+        found: list[Leased] = []
+        while room > 0 and not parcel.is_full:
+            if (due := table.first_due(now)) is None and not table.available(now):
+                break
+            if (end := parcel.reach(table, table.next_offset if due is None else due, work.warmed)) is None:
+                break
+            if due is None:
+                leases = table.take(work.worker, room, now, end)
+            else:  # redriven dead letters go one by one
+                again = table.take_due(work.worker, 1 if table.is_closed else room, now, end)
+                leases = [] if again is None else [again]
+            if not leases:
+                break
+            for lease in leases:
+                room -= lease.records.end - lease.records.start
+                found.append(self._charge(work, table, lease, b"", parcel.add(lease.records)))
+        table.look_ahead(now)
+        if found:
+            found[0] = found[0]._replace(batches=parcel.pack())
+            found[-1] = found[-1]._replace(is_spent=True)
+            self._used_bytes += parcel.size_bytes
+            work.sent.forget()
+        return found
+
+    def _charge(
+        self, work: PartitionWork, table: LeaseTable, lease: Lease, data: bytes, sent_ms: int
+    ) -> Leased:
+        messages = lease.records.end - lease.records.start
+        self.credit -= messages
+        work.dispatcher.charge_rate_limit(messages)
+        work.dispatcher.counters.count_delivery(lease, self.clock.now_ms() - sent_ms)
+        ttl_ms = table.settings.ttl_ms if table.has_letters else None  # dead letters do not expire
+        return Leased(work.handle, lease, data, ttl_ms or 0, _is_fair(table))
+
+
+def _is_fair(table: LeaseTable) -> bool:
+    return bool(table.placement.source) and not table.is_in_order
 
 
 def with_dead_letter_right(

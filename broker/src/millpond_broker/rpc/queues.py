@@ -15,6 +15,7 @@ from millpond._streams.outbox import Messages
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.batch import encode_batch
 from millpond.wire.errors import InvalidRequest
+from millpond.wire.fair import is_fair_option
 from millpond.wire.ranges import Range
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
@@ -269,6 +270,7 @@ def _encode_worker(worker: str, leased: int, terms: Terms) -> pb.ConnectedWorker
         order=_ORDER_NUMBERS[terms.order],
         retries=None if delays is None else pb.RetryDelays(delays_ms=delays),
         rate=terms.rate,
+        fair=terms.fair,
     )
 
 
@@ -286,9 +288,15 @@ def _handle_work_request(session: WorkSession, request: pb.WorkRequest, client_i
             raise InvalidRequest(reason=f"order {worker.order} is not supported")
         if not 0 <= worker.rate < math.inf:
             raise InvalidRequest(reason=f"a rate of {worker.rate} messages a second is not valid")
+        if not 0 <= worker.weight < math.inf:
+            raise InvalidRequest(reason=f"a weight of {worker.weight} is not valid")
+        if worker.fair and (order != "none" or not is_fair_option(worker.fair)):
+            raise InvalidRequest(reason="fair must be key or header:NAME, and cannot go with an order")
         terms = Terms(max(1, worker.concurrency), retries_s, client_id, address, order, worker.rate)
-        terms = terms._replace(follows_order=worker.follows_order, is_keyless_free=worker.keyless_free)
-        session.begin(WorkerOptions(worker.group, worker.worker_id, terms))
+        terms = terms._replace(
+            follows_order=worker.follows_order, is_keyless_free=worker.keyless_free, fair=worker.fair
+        )
+        session.begin(WorkerOptions(worker.group, worker.worker_id, terms, worker.weight))
     for start in request.start:
         held = [(each.ticket, Range(each.start, each.end)) for each in start.held]
         begin = start.begin if start.HasField("begin") else None
@@ -304,7 +312,7 @@ def _handle_work_request(session: WorkSession, request: pb.WorkRequest, client_i
     if request.revoke:
         session.revoke()
     if request.credit:
-        session.grant(request.credit)
+        session.grant(request.credit, request.credit_bytes)
     if request.ping:
         session.ping(request.ping)
     if request.done:
@@ -338,7 +346,9 @@ def _responses(session: WorkSession) -> Messages:
 
 
 def _encode_response(message: WorkMessage) -> pb.WorkResponse:
-    response = pb.WorkResponse(leased=map(_encode_leased, message.leased), pong=message.pong)
+    response = pb.WorkResponse(
+        leased=map(_encode_leased, message.leased), pong=message.pong, returned=message.returned
+    )
     if message.settled:
         response.settled.extend(map(_encode_settled, message.settled))
     for handle, error in message.ended:
@@ -367,6 +377,8 @@ def _encode_leased(leased: Leased) -> pb.LeasedMessages:
         ttl_ms=leased.ttl_ms,
         fresh=lease.is_fresh,
         slot=lease.slot,
+        spent=leased.is_spent,
+        fair=leased.is_fair,
     )
 
 

@@ -33,29 +33,3 @@ def weights_of(priorities: Priorities | None) -> dict[str, float]:
     if not given:
         raise InvalidConfig(key="priorities", reason="must not be empty")
     return {name: given[name] for name in PRIORITIES if name in given}
-
-
-class Turns:
-    """Alternates between priorities evenly, in proportion to their weights."""
-
-    def __init__(self, weights: Mapping[str, float]) -> None:
-        """`weights` must list the most urgent priority first, which wins ties."""
-        self.weights = weights
-        self._credits = dict.fromkeys(weights, 0.0)
-
-    def take(self, available: Mapping[str, int], count: int) -> list[str]:
-        """Return the priorities of the next messages, up to `count`, given how many each has `available`."""
-        left = {name: available[name] for name in self.weights if available.get(name)}
-        turns: list[str] = []
-        while len(left) > 1 and len(turns) < count:
-            for name in left:
-                self._credits[name] += self.weights[name]
-            chosen = max(left, key=self._credits.__getitem__)
-            self._credits[chosen] -= sum(self.weights[name] for name in left)
-            turns.append(chosen)
-            left[chosen] -= 1
-            if not left[chosen]:
-                del left[chosen]
-        for name, rest in left.items():
-            turns += [name] * min(rest, count - len(turns))
-        return turns

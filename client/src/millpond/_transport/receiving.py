@@ -84,9 +84,10 @@ async def receive(
     taken: list[LeasedMessage] = []
     unread: list[Settlement] = []
     records: dict[int, Record[Any, Any]] = {}
+    error = ""
     for leased in response.leased:
-        error = ""
-        if leased.batches:
+        if leased.batches:  # otherwise the last ones apply, and so does their error
+            error = ""
             try:
                 records = _decode_records(place.partition, leased.batches)
             except (CorruptBatch, UnsupportedFormat) as refused:

@@ -49,8 +49,8 @@ Stored = Record[bytes | None, bytes | None]
 
 @dataclass(frozen=True, kw_only=True)
 class QueueWorker:
-    """A connected worker. `leased` is the number of messages that it holds. `order`, `retries` and `rate` are
-    the worker's own settings; None means that it follows those of the queue.
+    """A connected worker. `leased` is the number of messages that it holds. `order`, `retries`, `rate` and
+    `fair` are the worker's own settings; None means that it follows those of the queue.
     """
 
     id: str
@@ -61,6 +61,7 @@ class QueueWorker:
     order: Order | None = None
     retries: tuple[float, ...] | None = None
     rate: float | None = None
+    fair: str | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -538,6 +539,7 @@ def _merge_workers(answers: Iterable[Any]) -> tuple[QueueWorker, ...]:
             order=_ORDERS.get(found[name].order),
             retries=_retry_delays(found[name]),
             rate=found[name].rate or None,
+            fair=found[name].fair or None,
         )
         for name in sorted(found)
     )

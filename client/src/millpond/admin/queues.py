@@ -30,6 +30,7 @@ class QueueSettings(AsDict):
     silent for `lease` has failed. Messages older than `ttl` are settled undelivered. With `depth` unsettled
     messages, sends to the topic raise QueueFull. `rate` is in messages a second for the whole group.
     `webhook` is a URL that is notified of messages that have failed for good; its secret is not shown.
+    `fair` is "key" or "header:NAME", by which waiting messages take turns; it cannot go with an `order`.
     """
 
     retries: tuple[float, ...] | None = None
@@ -41,6 +42,7 @@ class QueueSettings(AsDict):
     dead_letter: bool = True
     paused: bool = False
     webhook: str | None = None
+    fair: str | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -98,6 +100,7 @@ class QueueAdmin:
         depth: int | EllipsisType | None = ...,
         dead_letter: bool | EllipsisType | None = ...,
         order: Order | EllipsisType | None = ...,
+        fair: str | EllipsisType | None = ...,
         webhook: str | EllipsisType | None = ...,
         webhook_secret: str | EllipsisType | None = ...,
         timeout: Duration | None = None,
@@ -120,6 +123,7 @@ class QueueAdmin:
             depth=depth,
             dead_letter=dead_letter,
             order=order,
+            fair=fair,
             webhook=webhook,
             webhook_secret=webhook_secret,
         )
@@ -145,6 +149,7 @@ class QueueAdmin:
         depth: int | None = None,
         dead_letter: bool | None = None,
         order: Order | None = None,
+        fair: str | None = None,
         webhook: str | None = None,
         webhook_secret: str | None = None,
         timeout: Duration | None = None,
@@ -163,6 +168,7 @@ class QueueAdmin:
             depth=depth,
             dead_letter=dead_letter,
             order=order,
+            fair=fair,
             webhook=webhook,
             webhook_secret=webhook_secret,
         )
@@ -208,6 +214,7 @@ def _parse_settings(texts: Mapping[str, str]) -> QueueSettings:
         "depth": int,
         "rate": float,
         "order": str,
+        "fair": str,
         "dead_letter": _is_true,
         "paused": _is_true,
         "webhook": str,
@@ -249,7 +256,7 @@ def _encode_setting(key: str, value: Any) -> str:
         if not isinstance(value, bool):
             raise InvalidConfig(key=key, reason=f"{value!r} is neither True nor False")
         return str(value).lower()
-    if key in ("order", "webhook", "webhook_secret"):
+    if key in ("order", "fair", "webhook", "webhook_secret"):
         return str(value)
     if not is_number(value) or (key == "depth" and value != int(value)):
         raise InvalidConfig(key=key, reason=f"{value!r} is not a valid number for this setting")

@@ -27,6 +27,12 @@ def _seconds(text: str) -> float:
     return seconds
 
 
+def _header_name(text: str) -> str:
+    if not re.fullmatch(r"[\w.-]+", text):
+        raise ValueError(text)
+    return text
+
+
 _OPTIONS: Final[dict[str, tuple[Any, str]]] = {
     "tls": ({"1": True, "true": True, "0": False, "false": False}.__getitem__, "1 or 0"),
     "ca": (str, "a file"),
@@ -35,6 +41,7 @@ _OPTIONS: Final[dict[str, tuple[Any, str]]] = {
     "token_file": (str, "a file"),
     "timeout": (_seconds, "a number of seconds above 0"),
     "most_urgent": ({"0": 0, "9": 9}.__getitem__, "0 or 9"),
+    "fair": (_header_name, "the name of a header, such as tenant"),
 }
 """For each option, the function that reads it and what it has to be."""
 
@@ -59,6 +66,8 @@ class Address:
     timeout: float = 30.0
     most_urgent: int = 9
     """Which end of the priorities goes first: 9 as on RabbitMQ, or 0 as on Redis."""
+    fair: str | None = None
+    """The header of tasks by whose values they take turns."""
 
     @classmethod
     def parse(cls, url: str) -> Address:

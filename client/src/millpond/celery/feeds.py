@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
 from millpond.celery.exchanges import Tap
 from millpond.celery.queues import Arrival, Settle, Verdict
 from millpond.celery.session import TEMPORARY_ERRORS, Session, log
+from millpond.wire.fair import BY_HEADER, FAIR
 
 if TYPE_CHECKING:
     from millpond import Message
@@ -247,6 +248,7 @@ class QueueFeed(Feed):
             concurrency=self._window.limit,
             time_limit=None,
             priorities=WEIGHTS,
+            fair=BY_HEADER + FAIR if self._session.address.fair else None,
         )
         self._pause(FIRST_SECONDS)
         return lambda room: [self._arrival_of(each) for each in worker.poll(room, POLL_SECONDS)]

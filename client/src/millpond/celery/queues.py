@@ -12,6 +12,7 @@ from kombu.utils import json
 from millpond.celery.session import Session
 from millpond.errors import Forbidden, UnknownGroup, UnknownTopic
 from millpond.receipts import Outcome
+from millpond.wire.fair import FAIR
 
 if TYPE_CHECKING:
     from millpond.admin.queue_contents import QueueDescription
@@ -76,6 +77,8 @@ def send(session: Session, queue: str, message: dict[str, Any], *, creates: bool
 def _send(session: Session, queue: str, message: dict[str, Any]) -> None:
     topic, value, headers = session.address.queue_topic(queue), encode(message), message["headers"]
     options: dict[str, Any] = {"priority": _priority_of(message, session.address.most_urgent)}
+    if session.address.fair and (fair := headers.get(session.address.fair)) is not None:
+        options["headers"] = {FAIR: str(fair).encode(errors="replace")}
     if not is_task(message):
         session.producer.send(topic, value, ttl=ttl_of(message), **options)
         return

@@ -21,6 +21,7 @@ class Handling:
     """
 
     is_shared = has_ready = True
+    ahead_max = 5_000
 
     def __init__(self, group: Group, taker: Taker, take: Callable[[], Message[Any, Any] | None]) -> None:
         self.take = take

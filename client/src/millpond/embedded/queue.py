@@ -69,6 +69,7 @@ from millpond.wire.errors import (
     StorageFull,
     UnknownPartition,
 )
+from millpond.wire.fair import checked_fair
 from millpond.wire.names import check_group_name
 from millpond.wire.partitioner import partition_for
 from millpond.wire.record import NO_HEADERS, TopicPartition, mark_consumed
@@ -635,6 +636,7 @@ class Queue:
         *,
         priorities: Priorities | None = None,
         rate: float | None = None,
+        fair: str | None = None,
         key_deserializer: Deserializer[Key] | None = None,
         value_deserializer: Deserializer[Value] | None = None,
     ) -> Worker[Key, Value]:
@@ -649,6 +651,7 @@ class Queue:
         time_limit: seconds that a handler may take for one message; more is a failure.
         priorities: one name or several take only those; `{"high": 3, "low": 1}` takes them in proportion.
         rate: the most messages per second that all workers of the group get together.
+        fair: "key" lets the keys of waiting messages take turns, and "header:NAME" the values of that header.
         key_deserializer, value_deserializer: as in a cluster. `run` rejects a message that they cannot read.
 
         Raises InvalidGroupName, InvalidConfig (also if the queue is compacted), the errors of an append, and
@@ -668,6 +671,7 @@ class Queue:
                     time_limit=limit_s,
                     weights=weights,
                     rate=rate or 0.0,
+                    fair=checked_fair(fair),
                     reading=reading,
                 )
 

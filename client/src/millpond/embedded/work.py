@@ -25,7 +25,6 @@ from pathlib import Path
 from typing import Any, Final, NoReturn, TypeVar
 from weakref import WeakValueDictionary
 
-from millpond._core.priorities import Turns
 from millpond._core.queue_lanes import DEAD, revived
 from millpond._core.worker.messages import Message
 from millpond.embedded.commits import Commits
@@ -46,6 +45,7 @@ from millpond.wire.errors import (
 )
 from millpond.wire.ranges import Range
 from millpond.wire.record import Record
+from millpond.wire.turns import Turns
 from millpond_broker.core.queues.cancelling import to_be_stopped
 from millpond_broker.core.queues.dead_letter_format import encode_dead_letters
 from millpond_broker.core.queues.lease_table import AWAY_SECONDS, LEADER_LEASE_SECONDS, LeaseTable
@@ -452,7 +452,7 @@ class Group:
             jobs = self._lease_messages(taker, next(iter(places.values())), room, now)
         else:
             available = {name: self._count_available(numbers, now) for name, numbers in places.items()}
-            turns = taker.turns.take(available, room)
+            turns = taker.turns.take(available, room, now)
             leased = {
                 name: iter(self._lease_messages(taker, places[name], wanted, now))
                 for name, wanted in Counter(turns).items()

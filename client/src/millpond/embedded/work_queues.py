@@ -160,6 +160,7 @@ class WorkQueues:
         time_limit: float | None,
         weights: Mapping[str, float],
         rate: float = 0.0,
+        fair: str = "",
         reading: Reading,
     ) -> Worker[Any, Any]:
         """Return a new worker of a group."""
@@ -172,6 +173,7 @@ class WorkQueues:
                 time_limit=time_limit,
                 weights=weights,
                 rate=rate,
+                fair=fair,
                 reading=reading,
             )
             self._workers = [*(each for each in self._workers if not each.has_left), worker]

@@ -56,13 +56,14 @@ class Worker(Generic[Key, Value]):
         time_limit: float | None,
         weights: Mapping[str, float],
         rate: float = 0.0,
+        fair: str = "",
         reading: Reading,
     ) -> None:
         self._reading = reading
         self._group = group
         self._concurrency = concurrency
         self._time_limit = time_limit
-        self._taker = Taker(Terms(concurrency, retries, rate=rate), weights)
+        self._taker = Taker(Terms(concurrency, retries, rate=rate, fair=fair), weights)
         if time_limit is not None:
             self._taker.watch = self._enforce_time_limit
         self._handlings: list[Handling] = []

@@ -148,6 +148,7 @@ class App:
             unfinished, `enqueue` returns that one.
         limit: how many jobs may run at once in all workers: `2`, or `(2, "{tenant}")` for each tenant.
         rate: how many jobs may begin each second in all workers.
+        fair: a template such as `"{tenant}"`. Waiting jobs take turns by it, in the task's whole queue.
         cron, timezone, every: run it periodically, without arguments.
         overlap: "skip" leaves out a run that is due while the last one is unfinished. The default is "allow".
         """

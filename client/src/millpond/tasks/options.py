@@ -42,6 +42,7 @@ class TaskOptions(TypedDict, total=False):
     unique: str | bool
     limit: int | tuple[int, str]
     rate: float
+    fair: str
     cron: str
     every: Duration
     timezone: str | tzinfo
@@ -96,6 +97,10 @@ def _info_of(signature: inspect.Signature, name: str, options: TaskOptions) -> T
         raise InvalidConfig(key="rate", reason=f"must be a number of jobs a second above 0, not {rate!r}")
     if unique not in (None, True, False):
         _check_template("unique", signature, unique)
+    if (fair := options.get("fair")) is not None:
+        _check_template("fair", signature, fair)
+        if not fields_of(fair):
+            raise InvalidConfig(key="fair", reason=f'{fair!r} names no parameter, as "{{tenant}}" does')
     cron, every, timezone = _schedule_of(signature, options)
     return TaskInfo(
         name=name,
@@ -105,6 +110,7 @@ def _info_of(signature: inspect.Signature, name: str, options: TaskOptions) -> T
         keep=checked_ms(options.get("keep", KEEP_SECONDS), "keep") / 1000,
         unique=ALL_ARGUMENTS if unique is True else unique or None,
         rate=rate,
+        fair=fair,
         cron=cron,
         every=every,
         timezone=timezone,

@@ -34,6 +34,7 @@ from millpond.tasks.backends.thread import ThreadSession
 from millpond.tasks.dispatch import Dispatch, PoolOptions
 from millpond.tasks.hooks import manager_of
 from millpond.wire.errors import InvalidConfig, MillpondError
+from millpond.wire.fair import BY_HEADER, FAIR
 
 CONCURRENCY: Final = 16
 CONCURRENCY_MAX: Final = 1000
@@ -218,7 +219,9 @@ class Worker:
         rate = min((task.info.rate for task in tasks if task.info.rate is not None), default=None)
         own = [task.settings.is_in_process for task in tasks if task.info.queue == queue_of(lane)]
         concurrency = self._pool_concurrency if own and all(own) else self._concurrency
-        return backend.taker(lane, concurrency, rate)
+        # A queue that is no task's own gets its jobs by `using(queue=…)`, which may be those of any task.
+        is_fair = any(task.info.fair for task in tasks if not own or task.info.queue == queue_of(lane))
+        return backend.taker(lane, concurrency, rate, BY_HEADER + FAIR if is_fair else None)
 
     async def _beat(self, backend: Backend, release: str, open_lanes: Callable[[], Awaitable[None]]) -> None:
         has_failed = False

@@ -48,7 +48,7 @@ WORK_STATE_DEAD: WorkState
 WORK_STATE_SETTLED: WorkState
 
 class WorkRequest(_message.Message):
-    __slots__ = ("worker", "start", "credit", "settlements", "ping", "done", "revoke", "awaited")
+    __slots__ = ("worker", "start", "credit", "settlements", "ping", "done", "revoke", "awaited", "credit_bytes")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     CREDIT_FIELD_NUMBER: _ClassVar[int]
@@ -57,6 +57,7 @@ class WorkRequest(_message.Message):
     DONE_FIELD_NUMBER: _ClassVar[int]
     REVOKE_FIELD_NUMBER: _ClassVar[int]
     AWAITED_FIELD_NUMBER: _ClassVar[int]
+    CREDIT_BYTES_FIELD_NUMBER: _ClassVar[int]
     worker: Worker
     start: _containers.RepeatedCompositeFieldContainer[WorkStart]
     credit: int
@@ -65,10 +66,11 @@ class WorkRequest(_message.Message):
     done: bool
     revoke: bool
     awaited: bool
-    def __init__(self, worker: _Optional[_Union[Worker, _Mapping]] = ..., start: _Optional[_Iterable[_Union[WorkStart, _Mapping]]] = ..., credit: _Optional[int] = ..., settlements: _Optional[_Iterable[_Union[Settlement, _Mapping]]] = ..., ping: _Optional[int] = ..., done: bool = ..., revoke: bool = ..., awaited: bool = ...) -> None: ...
+    credit_bytes: int
+    def __init__(self, worker: _Optional[_Union[Worker, _Mapping]] = ..., start: _Optional[_Iterable[_Union[WorkStart, _Mapping]]] = ..., credit: _Optional[int] = ..., settlements: _Optional[_Iterable[_Union[Settlement, _Mapping]]] = ..., ping: _Optional[int] = ..., done: bool = ..., revoke: bool = ..., awaited: bool = ..., credit_bytes: _Optional[int] = ...) -> None: ...
 
 class Worker(_message.Message):
-    __slots__ = ("group", "worker_id", "concurrency", "retries", "order", "rate", "follows_order", "keyless_free")
+    __slots__ = ("group", "worker_id", "concurrency", "retries", "order", "rate", "follows_order", "keyless_free", "fair", "weight")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
@@ -77,6 +79,8 @@ class Worker(_message.Message):
     RATE_FIELD_NUMBER: _ClassVar[int]
     FOLLOWS_ORDER_FIELD_NUMBER: _ClassVar[int]
     KEYLESS_FREE_FIELD_NUMBER: _ClassVar[int]
+    FAIR_FIELD_NUMBER: _ClassVar[int]
+    WEIGHT_FIELD_NUMBER: _ClassVar[int]
     group: str
     worker_id: str
     concurrency: int
@@ -85,7 +89,9 @@ class Worker(_message.Message):
     rate: float
     follows_order: bool
     keyless_free: bool
-    def __init__(self, group: _Optional[str] = ..., worker_id: _Optional[str] = ..., concurrency: _Optional[int] = ..., retries: _Optional[_Union[RetryDelays, _Mapping]] = ..., order: _Optional[_Union[Order, str]] = ..., rate: _Optional[float] = ..., follows_order: bool = ..., keyless_free: bool = ...) -> None: ...
+    fair: str
+    weight: float
+    def __init__(self, group: _Optional[str] = ..., worker_id: _Optional[str] = ..., concurrency: _Optional[int] = ..., retries: _Optional[_Union[RetryDelays, _Mapping]] = ..., order: _Optional[_Union[Order, str]] = ..., rate: _Optional[float] = ..., follows_order: bool = ..., keyless_free: bool = ..., fair: _Optional[str] = ..., weight: _Optional[float] = ...) -> None: ...
 
 class RetryDelays(_message.Message):
     __slots__ = ("delays_ms",)
@@ -154,7 +160,7 @@ class Limit(_message.Message):
     def __init__(self, key: _Optional[int] = ..., slots: _Optional[int] = ...) -> None: ...
 
 class WorkResponse(_message.Message):
-    __slots__ = ("leased", "settled", "ended", "pong", "redriven", "missed", "cancelled")
+    __slots__ = ("leased", "settled", "ended", "pong", "redriven", "missed", "cancelled", "returned")
     class MissedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -169,6 +175,7 @@ class WorkResponse(_message.Message):
     REDRIVEN_FIELD_NUMBER: _ClassVar[int]
     MISSED_FIELD_NUMBER: _ClassVar[int]
     CANCELLED_FIELD_NUMBER: _ClassVar[int]
+    RETURNED_FIELD_NUMBER: _ClassVar[int]
     leased: _containers.RepeatedCompositeFieldContainer[LeasedMessages]
     settled: _containers.RepeatedCompositeFieldContainer[Settled]
     ended: _containers.RepeatedCompositeFieldContainer[WorkEnded]
@@ -176,7 +183,8 @@ class WorkResponse(_message.Message):
     redriven: _containers.RepeatedScalarFieldContainer[int]
     missed: _containers.ScalarMap[int, int]
     cancelled: _containers.RepeatedCompositeFieldContainer[CancelledMessage]
-    def __init__(self, leased: _Optional[_Iterable[_Union[LeasedMessages, _Mapping]]] = ..., settled: _Optional[_Iterable[_Union[Settled, _Mapping]]] = ..., ended: _Optional[_Iterable[_Union[WorkEnded, _Mapping]]] = ..., pong: _Optional[int] = ..., redriven: _Optional[_Iterable[int]] = ..., missed: _Optional[_Mapping[int, int]] = ..., cancelled: _Optional[_Iterable[_Union[CancelledMessage, _Mapping]]] = ...) -> None: ...
+    returned: int
+    def __init__(self, leased: _Optional[_Iterable[_Union[LeasedMessages, _Mapping]]] = ..., settled: _Optional[_Iterable[_Union[Settled, _Mapping]]] = ..., ended: _Optional[_Iterable[_Union[WorkEnded, _Mapping]]] = ..., pong: _Optional[int] = ..., redriven: _Optional[_Iterable[int]] = ..., missed: _Optional[_Mapping[int, int]] = ..., cancelled: _Optional[_Iterable[_Union[CancelledMessage, _Mapping]]] = ..., returned: _Optional[int] = ...) -> None: ...
 
 class CancelledMessage(_message.Message):
     __slots__ = ("handle", "ticket", "offset")
@@ -189,7 +197,7 @@ class CancelledMessage(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., ticket: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class LeasedMessages(_message.Message):
-    __slots__ = ("handle", "ticket", "start", "end", "failures", "deaths", "batches", "wait_ms", "ttl_ms", "last", "order", "fresh", "slot")
+    __slots__ = ("handle", "ticket", "start", "end", "failures", "deaths", "batches", "wait_ms", "ttl_ms", "last", "order", "fresh", "slot", "spent", "fair")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     TICKET_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
@@ -203,6 +211,8 @@ class LeasedMessages(_message.Message):
     ORDER_FIELD_NUMBER: _ClassVar[int]
     FRESH_FIELD_NUMBER: _ClassVar[int]
     SLOT_FIELD_NUMBER: _ClassVar[int]
+    SPENT_FIELD_NUMBER: _ClassVar[int]
+    FAIR_FIELD_NUMBER: _ClassVar[int]
     handle: int
     ticket: int
     start: int
@@ -216,7 +226,9 @@ class LeasedMessages(_message.Message):
     order: Order
     fresh: bool
     slot: int
-    def __init__(self, handle: _Optional[int] = ..., ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., failures: _Optional[int] = ..., deaths: _Optional[int] = ..., batches: _Optional[bytes] = ..., wait_ms: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., last: bool = ..., order: _Optional[_Union[Order, str]] = ..., fresh: bool = ..., slot: _Optional[int] = ...) -> None: ...
+    spent: bool
+    fair: bool
+    def __init__(self, handle: _Optional[int] = ..., ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., failures: _Optional[int] = ..., deaths: _Optional[int] = ..., batches: _Optional[bytes] = ..., wait_ms: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., last: bool = ..., order: _Optional[_Union[Order, str]] = ..., fresh: bool = ..., slot: _Optional[int] = ..., spent: bool = ..., fair: bool = ...) -> None: ...
 
 class Settled(_message.Message):
     __slots__ = ("number", "lost", "unknown", "dead")
@@ -292,7 +304,7 @@ class DescribeWorkResponse(_message.Message):
     def __init__(self, ready: _Optional[int] = ..., leased: _Optional[int] = ..., waiting: _Optional[int] = ..., dead: _Optional[int] = ..., expired: _Optional[int] = ..., oldest_offset: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[ConnectedWorker, _Mapping]]] = ..., reasons: _Optional[_Mapping[str, int]] = ..., settled: _Optional[int] = ..., full: bool = ..., begun: bool = ...) -> None: ...
 
 class ConnectedWorker(_message.Message):
-    __slots__ = ("worker_id", "leased", "concurrency", "client_id", "address", "order", "retries", "rate")
+    __slots__ = ("worker_id", "leased", "concurrency", "client_id", "address", "order", "retries", "rate", "fair")
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     LEASED_FIELD_NUMBER: _ClassVar[int]
     CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
@@ -301,6 +313,7 @@ class ConnectedWorker(_message.Message):
     ORDER_FIELD_NUMBER: _ClassVar[int]
     RETRIES_FIELD_NUMBER: _ClassVar[int]
     RATE_FIELD_NUMBER: _ClassVar[int]
+    FAIR_FIELD_NUMBER: _ClassVar[int]
     worker_id: str
     leased: int
     concurrency: int
@@ -309,7 +322,8 @@ class ConnectedWorker(_message.Message):
     order: Order
     retries: RetryDelays
     rate: float
-    def __init__(self, worker_id: _Optional[str] = ..., leased: _Optional[int] = ..., concurrency: _Optional[int] = ..., client_id: _Optional[str] = ..., address: _Optional[str] = ..., order: _Optional[_Union[Order, str]] = ..., retries: _Optional[_Union[RetryDelays, _Mapping]] = ..., rate: _Optional[float] = ...) -> None: ...
+    fair: str
+    def __init__(self, worker_id: _Optional[str] = ..., leased: _Optional[int] = ..., concurrency: _Optional[int] = ..., client_id: _Optional[str] = ..., address: _Optional[str] = ..., order: _Optional[_Union[Order, str]] = ..., retries: _Optional[_Union[RetryDelays, _Mapping]] = ..., rate: _Optional[float] = ..., fair: _Optional[str] = ...) -> None: ...
 
 class ListWorkRequest(_message.Message):
     __slots__ = ("group", "topic_id", "partition", "state", "after", "limit", "reason")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from millpond.wire.errors import InvalidConfig
+
 FAIR_LEVEL: Final = 11
 """The feature level from which queues can take turns among keys."""
 BY_HEADER: Final = "header:"
@@ -18,3 +20,14 @@ def is_fair_option(text: object) -> bool:
         return False
     is_header = text.startswith(BY_HEADER) and text != BY_HEADER
     return text == "key" or (is_header and all("!" <= character <= "~" for character in text))
+
+
+def checked_fair(fair: str | None, order: str = "none") -> str:
+    """Return a worker's option as brokers take it. Raises InvalidConfig."""
+    if fair is None:
+        return ""
+    if not is_fair_option(fair):
+        raise InvalidConfig(key="fair", reason=f"{fair!r} is neither 'key' nor such as 'header:tenant'")
+    if order != "none":
+        raise InvalidConfig(key="fair", reason="a queue cannot have both an order and fair turns")
+    return fair

@@ -393,3 +393,26 @@ async def test_a_message_is_fresh_only_while_its_lease_cannot_have_ended(arrives
     message = worker.lease(1, is_fresh=True, now=Now(arrives_at, 0))
     worker.desk.inbox.loop.now = asks_at
     assert message.may_have_run == may_have_run
+
+
+@pytest.mark.parametrize(("deaths", "follows"), [(0, True), (1, False)])
+async def test_a_key_goes_on_before_its_acknowledgement_is_sent_unless_a_worker_has_died(deaths, follows):
+    """Rule Q6: after a death, the next one has to count against the right message."""
+    worker = Worker(order="key")
+    worker.leases(1, [b"0"], keys=[b"a"], deaths=deaths)
+    worker.leases(2, [b"1", b"2"], keys=[b"a"] * 2, start=1)
+    worker.desk.take(float).ack()
+    worker.answer()
+    second = worker.desk.take(float)
+    assert worker.desk.take(float) is None
+    second.ack()
+    assert (worker.desk.take(float) is not None) == follows
+
+
+@pytest.mark.parametrize(("order", "is_stopped"), [("none", True), ("key", False)])
+async def test_an_older_broker_is_stopped_by_large_messages_unless_they_wait_for_their_key(order, is_stopped):
+    worker = Worker(order=order, concurrency=1000)
+    worker.desk.request(worker.stream, 0.0)
+    worker.leases(1, [bytes(100_000)] * 100, keys=[b"a"] * 100)
+    assert worker.desk.request(worker.stream, 0.0).revoke == is_stopped
+    assert (worker.stream.credit == 0) == is_stopped

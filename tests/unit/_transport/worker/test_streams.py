@@ -25,7 +25,7 @@ async def test_handlers_hear_of_messages_that_become_ready_while_there_is_nothin
     prefetcher.request = request
     connection = SimpleNamespace(loop=asyncio.get_running_loop())
     working = WorkerStreams(connection, prefetcher, ["t"], WorkerOptions("g", "w", order="strict"), told.set)
-    requests = working._requests(object())
+    requests = working._requests(SimpleNamespace(lane=SimpleNamespace(weight=1.0)))
     assert isinstance(next(requests), bytes), "its name"
     assert next(requests) is None
     assert told.is_set()

@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from typing import Final
+
+from millpond.wire.companions import WEIGHTS
+from millpond.wire.turns import Turns
 
 BURST_SECONDS: Final = 0.1
 """The size of the bucket: the unused allowance of this much time can be used at once."""
+CLAIM_SECONDS: Final = 0.1
+"""How long tokens wait for the priority whose turn it is. Then it counts as idle, and others get them."""
 
 
 class Bucket:
@@ -31,3 +37,46 @@ class Bucket:
     def wait_s(self, rate: float) -> float:
         """Return the seconds until a token is available. A minimum lets a high rate send several at once."""
         return max((1.0 - self._messages) / rate, BURST_SECONDS / 5)
+
+
+class SharedBucket:
+    """A token bucket that priorities share by their weights, as far as they ask for tokens."""
+
+    def __init__(self, now: float) -> None:
+        self._bucket = Bucket(now)
+        self._weights: dict[str, float] = dict(WEIGHTS)
+        self._turns = Turns(self._weights)
+        self._wanted: dict[str, int] = {}
+        self._dealt: Counter[str] = Counter()
+        """The tokens in the bucket that are set aside for each priority."""
+        self._dealt_at: dict[str, float] = {}
+        """Since when they wait for it to ask."""
+
+    def room(self, rate: float, now: float, priority: str, weight: float, wanted: int) -> int:
+        """Return how many of `wanted` messages of a priority may be handed out now."""
+        tokens, dealt = max(0, self._bucket.room(rate, now)), self._dealt
+        for name in self._wanted:
+            if name != priority and dealt[name] and now - self._dealt_at[name] >= CLAIM_SECONDS:
+                self._wanted[name] = dealt[name] = 0
+        self._weights[priority], self._wanted[priority] = weight, wanted
+        dealt[priority] = min(dealt[priority], wanted)
+        lacking = {name: count - dealt[name] for name, count in self._wanted.items()}
+        for name, count in Counter(self._turns.take(lacking, tokens - dealt.total(), now)).items():
+            if not dealt[name]:
+                self._dealt_at[name] = now
+            dealt[name] += count
+        return min(tokens, dealt[priority])
+
+    def take(self, priority: str, messages: int) -> None:
+        """Count messages that were handed out."""
+        self._bucket.take(messages)
+        self._dealt[priority] = max(0, self._dealt[priority] - messages)
+        self._wanted[priority] = max(0, self._wanted.get(priority, 0) - messages)
+
+    def refund(self, messages: int) -> None:
+        """Give back the tokens of messages that did not run."""
+        self._bucket.take(-messages)
+
+    def wait_s(self, rate: float) -> float:
+        """Return the seconds after which a priority that got nothing should ask again."""
+        return self._bucket.wait_s(rate)

@@ -49,6 +49,7 @@ class Settings(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     depth: Annotated[int, msgspec.Meta(ge=0)] | msgspec.UnsetType | None = msgspec.UNSET
     rate: Seconds | msgspec.UnsetType | None = msgspec.UNSET
     order: Literal["none", "key", "strict"] | msgspec.UnsetType | None = msgspec.UNSET
+    fair: str | msgspec.UnsetType | None = msgspec.UNSET
     dead_letter: bool | msgspec.UnsetType | None = msgspec.UNSET
     webhook: str | msgspec.UnsetType | None = msgspec.UNSET
     webhook_secret: str | msgspec.UnsetType | None = msgspec.UNSET
@@ -72,6 +73,7 @@ class Queue(msgspec.Struct, kw_only=True):
     depth: int | None
     rate: float | None
     order: str
+    fair: str | None
     dead_letter: bool
     webhook: str | None
     paused: bool

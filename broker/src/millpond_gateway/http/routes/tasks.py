@@ -59,6 +59,7 @@ class DeclaredTask(msgspec.Struct, kw_only=True):
     keep: float
     unique: str | None
     rate: float | None
+    fair: str | None
     cron: str | None
     every: float | None
     timezone: str

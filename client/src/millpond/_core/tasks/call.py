@@ -19,6 +19,7 @@ from millpond._core.durations import Duration, delay_ms, ttl_ms
 from millpond._core.timestamps import milliseconds
 from millpond.wire.companions import Priority, companion
 from millpond.wire.errors import InvalidArguments, InvalidConfig
+from millpond.wire.fair import FAIR
 from millpond.wire.schedules import AHEAD_MS_MAX
 
 VALUE_BYTES_MAX: Final = 900_000
@@ -92,6 +93,8 @@ class Call(Struct, frozen=True, omit_defaults=True):
     """For a continuation: the number of jobs that it waits for."""
     notes: dict[str, Any] = {}
     """What an adapter, such as the one for `django.tasks`, has to know about the call."""
+    fair: str = ""
+    """A digest of what the job takes turns by. Equal values give the same one in all tasks."""
 
     @property
     def message_key(self) -> str:
@@ -137,6 +140,7 @@ class TaskInfo(Struct, frozen=True, kw_only=True):
     every: float | None = None
     timezone: str = "UTC"
     overlap: Literal["allow", "skip"] = "allow"
+    fair: str | None = None
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON."""
@@ -240,7 +244,15 @@ def call_of(task: TaskInfo, arguments: bytes, options: Options, new_id: str, now
         former_keys=tuple(keys[1:]),
         is_unique=task.unique is not None,
         is_debounced=is_debounced,
+        fair="" if task.fair is None else key_of(task, task.fair, arguments, FAIR)[:16],
     )
+
+
+def headers_of(call: bytes) -> dict[str, bytes] | None:
+    """Return the headers of the message with this encoded call."""
+    if b'"fair":' in call and (fair := decode_call(call).fair):
+        return {FAIR: fair.encode()}
+    return None
 
 
 def checked_arguments(task: TaskInfo, given: Mapping[str, Any]) -> bytes:

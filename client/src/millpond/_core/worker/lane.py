@@ -23,6 +23,7 @@ from millpond._core.worker.ready import Now, Part, Ready, lease_of
 from millpond.wire.batch import Batch, parse_batch
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
+from millpond.wire.excerpts import decoded_bytes
 from millpond.wire.header import BatchHeader, parse_header
 from millpond.wire.record import TopicPartition
 
@@ -40,6 +41,8 @@ REFILL: Final = 0.25
 """The smallest grant of credit, as a fraction of the window, since many small leases are expensive."""
 MANY: Final = 1_000
 """With room for this many messages, all brokers are asked at once, each for its share."""
+FAIR_MANY: Final = 12
+"""The same with fair turns, where the keys of one broker must not wait for a whole credit of another."""
 CREDIT_MAX: Final = 10_000
 """The most credit on one stream. A broker ignores more, and the worker would wait for it in vain."""
 RETRY_SECONDS: Final = 0.1
@@ -95,6 +98,11 @@ class Partition:
     """Whether to tell the broker that a caller is waiting for an outcome."""
     batches: list[RecordBatch[Any, Any]] = field(default_factory=list)
     """The most recently received batches, in order."""
+    message_bytes: int = 0
+    """The mean memory of a record in `batches`."""
+    is_fair: bool = False
+    has_deaths: bool = False
+    """Whether a message has come with which a worker had died."""
     keys: dict[int, bytes | None] = field(default_factory=dict)
     """The raw keys of `batches` by offset, for order by key: deserialized keys may not be hashable."""
     order: KeyOrder[Message[Any, Any]] | None = None
@@ -133,6 +141,8 @@ class Request(NamedTuple):
     """Whether to cancel the broker's remaining credit."""
     is_awaited: bool = False
     """Whether a caller is waiting for an outcome in this or an earlier request to become durable."""
+    credit_bytes: int = 0
+    """With `credit`: the decoded bytes after which all credit ends."""
 
     def __bool__(self) -> bool:
         return any(self)
@@ -161,6 +171,9 @@ class Leased(NamedTuple):
     """Whether it is certain that no earlier lease of these messages was begun."""
     slot: int | None = None
     """The key of the limit for which the message has a slot."""
+    is_spent: bool = False
+    """Whether no later lease needs the partition's latest batches."""
+    is_fair: bool = False
 
 
 class Settled(NamedTuple):
@@ -251,6 +264,15 @@ class Lane:
         self._order = order
         self.is_ordered = False
         """Whether some partition has an order: that of the worker, or that of its queue."""
+        self.is_fair = False
+        """Whether some partition takes fair turns."""
+        self.message_bytes = 0
+        """About the memory of each message that came last."""
+        self.released = 0
+        """How many of `taken` were released, and reached no handler."""
+        self.served = 0
+        self.served_at = 0.0
+        """When the lane last had a turn or no messages, and how many had reached handlers by then."""
         self._is_keyless_free = not keyless_order
         self._arrivals: deque[tuple[float, int]] = deque()
         """(time, total number of messages received by then), for each arrival."""
@@ -337,11 +359,7 @@ class Lane:
             self._detach(stream, partition, now, jitter)
 
     def _detach(self, stream: Stream, partition: Partition, now: float, jitter: float) -> None:
-        if (
-            partition.failing_since is None
-            or partition.batches
-            or now - partition.subscribed_at >= SOUND_SECONDS
-        ):
+        if partition.failing_since is None or now - partition.subscribed_at >= SOUND_SECONDS:
             partition.failing_since = now
         longest_s = HOLDER_RETRY_SECONDS_MAX if partition.leases else RETRY_SECONDS_MAX
         pause_s = min(max(RETRY_SECONDS, (now - partition.failing_since) / 2), longest_s)
@@ -376,7 +394,7 @@ class Lane:
         """The number of messages that brokers may still send."""
         return sum([stream.credit for stream in self.streams.values()])
 
-    def request(self, stream: Stream, room: int, now: float) -> Request:
+    def request(self, stream: Stream, room: int, credit_bytes: int, now: float) -> Request:
         """Return the next request of a stream. `room`: how many messages the lane can accept."""
         start, stream.start = stream.start, []
         starts = [
@@ -402,7 +420,7 @@ class Lane:
                 number = self._next_number()
                 stream.sent[number] = partition, outcome
                 outcomes.append((number, partition.handle, outcome))
-        are_many = room >= MANY
+        are_many = room >= (max(FAIR_MANY, len(self.streams)) if self.is_fair else MANY)
         room = min(CREDIT_MAX, room // len(self.streams) if are_many else room)
         credit = room - stream.credit
         if credit < max(1, room * REFILL) or not (are_many or self._may_grant_credit(stream, now)):
@@ -416,7 +434,7 @@ class Lane:
             stream.pinged_at = now
             stream.ping = ping = self._next_number()
         revoke, stream.is_revoked = stream.is_revoked, False
-        return Request(starts, credit, outcomes, ping, revoke, is_awaited)
+        return Request(starts, credit, outcomes, ping, revoke, is_awaited, credit and credit_bytes)
 
     def revoke(self) -> None:
         """Cancel the credit of all brokers."""
@@ -443,19 +461,17 @@ class Lane:
         stream.credit = max(0, stream.credit - (leased.end - leased.start))
         if partition is None:
             return
-        order = self._order if leased.order == "none" else leased.order
-        if order != partition.order_name:
-            # A broker ends the subscription when the setting changes, so no message is still queued in the
-            # old order.
-            partition.order = None if order == "none" else KeyOrder()
-            partition.order_name, partition.earlier = order, list(partition.leases.values())
-            self.is_ordered = any(each.order is not None for each in self.partitions.values())
+        partition.failing_since = None
+        order = self._follow(partition, leased)
         if leased.batches:
             partition.batches = self._decode_batches(partition, leased.batches, order)
         start, end = leased.start, leased.end
         lease = Lease(partition, self._inbox, leased.ticket, (start, end), leased.failures)
         lease.is_suspect, lease.is_last = leased.deaths >= SUSPECT_DEATHS, leased.is_last
-        lease.slot = leased.slot
+        lease.slot, lease.message_bytes = leased.slot, partition.message_bytes
+        # After a death, the broker has to know which message was running if there is another (rule Q6).
+        partition.has_deaths = partition.has_deaths or leased.deaths > 0
+        lease.is_quick = leased.is_fresh or not partition.has_deaths
         if leased.is_fresh:
             lease.fresh_until = min(now.s + HELD_SECONDS, stream.confirmed_at + HELD_AFTER_PING_SECONDS)
         partition.leases[leased.ticket] = lease
@@ -463,10 +479,8 @@ class Lane:
         found = 0
         batches = partition.batches
         at = bisect_right(batches, start, 1, key=_first_offset) - 1
-        for batch in batches[at:]:
+        for batch in batches[at : bisect_left(batches, end, key=_first_offset)]:
             first, last = bisect_left(batch.offsets, start), bisect_left(batch.offsets, end)
-            if first == last and batch.offsets[0] >= end:
-                break
             if first == last:
                 continue  # the lease has only offsets that compaction has left empty
             part = Part(batch, first, last, lease, now, leased.ttl_ms)
@@ -489,7 +503,30 @@ class Lane:
                     partition.outcomes.append(Outcome(lease, offset, offset + 1, Verdict.ACK))
         if partition.order is not None:
             self.begin(partition, now.s)
+        if leased.is_spent:
+            partition.batches, partition.keys = [], {}
         self._record_arrival_time(now.s)
+
+    def _follow(self, partition: Partition, leased: Leased) -> str:
+        """Adopt the order and the turns that a lease names, and return the order."""
+        order = self._order if leased.order == "none" else leased.order
+        if order != partition.order_name:
+            # A broker ends the subscription when the setting changes, so no message is still queued in the
+            # old order.
+            partition.order = None if order == "none" else KeyOrder()
+            partition.order_name, partition.earlier = order, list(partition.leases.values())
+            self.is_ordered = any(each.order is not None for each in self.partitions.values())
+        if leased.is_fair != partition.is_fair:
+            for each in self.partitions.values():  # idle ones would never hear of a change
+                if each.topic_id == partition.topic_id:
+                    each.is_fair = leased.is_fair
+            self.is_fair = any(each.is_fair for each in self.partitions.values())
+        return order
+
+    def returned(self, stream: Stream, credit: int) -> None:
+        """Handle credit that a broker gives back, because its messages have used up the bytes."""
+        stream.credit = max(0, stream.credit - credit)
+        self.has_backlog = True
 
     def begin(self, partition: Partition, now: float) -> None:
         """In an ordered partition, move the messages that may start to `ready` or `suspects`."""
@@ -504,7 +541,7 @@ class Lane:
         """Record the arrival time of the messages that have just become ready."""
         came = self._came
         self._came = self.taken + self.ready.count
-        if self._came > came:
+        if self._came > came and not self.is_ordered:  # with an order, none is released for being late
             self._arrivals.append((now, self._came))
 
     def waits_since(self, now: float) -> float:
@@ -517,14 +554,18 @@ class Lane:
         reading = self._reading
         partition.keys = {}
         batches, view, at, end = [], memoryview(data), 0, len(data)
+        size_bytes = records = 0
         while at < end:
             size = parse_header(view, at).size_bytes
             batch = parse_batch(view[at : at + size])
             at += size
+            size_bytes += decoded_bytes(batch)
+            records += batch.header.record_count
             batches += _decode_batch(partition, batch, reading)
             if order == "key" and reading.decode_key is not None:
                 for raw in _decode_batch(partition, batch, RAW):
                     partition.keys.update(zip(raw.offsets, raw.keys, strict=True))
+        self.message_bytes = partition.message_bytes = size_bytes // max(1, records)
         return batches
 
     # --- what becomes of messages ---------------------------------------------------------------------

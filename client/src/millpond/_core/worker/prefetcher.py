@@ -12,11 +12,12 @@ from math import ceil
 from typing import Any, Final
 
 from millpond._core.consumer.record_batch import Reading
-from millpond._core.worker.lane import HUNGRY_SECONDS, REFILL, Lane, Leased, Request, Stream
+from millpond._core.worker.lane import HUNGRY_SECONDS, REFILL, Lane, Leased, Partition, Request, Stream
 from millpond._core.worker.lease import Inbox, Lease, Loop, Outcome
 from millpond._core.worker.messages import REASON_CHARACTERS_MAX, Message, Verdict
 from millpond._core.worker.ready import Now, lease_of
 from millpond.wire.ranges import ranges_of
+from millpond.wire.turns import PATIENCE_SECONDS
 
 AHEAD_SECONDS: Final = 0.2
 """Messages that cannot start within this time are released, so that other workers get them."""
@@ -29,6 +30,16 @@ HOLD_SECONDS: Final = 30.0
 """How long a suspected message waits for other handlers to finish before it starts anyway."""
 AHEAD_MAX: Final = 20_000
 """The most messages that are prefetched."""
+FAIR_AHEAD_MAX: Final = 32
+"""The same with fair turns, since a new key's first message waits behind all of them."""
+READY_BYTES_MAX: Final = 8 << 20
+"""With this many bytes of messages that may start, only lanes that have none ask for more. Those that wait
+behind their key do not count, since other keys and the awaited retry must still come. Brokers bound them.
+"""
+CREDIT_BYTES: Final = 12 << 20
+"""What all streams together may bring with one grant each. A stream gets at most `READY_BYTES_MAX`."""
+BYTES_LEVEL: Final = 11
+"""The feature level from which all brokers keep to a credit in bytes."""
 
 PLAIN: Final = {"normal": 1.0}
 
@@ -82,6 +93,10 @@ class Prefetcher:
         """Since when other messages are held back because a suspected message is next."""
         self._favourite: Lane | None = None
         """The lane with a backlog that is asked next, when handlers are too slow to ask for all lanes."""
+        self._overdue: Lane | None = None
+        """The lane that is next whatever its weight; see PATIENCE_SECONDS."""
+        self._overdue_from = 0
+        """How many messages must have reached handlers before a lane can be overdue again."""
 
     # --- what handlers do -----------------------------------------------------------------------------
 
@@ -94,7 +109,7 @@ class Prefetcher:
             if lane is None or not lane.ready.count:
                 lane = self._next_lane()
                 if lane is None:
-                    return None
+                    return self.take(clock) if self.may_follow and self._follow_keys(clock()) else None
             ready = lane.ready
             if not ready.made:
                 ready.fill()
@@ -102,10 +117,31 @@ class Prefetcher:
             ready.count -= 1
             lane.taken += 1
             if lane is self._favourite:
-                self._favourite = None
+                self._favourite = self._overdue = None
             if not ready.may_expire or message.expires_at is None or clock() < message.expires_at:
                 return message
             message.expire()
+
+    @property
+    def may_follow(self) -> bool:
+        """Whether `take` may find a message whose key an acknowledgement has just freed. For any thread."""
+        return bool(self.inbox.leases) and self.is_ordered
+
+    def _follow_keys(self, now: float) -> bool:
+        """Let the next messages of keys start before the next request. Return whether any may."""
+        leases, partitions = self.inbox.leases, dict[Partition, None]()
+        for _ in range(len(leases)):
+            if not leases[0].is_quick:
+                break
+            partitions[leases[0].partition] = None
+            self._collect_acknowledged(leases.popleft())
+        for lane in self.lanes:
+            for partition in partitions if lane.is_ordered else ():
+                if partition.order and (partition.topic_id, partition.key.partition) in lane.partitions:
+                    lane.begin(partition, now)
+                    self.has_suspects = self.has_suspects or bool(lane.suspects)
+        self._only = None
+        return self.ready > 0
 
     def _take_with_suspects(self, clock: Callable[[], float]) -> Message[Any, Any] | None:
         """Take a message while there are suspects. A suspect is handled alone, so that no other message is
@@ -136,6 +172,8 @@ class Prefetcher:
         if len(lanes) == 1:
             self._only = lanes[0]
             return self._only
+        if self._overdue in lanes:
+            return self._overdue
         for lane in lanes:
             lane.turn += lane.weight
         best = max(lanes, key=lambda lane: lane.turn)
@@ -150,6 +188,22 @@ class Prefetcher:
         self.has_suspects = self.has_suspects or bool(stream.lane.suspects)
         if self.is_paused:  # the messages were in flight; other workers must not wait for them
             self._release_all(stream.lane)
+        elif stream.credit and self._counts_bytes_alone and stream.lane.ready.size_bytes() > READY_BYTES_MAX:
+            stream.lane.revoke()
+            self.inbox.hurry()
+
+    @property
+    def _counts_bytes_alone(self) -> bool:
+        """Whether brokers may ignore the credit in bytes."""
+        return self.inbox.feature_level() < BYTES_LEVEL
+
+    @property
+    def ahead_max(self) -> int:
+        """How many messages may be taken before handlers are free for them."""
+        lanes = [lane for lane in self.lanes if lane.ready.count]
+        if any(lane.is_fair for lane in lanes):
+            return FAIR_AHEAD_MAX // 4
+        return READY_BYTES_MAX // max([1, *(lane.ready.size_bytes() // lane.ready.count for lane in lanes)])
 
     def cancel(self, stream: Stream, handle: int, ticket: int, offset: int) -> None:
         """Handle a broker's notice that a message was cancelled. If it has not started, it never does."""
@@ -194,6 +248,7 @@ class Prefetcher:
 
     def _release_next(self, lane: Lane) -> None:
         self._paced += 1  # a released message does not count towards the pace
+        lane.released += 1
         lane.taken += 1
         lane.ready.popleft().put_back()
 
@@ -213,7 +268,8 @@ class Prefetcher:
     def collect(self, now: float) -> None:
         """Collect the outcomes that handlers gave. Consecutive equal outcomes of a lease are merged."""
         self.inbox.is_woken = self.inbox.is_hurried = False
-        self._collect_acknowledged()
+        for _ in range(len(self.inbox.leases)):
+            self._collect_acknowledged(self.inbox.leases.popleft())
         deferred = self.inbox.deferred
         for _ in range(len(deferred)):
             if (message := deferred.popleft()).outcome is None:
@@ -244,19 +300,19 @@ class Prefetcher:
         if self.is_ordered:
             self.begin(now)
 
-    def _collect_acknowledged(self) -> None:
-        leases = self.inbox.leases
-        for _ in range(len(leases)):
-            lease = leases.popleft()
-            partition, offsets = lease.partition, lease.collect()
-            count = len(offsets)
-            self._settled += count
-            self.outcomes["ack"] += count
-            for start, end in [(offsets[0], offsets[0] + 1)] if count == 1 else ranges_of(offsets):
-                partition.outcomes.append(Outcome(lease, start, end, Verdict.ACK))
-            if partition.order is not None:
-                for offset in offsets:
-                    partition.order.settled(offset)
+    def _collect_acknowledged(self, lease: Lease) -> None:
+        partition, offsets = lease.partition, lease.collect()
+        count, outcomes = len(offsets), partition.outcomes
+        self._settled += count
+        self.outcomes["ack"] += count
+        for start, end in [(offsets[0], offsets[0] + 1)] if count == 1 else ranges_of(offsets):
+            if outcomes and outcomes[-1].lease is lease and outcomes[-1][2:4] == (start, Verdict.ACK):
+                outcomes[-1] = Outcome(lease, outcomes[-1].start, end, Verdict.ACK)
+            else:
+                outcomes.append(Outcome(lease, start, end, Verdict.ACK))
+        if partition.order is not None:
+            for offset in offsets:
+                partition.order.settled(offset)
 
     @property
     def is_ordered(self) -> bool:
@@ -288,7 +344,18 @@ class Prefetcher:
     def request(self, stream: Stream, now: float) -> Request:
         """Return the next request of a stream."""
         self.collect(now)
-        return stream.lane.request(stream, self._prefetch_capacity(stream.lane, now), now)
+        lane, room = stream.lane, self._prefetch_capacity(stream.lane, now)
+        streams = ready_bytes = 0
+        for each in self.lanes:
+            if each.streams:
+                streams += len(each.streams)
+                ready_bytes += each.ready.size_bytes()
+        credit_bytes = min(READY_BYTES_MAX, CREDIT_BYTES // max(1, streams))
+        if ready_bytes >= READY_BYTES_MAX and lane.ready.count:
+            room = 0
+        elif room * lane.message_bytes > credit_bytes and self._counts_bytes_alone:
+            room = max(1, credit_bytes // lane.message_bytes)
+        return lane.request(stream, room, credit_bytes, now)
 
     def hurry(self) -> None:
         """Have brokers store at once the outcomes that are not durable yet."""
@@ -311,7 +378,8 @@ class Prefetcher:
         free = max(self.asked, self.concurrency - self.working)
         busy = [each for each in self.lanes if each is lane or each.ready.count or each.has_backlog]
         others = sum([each.ready.count for each in busy if each is not lane])
-        ahead = min(AHEAD_MAX, int(self._pace * AHEAD_SECONDS - 0.01))  # a single message shows no pace
+        ahead_max = FAIR_AHEAD_MAX if lane.is_fair else AHEAD_MAX
+        ahead = min(ahead_max, int(self._pace * AHEAD_SECONDS - 0.01))  # a single message shows no pace
         share = lane.weight / sum([each.weight for each in busy])
         if lane.ready.count or free <= 0 or not lane.credit:
             lane.hungry_since = now
@@ -329,9 +397,27 @@ class Prefetcher:
             pace = (self._taken - self._paced) / (now - self._paced_at)
             self._pace = max(pace, self._pace / 2)  # a process may be without processor time for a moment
             self._paced, self._paced_at = self._taken, now
+            self._find_overdue_lane(now)
+
+    def _find_overdue_lane(self, now: float) -> None:
+        for lane in self.lanes:
+            served = lane.taken - lane.released
+            if served != lane.served or not (lane.ready.count or lane.has_backlog):
+                lane.served, lane.served_at = served, now
+                if lane is self._overdue:
+                    self._overdue = None
+        lane, served = min(self.lanes, key=lambda each: each.served_at), sum([it.served for it in self.lanes])
+        if (
+            self._overdue is None
+            and served >= self._overdue_from
+            and now - lane.served_at >= PATIENCE_SECONDS
+        ):
+            self._favourite = self._overdue = lane
+            self._overdue_from = served + 2
 
     def _next_lane_to_ask(self) -> Lane:
         """Choose among the lanes with a backlog, by weighted round robin. There must be one."""
+        self._favourite = self._overdue if self._overdue and self._overdue.has_backlog else self._favourite
         if self._favourite is None or not self._favourite.has_backlog:
             lanes = [lane for lane in self.lanes if lane.has_backlog]
             for lane in lanes:

@@ -50,7 +50,7 @@ class Part(NamedTuple):
 class Ready:
     """A queue of messages: objects at the front, followed by parts of batches that are not converted yet."""
 
-    __slots__ = ("_parts", "count", "made", "may_expire")
+    __slots__ = ("_parts", "_sized", "_sized_bytes", "_sizes", "count", "made", "may_expire")
 
     def __init__(self) -> None:
         self.made: Final[deque[Message[Any, Any]]] = deque()
@@ -60,18 +60,41 @@ class Ready:
         self._parts: deque[Part] = deque()
         self.count = 0
         """The number of messages in `made` and `_parts`."""
+        self._sizes: deque[tuple[int, int]] = deque()
+        """How many messages were added, and the bytes of each. `size_bytes` removes those that have left."""
+        self._sized = self._sized_bytes = 0
+
+    def _count_in(self, count: int, lease: Lease) -> None:
+        self.count += count
+        self._sizes.append((count, lease.message_bytes))
+        self._sized += count
+        self._sized_bytes += count * lease.message_bytes
+
+    def size_bytes(self) -> int:
+        """Estimate the memory that the messages take."""
+        while self._sized > self.count:
+            count, each = self._sizes.popleft()
+            gone = min(count, self._sized - self.count)
+            if gone < count:
+                self._sizes.appendleft((count - gone, each))
+            self._sized -= gone
+            self._sized_bytes -= gone * each
+        return self._sized_bytes
 
     def add(self, part: Part) -> None:
         """Add the records of a part at the end."""
+        count = part.last - part.first
+        if 2 * count < len(part.batch.offsets):  # a few messages must not keep a large batch in memory
+            part = Part(part.batch.slice(part.first, part.last), 0, count, *part[3:])
         self._parts.append(part)
-        self.count += part.last - part.first
+        self._count_in(count, part.lease)
         self.may_expire = self.may_expire or part.ttl_ms > 0 or part.batch.has_headers
 
     def append(self, message: Message[Any, Any]) -> None:
         """Add a message of an ordered partition. It overtakes those in parts, which are unordered."""
         self.may_expire = self.may_expire or message.expires_at is not None
         self.made.append(message)
-        self.count += 1
+        self._count_in(1, lease_of(message))
 
     def fill(self) -> None:
         """Create the next messages. There must be some."""

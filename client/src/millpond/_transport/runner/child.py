@@ -156,6 +156,11 @@ class _Child:
     # --- for handlers -----------------------------------------------------------------------------------
 
     @property
+    def ahead_max(self) -> int:
+        """No more messages come than there are handlers."""
+        return 0
+
+    @property
     def has_ready(self) -> bool:
         return bool(self._ready)
 

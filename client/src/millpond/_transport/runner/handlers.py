@@ -49,6 +49,10 @@ class Source(Protocol):
         thread.
         """
 
+    @property
+    def ahead_max(self) -> int:
+        """How many messages may be taken before handlers are free for them."""
+
     def take(self) -> Message[Any, Any] | None:
         """Return a message if one is ready."""
 

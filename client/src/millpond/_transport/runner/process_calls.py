@@ -103,6 +103,11 @@ class ProcessCalls:
     # --- for the pool -----------------------------------------------------------------------------------
 
     @property
+    def ahead_max(self) -> int:
+        """No more messages come than there are handlers."""
+        return 0
+
+    @property
     def has_ready(self) -> bool:
         return bool(self._waiting)
 

@@ -66,7 +66,7 @@ class ThreadHandlers(Handlers):
         if now - self._counted_at >= AHEAD_SECONDS:
             self._ahead = int((done - self._counted) * AHEAD_SECONDS / (now - self._counted_at))
             self._counted, self._counted_at = done, now
-        room = concurrency + self._ahead - (self._given - done)
+        room = concurrency + (self._ahead and min(self._ahead, self._source.ahead_max)) - (self._given - done)
         while room > 0 and (message := self._source.take()) is not None:
             room -= 1
             self._given += 1

@@ -120,7 +120,12 @@ class MessageSource:
     @property
     def has_ready(self) -> bool:
         """Whether a prefetched message is ready to start."""
-        return self._prefetcher.ready > 0
+        return self._prefetcher.ready > 0 or self._prefetcher.may_follow
+
+    @property
+    def ahead_max(self) -> int:
+        """How many messages may be taken before handlers are free for them."""
+        return self._prefetcher.ahead_max
 
     async def wait(self) -> None:
         """Wait until there may be a message, or `wake_all` is called. Raises ClientClosed."""
@@ -282,6 +287,7 @@ class MessageSource:
         """Describe what blocks the worker. May be called in any thread."""
         found = [each for handlers in list(self._running) for each in handlers.troubles]
         found += [f"topic {name!r} was deleted" for name in self._working.missing]
+        found += [unfair] if (unfair := self._working.unfair) else []
         if self._pulse is not None and (blocked_s := self._pulse.blocked_s):
             found.append(f"the event loop has been blocked for {blocked_s:.0f} s")
         elif (apart_s := self._loop.time() - self._working.heard_at) >= APART_SECONDS:

@@ -33,6 +33,7 @@ from millpond.wire.errors import (
     MillpondError,
     Unauthenticated,
 )
+from millpond.wire.fair import FAIR_LEVEL
 
 QUEUES: Final = pb.DESCRIPTOR.services_by_name["QueueService"]
 
@@ -47,6 +48,9 @@ GATHER_SECONDS: Final = ((10_000, 0.03, 0.03), (200, 0.02, 0.04), (100, 0.01, 0.
 pause while the broker has credit and there are only acknowledgements that nobody awaits. Each request costs
 both ends processor time, and brokers gather outcomes anyway before they store them.
 """
+
+FAIR_GATHER_SECONDS: Final = 0.001
+"""The shorter pause with fair turns, where a request can ask for only a few messages."""
 
 TELL_AFTER_SECONDS: Final = 5.0
 """How long a worker may lack a stream to some leader before a warning is logged."""
@@ -79,6 +83,7 @@ class WorkerOptions(NamedTuple):
     """Messages without a key have an order, as if they had the same one."""
     dead_letters: bool = False
     """The dead letters of the topics are wanted instead."""
+    fair: str = ""
 
 
 class WorkerStreams:
@@ -109,6 +114,7 @@ class WorkerStreams:
             rate=options.rate or 0.0,
             follows_order=True,
             keyless_free=not options.keyless_order,
+            fair=options.fair,
         )
         if options.retries is not None:
             self._worker.retries.SetInParent()
@@ -139,6 +145,8 @@ class WorkerStreams:
         """When an outcome last became durable, or none was waiting for that."""
         self.missing: list[str] = []
         """The worker's topics that no longer exist."""
+        self.unfair = ""
+        """Why the worker does not get the fair turns that it asks for."""
         self._told_at = -TELL_AGAIN_SECONDS
         self._looking: asyncio.TimerHandle | None = None
         self.pulse: Pulse | None = None
@@ -238,6 +246,9 @@ class WorkerStreams:
         for name in set(missing).difference(self.missing):
             _log.warning("topic %r was deleted; a worker of group %r waits for it", name, self._group)
         self.missing = missing
+        if (unfair := self._why_unfair()) and unfair != self.unfair:
+            _log.warning("a worker of group %r goes on, but %s", self._group, unfair)
+        self.unfair = unfair
         if self._prefetcher.is_settled:
             self.settled_at = now
         if self._prefetcher.is_connected:
@@ -246,6 +257,13 @@ class WorkerStreams:
             self._told_at = now
             reason = self.trouble or "some of its partitions have no leader"
             _log.warning("a worker of group %r gets no messages: %s; trying again", self._group, reason)
+
+    def _why_unfair(self) -> str:
+        if self._worker.fair and self._connection.view.feature_level < FAIR_LEVEL:
+            return "there are no fair turns until all brokers have been upgraded"
+        if self._worker.fair and self._prefetcher.is_ordered:
+            return "there are no fair turns, because the queue has an order"
+        return ""
 
     # --- streams --------------------------------------------------------------------------------------
 
@@ -284,6 +302,7 @@ class WorkerStreams:
 
     def _requests(self, stream: Stream) -> Messages:
         prefetcher, now = self._prefetcher, self._loop.time
+        self._worker.weight = stream.lane.weight
         yield pb.WorkRequest(worker=self._worker).SerializeToString()
         while not self._closing:
             ready = prefetcher.ready
@@ -306,6 +325,8 @@ class WorkerStreams:
         """Pause after a request, so that the next one carries more."""
         now, pace = self._loop.time, self._prefetcher.pace
         _, short_s, long_s = next(row for row in GATHER_SECONDS if pace >= row[0])
+        if stream.lane.is_fair:
+            short_s = FAIR_GATHER_SECONDS
         began = now()
         is_hurried = self._closing or self._prefetcher.inbox.is_hurried or stream.start
         self._gathering[stream] = not (is_hurried or _holds_up_messages(stream))
@@ -338,6 +359,8 @@ class WorkerStreams:
                 is_last=each.last if each.HasField("last") else each.failures >= self._retries,
                 is_fresh=each.fresh,
                 slot=each.slot if each.HasField("slot") else None,
+                is_spent=each.spent,
+                is_fair=each.fair,
             )
             if each.deaths and (partition := stream.partitions.get(each.handle)) is not None:
                 # Now, since the next attempt may hold up the answer to the last outcome.
@@ -348,9 +371,13 @@ class WorkerStreams:
             prefetcher.leased(stream, leased, now)
             if wait_s:
                 self._wake.set()
+        if response.returned:
+            lane.returned(stream, response.returned)
         # Gaps and markers of transactions make no message ready, and are settled at once.
         if response.leased and (
-            prefetcher.ready == ready or (_holds_up_messages(stream) and stream in self._gathering)
+            prefetcher.ready == ready
+            or response.returned
+            or (_holds_up_messages(stream) and stream in self._gathering)
         ):
             self._hurry(stream)
         self._receive_notices(stream, response, now.s)
@@ -426,6 +453,7 @@ def _encode_request(request: Request) -> pb.WorkRequest:
             for each in request.start
         ],
         credit=request.credit,
+        credit_bytes=request.credit_bytes,
         settlements=[
             pb.Settlement(
                 number=number,

@@ -92,6 +92,7 @@ _SETTINGS: Final = _combine_options(
     ),
     click.option("--depth", type=int, metavar="N", help="With N unsettled messages, sends are refused."),
     click.option("--order", type=click.Choice(("none", "key", "strict")), help="What workers keep in order."),
+    click.option("--fair", metavar="key|header:NAME", help="By what waiting messages take turns."),
     click.option(
         "--dead-letter/--no-dead-letter", default=None, help="Whether to keep what has failed for good."
     ),
@@ -177,7 +178,7 @@ def describe(common: CommonOptions, topic: str, group: str | None) -> None:
     workers = [(each.group, *_worker_row(member)) for each in found for member in each.members]
     if workers:
         print()
-        columns = "GROUP WORKER ADDRESS CONCURRENCY LEASED ORDER RETRIES RATE".split()
+        columns = "GROUP WORKER ADDRESS CONCURRENCY LEASED ORDER RETRIES RATE FAIR".split()
         print_table(columns, workers)
     for each in found:
         if each.full:
@@ -194,7 +195,7 @@ def describe(common: CommonOptions, topic: str, group: str | None) -> None:
 def _with_worker_overrides(settings: QueueSettings, members: Sequence[QueueWorker]) -> QueueSettings:
     """The settings in effect: the queue's, overridden by those that all its workers have set alike."""
     changed: dict[str, Any] = {}
-    for name in ("order", "retries", "rate"):
+    for name in ("order", "retries", "rate", *(() if settings.fair else ("fair",))):
         brought = {getattr(member, name) for member in members}
         if len(brought) == 1 and (value := brought.pop()) is not None:
             changed[name] = value
@@ -204,7 +205,16 @@ def _with_worker_overrides(settings: QueueSettings, members: Sequence[QueueWorke
 def _worker_row(member: Any) -> tuple[object, ...]:
     who = f"{member.client_id or 'worker'} ({member.id[:8]})"
     retries = None if member.retries is None else _format_delays(member.retries)
-    return who, member.address, member.concurrency, member.leased, member.order, retries, member.rate
+    return (
+        who,
+        member.address,
+        member.concurrency,
+        member.leased,
+        member.order,
+        retries,
+        member.rate,
+        member.fair,
+    )
 
 
 def _format_delays(delays: Iterable[float]) -> str:
@@ -443,7 +453,18 @@ def _with_queue(
     return with_client(common, named)
 
 
-_COLUMNS: Final = ("ORDER", "RETRIES", "LEASE", "TTL", "DEPTH", "RATE", "DEAD-LETTER", "PAUSED", "WEBHOOK")
+_COLUMNS: Final = (
+    "ORDER",
+    "RETRIES",
+    "LEASE",
+    "TTL",
+    "DEPTH",
+    "RATE",
+    "DEAD-LETTER",
+    "PAUSED",
+    "WEBHOOK",
+    "FAIR",
+)
 
 
 def _settings_row(settings: QueueSettings) -> list[object]:

@@ -78,6 +78,7 @@ if TYPE_CHECKING:
     help="For millpond's own lines, and those of a program that does not set up logging.  [default: warning]",
 )
 @click.option("--log-jobs", is_flag=True, help="Log a line for each message.")
+@click.option("--fair", metavar="key|header:NAME", help="By what waiting messages take turns.")
 @click.option(
     "--order",
     type=click.Choice(("none", "key", "strict")),

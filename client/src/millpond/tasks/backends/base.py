@@ -42,7 +42,9 @@ class Backend(Port, Protocol):
     def end_work(self) -> None:
         """Note that a worker has ended."""
 
-    def taker(self, lane: str, concurrency: int, rate: float | None) -> AbstractAsyncContextManager[Taker]:
+    def taker(
+        self, lane: str, concurrency: int, rate: float | None, fair: str | None
+    ) -> AbstractAsyncContextManager[Taker]:
         """Open a worker. Leaving the block waits until its outcomes are durable."""
 
     async def close(self) -> None:

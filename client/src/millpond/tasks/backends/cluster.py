@@ -10,6 +10,7 @@ from typing import Any, Final, TypeVar
 
 from millpond import Write
 from millpond._core.producer.accumulator import Preferred
+from millpond._core.tasks.call import headers_of
 from millpond._core.tasks.port import (
     ABSENT,
     Found,
@@ -129,18 +130,32 @@ class ClusterPort(RealPort):
         bound = producer.topic(self._topic(lane), priority=None if priority == "normal" else priority)
         if len(messages) == 1:
             await bound.send(
-                value, key=key.encode(), partition=Preferred(lambda _key, _value, n: partition_in_turn(n))
+                value,
+                key=key.encode(),
+                headers=headers_of(value),
+                partition=Preferred(lambda _key, _value, n: partition_in_turn(n)),
             )
         else:
             values, keys = [it.value for it in messages], [it.key.encode() for it in messages]
             spread = Preferred(lambda key, _value, n: bound.place_key(key or b"", n))
-            await bound.send_many(values, keys=keys, partition=spread)
+            headers = list(map(headers_of, values))
+            await bound.send_many(
+                values, keys=keys, headers=headers if any(headers) else None, partition=spread
+            )
 
     async def _schedule(self, message: Outgoing, **when: Any) -> None:
         lane, key, value, priority, delay_ms = message
         when = when or {"delay": delay_ms / 1000}
         producer = await self._opened_producer()
-        await producer.schedule(self._topic(lane), value, id=key, key=key.encode(), priority=priority, **when)
+        await producer.schedule(
+            self._topic(lane),
+            value,
+            id=key,
+            key=key.encode(),
+            priority=priority,
+            headers=headers_of(value),
+            **when,
+        )
 
     async def repeat(self, message: Outgoing, when: Repeated) -> None:
         await self._creating(message.lane, lambda: self._schedule(message, **when._asdict()))
@@ -279,10 +294,18 @@ class ClusterPort(RealPort):
         pass
 
     @asynccontextmanager
-    async def taker(self, lane: str, concurrency: int, rate: float | None) -> AsyncIterator[Taker]:
+    async def taker(
+        self, lane: str, concurrency: int, rate: float | None, fair: str | None
+    ) -> AsyncIterator[Taker]:
         await self._create(lane)
         topic = self._topic(lane)
         async with self._client.worker(
-            topic, group=topic, concurrency=concurrency, retries=LOST_WAITS, time_limit=None, rate=rate
+            topic,
+            group=topic,
+            concurrency=concurrency,
+            retries=LOST_WAITS,
+            time_limit=None,
+            rate=rate,
+            fair=fair,
         ) as worker:
             yield worker

@@ -8,11 +8,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, suppress
+from functools import partial
 from itertools import count, islice
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from millpond import Write
+from millpond._core.tasks.call import headers_of
 from millpond._core.tasks.port import Found, History, Outgoing, Place, Put, Repeated, Stored, Withdrawal
 from millpond.runner import Runner
 from millpond.tasks.backends.base import (
@@ -78,22 +80,34 @@ class DirectoryPort(RealPort):
     # --- queues -----------------------------------------------------------------------------------------
 
     async def append(self, messages: list[Outgoing]) -> None:
-        groups: dict[tuple[str, Priority], list[tuple[bytes, bytes]]] = {}
+        groups: dict[tuple[str, Priority], list[Outgoing]] = {}
         for each in messages:
             if not each.delay_ms:
-                groups.setdefault((each.lane, each.priority), []).append((each.key.encode(), each.value))
-        works = [self._send(lane, priority, pairs) for (lane, priority), pairs in groups.items()]
+                groups.setdefault((each.lane, each.priority), []).append(each)
+        works = [self._send(lane, priority, group) for (lane, priority), group in groups.items()]
         await self.together(
             works + [self._schedule(it, delay=it.delay_ms / 1000) for it in messages if it.delay_ms]
         )
 
-    async def _send(self, lane: str, priority: Priority, pairs: list[tuple[bytes, bytes]]) -> None:
+    async def _send(self, lane: str, priority: Priority, messages: list[Outgoing]) -> None:
         queue = self._queue(lane)
-        await self._in_thread(lambda: queue.produce_many(pairs, priority=priority))
+        groups: dict[tuple[tuple[str, bytes], ...], list[tuple[bytes, bytes]]] = {}
+        for each in messages:
+            headers = tuple((headers_of(each.value) or {}).items())
+            groups.setdefault(headers, []).append((each.key.encode(), each.value))
+        sends = (
+            partial(queue.produce_many, pairs, priority=priority, headers=dict(headers) or None)
+            for headers, pairs in groups.items()
+        )
+        await self.together([self._in_thread(send) for send in sends])
 
     async def _schedule(self, message: Outgoing, **when: Any) -> None:
         queue, (_, key, value, priority, _) = self._queue(message.lane), message
-        await self._in_thread(lambda: queue.schedule(key.encode(), value, id=key, priority=priority, **when))
+        await self._in_thread(
+            lambda: queue.schedule(
+                key.encode(), value, id=key, priority=priority, headers=headers_of(value), **when
+            )
+        )
 
     async def repeat(self, message: Outgoing, when: Repeated) -> None:
         await self._schedule(message, **when._asdict())
@@ -194,8 +208,10 @@ class DirectoryPort(RealPort):
     # --- workers ----------------------------------------------------------------------------------------
 
     @asynccontextmanager
-    async def taker(self, lane: str, concurrency: int, rate: float | None) -> AsyncIterator[Taker]:
-        worker = self._queue(lane).worker(GROUP, concurrency, LOST_WAITS, rate=rate)
+    async def taker(
+        self, lane: str, concurrency: int, rate: float | None, fair: str | None
+    ) -> AsyncIterator[Taker]:
+        worker = self._queue(lane).worker(GROUP, concurrency, LOST_WAITS, rate=rate, fair=fair)
         try:
             yield _Taker(worker)
         finally:

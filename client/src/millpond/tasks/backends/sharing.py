@@ -172,9 +172,11 @@ class SharedDirectory(RealPort):
     def end_work(self) -> None:
         self._workers -= 1
 
-    def taker(self, lane: str, concurrency: int, rate: float | None) -> AbstractAsyncContextManager[Taker]:
+    def taker(
+        self, lane: str, concurrency: int, rate: float | None, fair: str | None
+    ) -> AbstractAsyncContextManager[Taker]:
         assert self._holder is not None, "a process with a worker keeps the directory"
-        return self._holder.port.taker(lane, concurrency, rate)
+        return self._holder.port.taker(lane, concurrency, rate, fair)
 
     async def _hand_over(self) -> None:
         if self._workers:

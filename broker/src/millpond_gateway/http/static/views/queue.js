@@ -64,6 +64,7 @@ function Settings({ topic, group }) {
     ["Depth", queue.depth === null ? "no limit" : plural(queue.depth, "message")],
     ["Rate", queue.rate === null ? "no limit" : `${queue.rate} a second`],
     ["Order", queue.order],
+    ["Fair turns", queue.fair || null],
     ["Dead letters", queue.dead_letter ? "are kept" : "are discarded"],
     ["Webhook", queue.webhook || null],
   ];

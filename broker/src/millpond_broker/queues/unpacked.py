@@ -1,0 +1,57 @@
+"""The large batches from which a broker has lately leased single messages, so that each is read only once."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right, insort
+from collections import OrderedDict
+from typing import Final
+
+from millpond.wire.excerpts import Unpacked
+
+BYTES_MAX: Final = 32 << 20
+"""For all queues of a broker. The latest batch is kept whatever its size."""
+IDLE_SECONDS: Final = 2.0
+"""A batch that nobody has needed for this long is dropped."""
+
+
+class UnpackedBatches:
+    """Batches by leadership and offset. What is committed does not change during a leadership."""
+
+    def __init__(self) -> None:
+        self._batches: OrderedDict[tuple[object, int], tuple[Unpacked, float]] = OrderedDict()
+        """With the time of their last use, the oldest first."""
+        self._offsets: dict[object, list[int]] = {}
+        self.size_bytes = 0
+
+    def find(self, leader: object, offset: int, now: float) -> Unpacked | None:
+        """Return the batch with this offset, if it is here."""
+        offsets = self._offsets.get(leader, ())
+        if not (at := bisect_right(offsets, offset)):
+            return None
+        batch, _ = self._batches[key := (leader, offsets[at - 1])]
+        if offset >= batch.header.next_offset:
+            return None
+        self._batches[key] = batch, now
+        self._batches.move_to_end(key)
+        return batch
+
+    def add(self, leader: object, batch: Unpacked, now: float) -> None:
+        """Keep a batch, and drop others to make room."""
+        if (key := (leader, batch.header.base_offset)) not in self._batches:
+            self._batches[key] = batch, now
+            insort(self._offsets.setdefault(leader, []), key[1])
+            self.size_bytes += batch.size_bytes
+        self.trim(now)
+
+    def trim(self, now: float) -> None:
+        """Drop the batches that are idle, or beyond the bound."""
+        while self._batches:
+            (leader, offset), (batch, used_at) = next(iter(self._batches.items()))
+            if now - used_at < IDLE_SECONDS and (self.size_bytes <= BYTES_MAX or len(self._batches) == 1):
+                return
+            del self._batches[leader, offset]
+            self.size_bytes -= batch.size_bytes
+            offsets = self._offsets[leader]
+            del offsets[bisect_left(offsets, offset)]
+            if not offsets:
+                del self._offsets[leader]
