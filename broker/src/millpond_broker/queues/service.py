@@ -259,7 +259,7 @@ class WorkQueues:
             until = self._clock.monotonic() + wanted.wait_s
             (await call.wait_for_table()).look_ahead(self._clock.monotonic())
             found.look()
-            has_waited = False
+            warmed: int | None = None
             while True:
                 table, now = await call.wait_for_table(), self._clock.monotonic()
                 if table.is_in_order:
@@ -269,10 +269,11 @@ class WorkQueues:
                 if is_admitted and table.available(now) and (room := found.room(call, 0.0, now)):
                     if not wanted.messages_max:
                         return [], True
-                    if not has_waited and await found.partition.warmth.wait(next_read(table, now)):
-                        has_waited = True
+                    offset = next_read(table, now)
+                    if offset != warmed and await found.partition.warmth.wait(offset):
+                        warmed = offset  # another message may be next by now
                         continue
-                    has_waited = False
+                    warmed = None
                     if leased := await self._hand_out(found, table, call, room, wanted):
                         return leased, table.available(self._clock.monotonic()) > 0
                 if now >= until:
