@@ -8,7 +8,9 @@ from collections import Counter
 import pytest
 
 from millpond._core.worker import lane, prefetcher
-from tests.sim.cluster.script import play
+from millpond.errors import InvalidConfig
+from millpond_broker.core.queues.rate_shares import SHARE_SECONDS, WHOLE, AskShare, RateShares
+from tests.sim.cluster.script import leaders, play, within
 
 
 async def taken(worker, count):
@@ -90,11 +92,13 @@ def test_a_priority_with_next_to_no_weight_has_a_turn_after_half_a_minute(job_s,
 
 
 @pytest.mark.parametrize(
-    ("brokers", "priorities", "share"), [(1, None, 25 / 32), (1, {"high": 1, "low": 3}, 1 / 4)]
+    ("brokers", "priorities", "share"),
+    [(1, None, 25 / 32), (1, {"high": 1, "low": 3}, 1 / 4), (3, None, 25 / 32)],
 )
 def test_priorities_share_all_of_a_rate_by_their_weights(brokers, priorities, share):
-    async def story(_world, client):
+    async def story(world, client):
         await fill_priorities(client, high=250, low=250)
+        assert len(set.union(*(leaders(world, f"jobs{each}") for each in ("", ".high", ".low")))) == brokers
         topics, times = [], []
         async with client.worker("jobs", group="g", rate=20, priorities=priorities) as worker:
             while len(topics) < 240:
@@ -105,3 +109,58 @@ def test_priorities_share_all_of_a_rate_by_their_weights(brokers, priorities, sh
         assert times[-1] - times[-141] == pytest.approx(7, rel=0.07)
 
     play(story, brokers, brokers)
+
+
+def test_a_broker_gets_its_share_of_a_rate_only_once_another_has_given_that_up():
+    shares = RateShares()
+
+    def ask(broker, need, now=0.0):
+        return shares.ask(AskShare("g", "t", broker, (int(need * WHOLE),), (broker,)), now).parts / WHOLE
+
+    assert [ask(1, 1), ask(3, 1), ask(1, 1), ask(3, 1)] == [1, 0, 0.25, 0.75]
+    assert [ask(3, 0.1), ask(1, 1), ask(1, 1, SHARE_SECONDS)] == [0.1, 0.9, 1]
+
+
+@pytest.mark.parametrize("is_setting", [False, True])
+def test_a_new_tenant_overtakes_a_backlog_that_a_quick_worker_is_in_the_middle_of(is_setting):
+    async def story(_world, client):
+        await client.admin.create_topic("jobs", partitions=3)
+        if is_setting:
+            assert (await client.admin.alter_queue("jobs", "g", fair="key")).settings.fair == "key"
+        seen = []
+
+        async def handle(message):
+            seen.append(message.key)
+            await asyncio.sleep(0.002)
+
+        worker = client.worker("jobs", group="g", concurrency=4, fair=None if is_setting else "key")
+        async with client.producer() as producer:
+            for number in range(3):
+                await producer.send_many("jobs", [b""] * 1000, keys=[b"big"] * 1000, partition=number)
+            async with worker:
+                running = asyncio.create_task(worker.run(handle))
+                await within(60, lambda: len(seen) > 800)
+                await producer.send("jobs", b"", key=b"small")
+                before = len(seen)
+                await within(60, lambda: b"small" in seen)
+            await running
+        assert seen.index(b"small") - before < 100
+
+    play(story, *(3, 3) if is_setting else (1, 1))
+
+
+def test_fair_turns_and_an_order_exclude_each_other_but_stop_no_job():
+    async def story(_world, client):
+        await fill_priorities(client, normal=1)
+        await client.admin.alter_queue("jobs", "g", order="key")
+        for fair, words in (("key", "both an order and fair"), ("tenant", "neither"), ("header:", "neither")):
+            with pytest.raises(InvalidConfig, match=words):
+                await client.admin.alter_queue("jobs", "g", fair=fair)
+            with pytest.raises(InvalidConfig, match=words):
+                client.worker("jobs", group="g", fair=fair, order="key")
+        async with client.worker("jobs", group="g", fair="key") as worker:
+            await taken(worker, 1)
+            await within(5, worker.troubles)
+            assert worker.troubles() == ["there are no fair turns, because the queue has an order"]
+
+    play(story, 1, 1)

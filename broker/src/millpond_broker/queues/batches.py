@@ -38,13 +38,15 @@ READ_BYTES_MAX: Final = 16 << 20
 SMALL_BYTES: Final = 4 << 10
 """A batch with up to this many decoded bytes is sent whole, which costs less than cutting it."""
 RUN_BYTES_MAX: Final = 256 << 10
-"""Reads of consecutive small batches double, up to this many decoded bytes."""
+"""Reads of consecutive small batches grow, up to this many decoded bytes."""
+RUN_READ_BYTES: Final = 64 << 10
+"""The same in stored bytes. New messages are read in this size from the start."""
 
 
-def next_read(table: LeaseTable, now: float) -> int:
-    """Return the offset of the next lease."""
+def next_read(table: LeaseTable, now: float) -> tuple[int, int]:
+    """Return the offset and the size of the first read for a parcel."""
     first = table.first_due(now)
-    return table.next_offset if first is None else first
+    return (table.next_offset, RUN_READ_BYTES) if first is None else (first, 1)
 
 
 class SentBatches:
@@ -151,6 +153,8 @@ class Parcel:
         without `wake`, this waits for the disk.
         """
         if (piece := self._find(offset)) is None:
+            if offset == table.next_offset:
+                self._runs[offset] = RUN_READ_BYTES
             if wake is not None and not self._partition.is_warm(offset, self._runs.get(offset, 1), wake):
                 return None
             if (piece := self._read(offset)) is None:
@@ -226,7 +230,8 @@ class Parcel:
                 break
             run.append(batch)
         end = run[-1].header.next_offset
-        self._runs[end] = min(RUN_BYTES_MAX // 4, 3 * sum([len(batch.data) for batch in run]))
+        if decoded_bytes(first) <= SMALL_BYTES:
+            self._runs[end] = min(RUN_READ_BYTES, 3 * sum([len(batch.data) for batch in run]))
         for batch in run[1:]:
             self._keep(batch.header.base_offset, batch, end)
         return self._keep(offset, first, end)

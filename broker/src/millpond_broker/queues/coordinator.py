@@ -22,6 +22,7 @@ from millpond_broker.core.metadata.commands import QUEUE_SETTINGS_LEVEL, QUEUES_
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.queues import messages
 from millpond_broker.core.queues.machine import REPLAY_SHARE, DeleteProgress, Granted, Loaded, QueueMachine
+from millpond_broker.core.queues.rate_shares import AskShare, RateShares, Share
 from millpond_broker.groups.coordinator import Groups
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event
@@ -65,6 +66,12 @@ class QueueCoordinator:
         )
         self._exists = exists
         self._release = release
+        self._clock = clock
+        self._shares = RateShares()
+
+    def share(self, request: AskShare) -> Share:
+        """Give a broker its share of a queue's rate."""
+        return self._shares.ask(request, self._clock.monotonic())
 
     async def run(self) -> None:
         """Serve until the leadership ends."""
@@ -75,6 +82,7 @@ class QueueCoordinator:
         missing: set[tuple[str, str]] = set()
         while True:
             await asyncio.sleep(FORGET_SECONDS)
+            self._shares.forget_idle(self._clock.monotonic())
             before = missing
             missing = {found for found in self._machine.topics() if not self._exists(found[1])}
             for group, topic_id in missing & before:  # the metadata here may be older than a new topic
@@ -139,6 +147,8 @@ class Queues:
             await self.ask(ReleaseName(group))
 
     async def _serve(self, request: messages.Request) -> messages.Answer:
+        if isinstance(request, AskShare):
+            return self._coordinators.of(request.group).share(request)
         async with asyncio.timeout(ASK_SECONDS_MAX):
             if isinstance(request, ClaimName | ReleaseName):
                 await self._groups.name(request)

@@ -473,9 +473,10 @@ class Dispatcher:
         if now < self._has_room_at:
             return 0
         self._bucket, share = self._find_bucket(rate, now)
-        if not (wanted := min(taker.credit, table.available(now))):
+        backlog, weight = table.available(now), weight or self._weight
+        if not (wanted := min(taker.credit, backlog)):
             return 0
-        if not (room := self._bucket.room(share, now, self._priority, weight or self._weight, wanted)):
+        if not (room := self._bucket.room(share, now, self._priority, weight, wanted, backlog=backlog)):
             self._has_room_at = now + self._bucket.wait_s(share)
             self._wake.set()
         return min(room, taker.credit)

@@ -1,24 +1,78 @@
-"""Rate limits of work queues: a broker's share of a rate follows the partitions that it leads (rule Q13)."""
+"""A broker's share of the rate of each work queue (rule Q13).
+
+If all topics of a queue are spread alike, the share follows the partitions that the broker leads. Otherwise
+it has to follow the priorities that have messages, and the group's coordinator hands it out.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final, NamedTuple
 
+from millpond.wire.errors import MillpondError
+from millpond.wire.turns import PATIENCE_SECONDS
 from millpond_broker.core.cluster.companions import companions_of
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
+from millpond_broker.core.queues.messages import Answer, Request
 from millpond_broker.core.queues.rate import SharedBucket
+from millpond_broker.core.queues.rate_shares import SHARE_SECONDS, WHOLE, AskShare, Share
 from millpond_broker.core.queues.settings import queue_topic
+from millpond_broker.system import Clock
+
+SHARES_LEVEL: Final = 11
+"""The feature level from which coordinators hand out shares."""
+ASK_SECONDS: Final = 0.25
+"""The pause between two requests for a share."""
+IDLE_SECONDS: Final = 10.0
+"""A broker stops asking after this long without a message."""
+OWN: Final = 0.02
+"""The part of a rate that always follows the partitions, so that a rare message need not wait for a share.
+It is more, up to half, if a low priority would otherwise wait for longer than PATIENCE_SECONDS.
+"""
+
+
+class _Layout(NamedTuple):
+    share: float
+    """This broker's part of all partitions of a queue."""
+    is_uneven: bool
+    topics: int
+    led: dict[str, tuple[int, int]]
+    """By priority: how many partitions this broker leads, and how many there are."""
+
+
+@dataclass(slots=True)
+class _Queue:
+    bucket: SharedBucket
+    layout: _Layout
+    rate: float = 0.0
+    used_at: float = 0.0
+    is_asking: bool = False
+    share: float = 0.0
+    share_until: float = 0.0
 
 
 class Rates:
-    """The token buckets of this broker's queues. A topic and its companions share one rate."""
+    """The token buckets of this broker's queues. A topic and its companions share one. `run` is its task."""
 
-    def __init__(self, image: Callable[[], MetadataImage], broker_id: int) -> None:
+    def __init__(
+        self,
+        image: Callable[[], MetadataImage],
+        broker_id: int,
+        ask: Callable[[Request], Awaitable[Answer]],
+        clock: Clock,
+    ) -> None:
         self._image = image
         self._broker_id = broker_id
-        self._buckets: dict[tuple[str, bytes], SharedBucket] = {}
-        self._shares: dict[bytes, float] = {}
+        self._ask = ask
+        self._clock = clock
+        self._queues: dict[tuple[str, bytes], _Queue] = {}
+        self._layouts: dict[bytes, _Layout] = {}
         self._version = -1
+        self._has_news = asyncio.Event()
 
     def find(self, group: str, topic_id: bytes, rate: float, now: float) -> tuple[SharedBucket, float]:
         """Return a queue's token bucket, and this broker's share of its `rate`."""
@@ -26,18 +80,57 @@ class Rates:
         topic = queue_topic(image, topic_id, group)
         if image.version != self._version:
             self._version = image.version
-            self._shares.clear()
-            for key in [key for key in self._buckets if key[1] not in image.topics]:
-                del self._buckets[key]
+            self._layouts.clear()
+            self._queues = {key: queue for key, queue in self._queues.items() if key[1] in image.topics}
         if topic is None:  # the topic was deleted
             return SharedBucket(now), rate
-        if topic.topic_id not in self._shares:
-            self._shares[topic.topic_id] = self._share_of_led_partitions(image, topic)
-        if (bucket := self._buckets.get((group, topic.topic_id))) is None:
-            bucket = self._buckets[group, topic.topic_id] = SharedBucket(now)
-        return bucket, rate * self._shares[topic.topic_id]
+        if (layout := self._layouts.get(topic.topic_id)) is None:
+            layout = self._layouts[topic.topic_id] = self._layout_of(image, topic)
+        if (queue := self._queues.get((group, topic.topic_id))) is None:
+            queue = self._queues[group, topic.topic_id] = _Queue(SharedBucket(now), layout)
+        queue.layout, queue.rate, queue.used_at = layout, rate, now
+        if not layout.is_uneven:
+            return queue.bucket, rate * layout.share
+        if not queue.is_asking:
+            self._has_news.set()
+        own = min(0.5, max(OWN, layout.topics / (rate * PATIENCE_SECONDS)))
+        given = queue.share if now < queue.share_until else 0.0
+        return queue.bucket, rate * (own * layout.share + (1 - own) * given)
 
-    def _share_of_led_partitions(self, image: MetadataImage, topic: TopicImage) -> float:
+    def _layout_of(self, image: MetadataImage, topic: TopicImage) -> _Layout:
         own = [each for each in companions_of(image, topic) if each.name.rpartition(".")[0] == topic.name]
-        leaders = [partition.leader for each in (topic, *own) for partition in each.partitions]
-        return max(1, leaders.count(self._broker_id)) / len(leaders)
+        topics = {"normal": topic} | {each.name.rpartition(".")[2]: each for each in own}
+        leaders = {name: sorted(it.leader or 0 for it in each.partitions) for name, each in topics.items()}
+        led = {name: (each.count(self._broker_id), len(each)) for name, each in leaders.items()}
+        here, count = map(sum, zip(*led.values(), strict=True))
+        is_uneven = here < count and any(each != leaders["normal"] for each in leaders.values())
+        return _Layout(max(1, here) / count, is_uneven and image.feature_level >= SHARES_LEVEL, len(led), led)
+
+    async def run(self) -> None:
+        """Keep asking for the shares of the queues that need one, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                await self._has_news.wait()
+                self._has_news.clear()
+                for key, queue in self._queues.items():
+                    if not queue.is_asking and self._needs_share(queue):
+                        queue.is_asking = True
+                        tasks.create_task(self._keep_asking(*key, queue), name="share of a rate")
+
+    def _needs_share(self, queue: _Queue) -> bool:
+        return queue.layout.is_uneven and self._clock.monotonic() - queue.used_at < IDLE_SECONDS
+
+    async def _keep_asking(self, group: str, topic_id: bytes, queue: _Queue) -> None:
+        while self._needs_share(queue):
+            began, needs, weights = self._clock.monotonic(), [], []
+            for priority, (weight, messages) in queue.bucket.take_demand().items():
+                here, count = queue.layout.led.get(priority, (1, 1))
+                needs.append(math.ceil(WHOLE * min(1.0, messages / ASK_SECONDS / queue.rate)))
+                weights.append(math.ceil(WHOLE * min(weight, WHOLE) * max(1, here) / count))
+            request = AskShare(group, topic_id.hex(), self._broker_id, tuple(needs), tuple(weights))
+            with suppress(MillpondError, TimeoutError):  # the last share runs out meanwhile
+                reply = await self._ask(request)
+                assert isinstance(reply, Share), "it asked for one"
+                queue.share, queue.share_until = reply.parts / WHOLE, began + SHARE_SECONDS
+            await asyncio.sleep(ASK_SECONDS)
+        queue.is_asking = False

@@ -126,6 +126,7 @@ class WorkQueues:
         """The queue groups of all topics, and their settings."""
         letters = DeadLetters(metadata, outbox, clock, new_id=new_id, new_producer_id=new_producer_id)
         self._webhooks = Webhooks(metadata, clock, new_id=new_id, networks=webhook_networks)
+        self._rates = Rates(lambda: metadata.image, broker_id, self._coordinators.ask, clock)
         self._dispatchers = Dispatchers(
             partitions,
             self.registry.ask,
@@ -133,7 +134,7 @@ class WorkQueues:
             clock,
             settings=lambda topic_id, group: settings_of(metadata.image, topic_id, group),
             level=lambda: metadata.image.feature_level,
-            rates=Rates(lambda: metadata.image, broker_id),
+            rates=self._rates,
             count=self._count_partitions,
             has_letters=lambda topic_id: not is_dead_letter_topic(metadata.image, topic_id),
             died=self._webhooks.died,
@@ -158,6 +159,7 @@ class WorkQueues:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._coordinators.run(), name="coordinators of queues")
             tasks.create_task(self._dispatchers.run(), name="deliveries")
+            tasks.create_task(self._rates.run(), name="shares of rates")
             tasks.create_task(self._joined.run(), name="messages of transactions")
             tasks.create_task(self.backlogs.run(), name="backlogs of queues")
             tasks.create_task(chore(self._clock, self._webhooks.run), name="webhooks")
@@ -269,8 +271,8 @@ class WorkQueues:
                 if is_admitted and table.available(now) and (room := found.room(call, 0.0, now)):
                     if not wanted.messages_max:
                         return [], True
-                    offset = next_read(table, now)
-                    if offset != warmed and await found.partition.warmth.wait(offset):
+                    offset, read_bytes = next_read(table, now)
+                    if offset != warmed and await found.partition.warmth.wait(offset, read_bytes):
                         warmed = offset  # another message may be next by now
                         continue
                     warmed = None
@@ -291,7 +293,7 @@ class WorkQueues:
         answers = 0
         try:
             while room > 0 and not parcel.is_full and table.available(now):
-                end = parcel.reach(table, next_read(table, now), found.look if leased else None)
+                end = parcel.reach(table, next_read(table, now)[0], found.look if leased else None)
                 if end is None:
                     break
                 count, end = (1, table.next_offset) if table.has_due(now) else (room, end)

@@ -23,6 +23,7 @@ from millpond_broker.core.queues.machine import (
     changed,
 )
 from millpond_broker.core.queues.progress import Change, Move, Progress
+from millpond_broker.core.queues.rate_shares import AskShare, Share
 from millpond_broker.core.queues.shelf.store import Piece
 
 
@@ -84,13 +85,15 @@ _CODEC: Final = EventCodec(
         "holders": HoldersChange,
         "moved": e.ProgressMoved,
         "page": e.PageStored,
+        "ask-share": AskShare,
+        "share": Share,
     }
 )
 
 Naming = ClaimName | ReleaseName
 """Requests to the coordinator of consumer groups, which keeps all names (rule G2)."""
-Request = LoadProgress | StoreProgress | ReadProgress | DeleteProgress | Naming
-Answer = Loaded | Granted | None
+Request = LoadProgress | StoreProgress | ReadProgress | DeleteProgress | AskShare | Naming
+Answer = Loaded | Granted | Share | None
 
 
 def group_of(request: Request) -> str:
@@ -102,7 +105,7 @@ def group_of(request: Request) -> str:
 
 def encode_request(request: Request) -> bytes:
     """Encode a request to the queue coordinator."""
-    if isinstance(request, DeleteProgress | ClaimName | ReleaseName):
+    if isinstance(request, DeleteProgress | AskShare | ClaimName | ReleaseName):
         return _CODEC.encode(request)
     if isinstance(request, LoadProgress):
         epochs, starts = zip(*request.epochs, strict=True)
@@ -118,7 +121,7 @@ def encode_request(request: Request) -> bytes:
 def decode_request(data: bytes) -> Request:
     """The inverse of `encode_request`. Raises UnsupportedFormat."""
     first, *others = map(_CODEC.decode, data.split(b"\n"))
-    if isinstance(first, DeleteProgress | ClaimName | ReleaseName):
+    if isinstance(first, DeleteProgress | AskShare | ClaimName | ReleaseName):
         return first
     if isinstance(first, _Load):
         epochs = tuple(zip(first.epochs, first.epoch_starts, strict=True))
@@ -141,7 +144,7 @@ def encode_reply(reply: Answer) -> bytes:
 
 def reply_parts(reply: Answer) -> Iterator[bytes]:
     """Encode a reply in small parts. All but the first are pages of a shelf, for `add_pages`."""
-    if reply is None or isinstance(reply, Granted):
+    if reply is None or isinstance(reply, Granted | Share):
         yield _CODEC.encode(reply or _Done())
         return
     key = "", "", 0
@@ -160,9 +163,9 @@ def decode_reply(data: bytes) -> Answer:
     first, *others = map(_CODEC.decode, data.split(b"\n"))
     if isinstance(first, _Done):
         return None
-    if isinstance(first, Granted):
+    if isinstance(first, Granted | Share):
         return first
-    assert isinstance(first, _Loaded), "there are three kinds of replies"
+    assert isinstance(first, _Loaded), "there are four kinds of replies"
     progress = Progress()
     progress.apply(_change_from_events(others))
     return Loaded(first.load, progress, first.holders)

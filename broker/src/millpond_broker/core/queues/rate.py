@@ -11,6 +11,8 @@ from millpond.wire.turns import Turns
 
 BURST_SECONDS: Final = 0.1
 """The size of the bucket: the unused allowance of this much time can be used at once."""
+WAIT_SECONDS_MAX: Final = 0.1
+"""A priority that got no token asks again within this time, since its broker's share may grow."""
 CLAIM_SECONDS: Final = 0.1
 """How long tokens wait for the priority whose turn it is. Then it counts as idle, and others get them."""
 
@@ -51,9 +53,15 @@ class SharedBucket:
         """The tokens in the bucket that are set aside for each priority."""
         self._dealt_at: dict[str, float] = {}
         """Since when they wait for it to ask."""
+        self._backlog: dict[str, int] = {}
+        self._taken: Counter[str] = Counter()
+        """Both since the last `take_demand`."""
 
-    def room(self, rate: float, now: float, priority: str, weight: float, wanted: int) -> int:
-        """Return how many of `wanted` messages of a priority may be handed out now."""
+    def room(
+        self, rate: float, now: float, priority: str, weight: float, wanted: int, *, backlog: int
+    ) -> int:
+        """Return how many of `wanted` messages of a priority may be handed out now, while `backlog` wait."""
+        self._backlog[priority] = backlog
         tokens, dealt = max(0, self._bucket.room(rate, now)), self._dealt
         for name in self._wanted:
             if name != priority and dealt[name] and now - self._dealt_at[name] >= CLAIM_SECONDS:
@@ -70,8 +78,18 @@ class SharedBucket:
     def take(self, priority: str, messages: int) -> None:
         """Count messages that were handed out."""
         self._bucket.take(messages)
+        self._taken[priority] += messages
+        self._backlog[priority] = max(0, self._backlog.get(priority, 0) - messages)
         self._dealt[priority] = max(0, self._dealt[priority] - messages)
         self._wanted[priority] = max(0, self._wanted.get(priority, 0) - messages)
+
+    def take_demand(self) -> dict[str, tuple[float, int]]:
+        """Return each priority's weight, and how many messages it took or wanted since the last call."""
+        found = {
+            name: (self._weights[name], left + self._taken[name]) for name, left in self._backlog.items()
+        }
+        self._backlog, self._taken = {}, Counter()
+        return found
 
     def refund(self, messages: int) -> None:
         """Give back the tokens of messages that did not run."""
@@ -79,4 +97,4 @@ class SharedBucket:
 
     def wait_s(self, rate: float) -> float:
         """Return the seconds after which a priority that got nothing should ask again."""
-        return self._bucket.wait_s(rate)
+        return min(WAIT_SECONDS_MAX, self._bucket.wait_s(rate))
