@@ -169,3 +169,13 @@ def test_an_address_in_parts_keeps_its_port_and_its_namespace():
     assert connection.as_uri() == "millpond://a:1/shop"
     connection.switch("millpond://b:2/photos")
     assert connection.as_uri() == "millpond://b:2/photos"
+
+
+def test_messages_take_turns_by_the_header_that_the_url_names(url):
+    queue = Queue("jobs")
+    with Connection(f"{url}?fair=tenant", connect_timeout=WAIT_SECONDS) as connection:
+        for tenant in ["big"] * 20 + ["small"]:
+            Producer(connection).publish(
+                tenant, routing_key="jobs", headers={"tenant": tenant}, declare=[queue]
+            )
+        assert "small" in [each.payload for each in receive(connection, queue, 5)]

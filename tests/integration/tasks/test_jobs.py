@@ -409,3 +409,25 @@ def test_jobs_are_listed_counted_and_enqueued_by_name(world):
         admin(lambda tasks: tasks.enqueue("multiply", {}))
     with pytest.raises(InvalidConfig, match="state"):
         world.app.jobs(state="pending")
+
+
+def test_tenants_take_turns_however_their_jobs_were_sent(real):
+    seen = []
+
+    @real.app.task(fair="{tenant}")
+    async def export(tenant: str) -> None:
+        seen.append(tenant)
+
+    @real.app.task
+    async def plain() -> None: ...
+
+    export.enqueue_many([("big",)] * 150)
+    plain.enqueue_many([()] * 150)  # a job that lost its key would wait behind these
+    export.enqueue_many([("big",), ("many",)])
+    export.enqueue("single")
+    real.app.send(Prepared.from_bytes(bytes(export.prepare("stored"))))
+    export.using(delay=0.2).enqueue("delayed")
+    real.until(lambda: real.app.session.call(lambda jobs: jobs.port.count("default"))["ready"] == 305)
+    real.start(concurrency=1)
+    real.until(lambda: len(set(seen)) == 5)
+    assert max(map(seen.index, set(seen))) < 100

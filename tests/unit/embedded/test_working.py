@@ -254,3 +254,16 @@ def test_an_asynchronous_handler_can_run_on_the_loop_of_the_program(directory: P
         queue.produce_many([(None, b"a"), (None, b"b")])
         asyncio.run(worker.run_async(handle))
     assert seen == [threading.current_thread()] * 2
+
+
+def test_a_worker_has_few_large_messages_ready_however_many_it_could_run(
+    directory: Path, monkeypatch
+) -> None:
+    monkeypatch.setattr(work, "READY_BYTES_MAX", 1_000_000)
+    with embedded.open(directory, partitions=1) as queue:
+        for _ in range(10):
+            queue.produce_many([(None, bytes(100_000))] * 6)
+        with queue.worker("g", concurrency=100) as worker:
+            for _ in range(60):
+                next(worker).ack()
+                assert len(worker._taker.ready) <= 30

@@ -38,6 +38,8 @@ def resize(photo: Photo, name: str = "", data: bytes = b"", extra=None) -> None:
         ({"rate": 0}, "rate"),
         ({"cron": "* * * * *"}, "without arguments"),
         ({"overlap": "skip"}, "needs cron"),
+        ({"fair": "everybody"}, "names no parameter"),
+        ({"fair": "{nobody}"}, "no parameter 'nobody'"),
         ({"name": ""}, "name"),
         ({"retrys": 1}, "retrys"),
     ],

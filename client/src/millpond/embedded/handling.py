@@ -21,7 +21,6 @@ class Handling:
     """
 
     is_shared = has_ready = True
-    ahead_max = 5_000
 
     def __init__(self, group: Group, taker: Taker, take: Callable[[], Message[Any, Any] | None]) -> None:
         self.take = take
@@ -32,6 +31,11 @@ class Handling:
         self._handlers: Handlers | None = None
         self._is_told = False
         self._cancellations = 0
+
+    @property
+    def ahead_max(self) -> int:
+        """How many messages may be taken before handlers are free for them."""
+        return self._taker.ahead_max
 
     async def run(self, work: Work, grace: float) -> None:
         """Handle messages until the worker ends. Raises the error that stopped it, if any."""

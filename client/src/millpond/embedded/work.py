@@ -27,9 +27,11 @@ from weakref import WeakValueDictionary
 
 from millpond._core.queue_lanes import DEAD, revived
 from millpond._core.worker.messages import Message
+from millpond._core.worker.prefetcher import FAIR_AHEAD_MAX, READY_BYTES_MAX
 from millpond.embedded.commits import Commits
 from millpond.embedded.lanes import LETTERS, Lanes, priority_at
 from millpond.embedded.partition import Partition, RawRecord
+from millpond.embedded.read_ahead import ReadAhead, size_of
 from millpond.embedded.running import Begun, Running
 from millpond.embedded.shield import Arrivals
 from millpond.embedded.spool import POLL_SECONDS, Intake
@@ -109,6 +111,11 @@ class Taker:
         self.has_left = False
         self.wanted = terms.concurrency
         """How many messages the worker can use at once."""
+        self.is_fair = False
+        self._fills: deque[tuple[int, int]] = deque()
+        """The messages and bytes of each fill of which some are still ready."""
+        self.ahead_max = 0
+        """How many messages may be taken before handlers are free for them."""
         self._room = 0
         self._filled_at = 0.0
         self.taken_at = 0.0
@@ -121,18 +128,24 @@ class Taker:
 
     def room(self, now: float) -> int:
         """How many more messages to prefetch. The limit doubles while the worker takes them quickly."""
-        if self.is_ending:
+        taken = sum([count for count, _ in self._fills]) - len(self.ready)
+        while self._fills and taken >= self._fills[0][0]:
+            taken -= self._fills.popleft()[0]
+        if self.is_ending or sum([size for _, size in self._fills]) >= READY_BYTES_MAX:
             return 0
         if not self.ready:
             is_fast = now - self._filled_at < READY_SECONDS
-            self._room = max(self.wanted, min(2 * self._room, READY_MAX) if is_fast else 0)
+            most = FAIR_AHEAD_MAX if self.is_fair else READY_MAX
+            self._room = max(self.wanted, min(2 * self._room, most) if is_fast else 0)
         elif now - self._filled_at > READY_SECONDS:
             return 0
         return max(0, self._room - len(self.ready))
 
-    def fill(self, jobs: Sequence[Job], now: float) -> None:
+    def fill(self, jobs: Sequence[Job], size_bytes: int, now: float) -> None:
         """Add ready messages, and wake the worker."""
         self._filled_at = now
+        self._fills.append((len(jobs), size_bytes))
+        self.ahead_max = min(self._room, READY_BYTES_MAX * len(jobs) // size_bytes)
         self.ready.extend(jobs)
         self.tell()
 
@@ -186,8 +199,9 @@ class Group:
         self._bucket = Bucket(time.monotonic())
         self._takers: list[Taker] = []
         self._turn = 0
-        self._ahead: dict[int, list[RawRecord]] = {}
-        """For each partition, records that were read with others and are next."""
+        self._ahead = ReadAhead(home.log_at)
+        self._leased_bytes = 0
+        """The memory of the messages that were leased for the current fill."""
         self._damaged: set[int] = set()
         self._unreadable: MillpondError | OSError | None = None
         """Why messages that were to be given to a worker could not be read."""
@@ -439,6 +453,7 @@ class Group:
         """Prefetch messages for a worker up to its limit, from its priorities by weight. Return whether it
         got any.
         """
+        taker.is_fair, self._leased_bytes = any(table.placement.source for table in self._tables.values()), 0
         room, count = taker.room(now), len(self._home.lanes.partitions)
         if taker.terms.rate:
             room = max(0, min(room, self._bucket.room(taker.terms.rate, now)))
@@ -449,19 +464,19 @@ class Group:
             places["normal"].insert(0, LETTERS)
         places = {name: numbers for name, numbers in places.items() if name in taker.turns.weights}
         if len(places) == 1:
-            jobs = self._lease_messages(taker, next(iter(places.values())), room, now)
+            jobs = self._lease_messages(taker, next(iter(places.values())), room, now, 1.0)
         else:
             available = {name: self._count_available(numbers, now) for name, numbers in places.items()}
             turns = taker.turns.take(available, room, now)
             leased = {
-                name: iter(self._lease_messages(taker, places[name], wanted, now))
+                name: iter(self._lease_messages(taker, places[name], wanted, now, wanted / len(turns)))
                 for name, wanted in Counter(turns).items()
             }
             jobs = [job for name in turns if (job := next(leased[name], None)) is not None]
         if taker.terms.rate:
             self._bucket.take(len(jobs))
         if jobs:
-            taker.fill(jobs, now)
+            taker.fill(jobs, self._leased_bytes, now)
         return bool(jobs)
 
     def _pass_keys(self, number: int, table: LeaseTable, now: float, now_ms: int) -> bool:
@@ -495,14 +510,40 @@ class Group:
             table.look_ahead(now)
         return sum(table.available(now) for table in tables)
 
-    def _lease_messages(self, taker: Taker, places: Sequence[int], count: int, now: float) -> list[Job]:
-        """Lease up to `count` messages to a worker, trying the logs in `places` in order."""
+    def _lease_messages(
+        self, taker: Taker, places: Sequence[int], count: int, now: float, share: float
+    ) -> list[Job]:
+        """Lease up to `count` messages to a worker, with about this share of the bytes that it may have,
+        trying the logs in `places` in order.
+        """
         jobs: list[Job] = []
-        for number in places:
-            if len(jobs) < count and number not in self._damaged:
-                for lease in self._tables[number].take(taker.name, count - len(jobs), now):
-                    jobs += self._jobs_of_lease(taker, number, lease)
+        full = self._leased_bytes + share * READY_BYTES_MAX
+        places = [number for number in places if self._count_available([number], now)]
+        for at, number in enumerate(places):
+            # With fair turns, the keys of the other partitions must not wait for a whole fill.
+            most = count - (count * (len(places) - at - 1) // len(places) if taker.is_fair else 0)
+            while len(jobs) < most and self._leased_bytes < full:
+                leases = self._take_leases(taker, number, most - len(jobs), now)
+                found = [job for lease in leases for job in self._jobs_of_lease(taker, number, lease)]
+                self._leased_bytes += size_of(found)
+                jobs += found
+                if not found or self._unreadable is not None:
+                    break
         return jobs
+
+    def _take_leases(self, taker: Taker, number: int, count: int, now: float) -> list[Lease]:
+        """Lease the next messages of a log, as far as one read reaches."""
+        table = self._tables[number]
+        if number in self._damaged or not table.available(now):
+            return []
+        due, end = table.first_due(now), table.high_watermark
+        with suppress(MillpondError, OSError):  # `_read` meets it again, and knows what to do
+            if chunk := self._ahead.chunk_at(number, table.next_offset if due is None else due):
+                end = chunk.end
+        if due is None:
+            return table.take(taker.name, count, now, end)
+        lease = table.take_due(taker.name, 1 if number == LETTERS else count, now, end)
+        return [] if lease is None else [lease]
 
     def _jobs_of_lease(self, taker: Taker, number: int, lease: Lease) -> list[Job]:
         holder = taker.holders[lease.ticket] = _LeaseHolder(self, taker, number, lease)
@@ -532,17 +573,10 @@ class Group:
         """
         found: list[RawRecord] = []
         position, unread_from = records.start, records.end
-        ahead = self._ahead.pop(number, [])
         try:
-            while position < records.end:
-                if not ahead or ahead[0].offset != position:
-                    ahead = self._home.log_at(number).read(position, _READ_BYTES)
-                if not ahead:
-                    break
-                count = sum(record.offset < records.end for record in ahead[: records.end - position])
-                found += ahead[:count]
-                position = ahead[count - 1].offset + 1 if count else records.end
-                ahead = ahead[count:]
+            while position < records.end and (chunk := self._ahead.chunk_at(number, position)):
+                found += chunk.between(position, records.end)
+                position = chunk.end
         except OffsetOutOfRange:  # retention has removed the first ones
             unread_from = max(position, self._home.log_at(number).log.log_start)
         except CorruptBatch as error:
@@ -550,8 +584,6 @@ class Group:
             self._mark_damaged(number, error)
         except (MillpondError, OSError) as error:
             unread_from, self._unreadable = position, error
-        if ahead:
-            self._ahead[number] = ahead
         return found, unread_from
 
     def _mark_damaged(self, number: int, error: CorruptBatch) -> None:

@@ -1,0 +1,72 @@
+"""The records that a group of workers has read lately, so that scattered leases do not decode them again."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterable
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+from millpond.embedded.partition import Partition, RawRecord
+
+READ_BYTES: Final = 1 << 20
+"""Reads that follow each other in a log double, up to this size."""
+BYTES_MAX: Final = 16 << 20
+CHUNKS_MAX: Final = 64
+RECORD_BYTES: Final = 200
+"""About what the objects of a record take besides their contents."""
+_OFFSET: Final = attrgetter("offset")
+
+
+class Chunk(NamedTuple):
+    """The records of one read, from offset `start` up to `end`."""
+
+    place: int
+    start: int
+    end: int
+    records: list[RawRecord]
+    size_bytes: int
+
+    def between(self, start: int, end: int) -> list[RawRecord]:
+        """Return the records between two offsets."""
+        records = self.records
+        return records[bisect_left(records, start, key=_OFFSET) : bisect_left(records, end, key=_OFFSET)]
+
+
+def size_of(records: Iterable[RawRecord]) -> int:
+    """Estimate the memory that records take."""
+    size = 0
+    for _, _, _, _, key, value, headers in records:
+        size += RECORD_BYTES + len(key or b"") + len(value or b"")
+        for _, content in headers.multi_items():
+            size += RECORD_BYTES + len(content)
+    return size
+
+
+class ReadAhead:
+    """Keeps the latest chunks of a queue's logs, within BYTES_MAX and CHUNKS_MAX."""
+
+    def __init__(self, log_at: Callable[[int], Partition]) -> None:
+        self._log_at = log_at
+        self._chunks: list[Chunk] = []
+        """The one that was used last comes first."""
+
+    def chunk_at(self, place: int, offset: int) -> Chunk | None:
+        """Return the chunk with this offset; None at the end of the log. Raises as `Partition.read`."""
+        chunks, read_bytes = self._chunks, 1
+        for at, chunk in enumerate(chunks):
+            if chunk.place == place and chunk.start <= offset <= chunk.end:
+                if offset < chunk.end:
+                    chunks.insert(0, chunks.pop(at))
+                    return chunk
+                read_bytes = min(READ_BYTES, 2 * chunk.size_bytes)
+        if not (records := self._log_at(place).read(offset, read_bytes)):
+            return None
+        chunks[:] = [
+            chunk for chunk in chunks if (chunk.place, chunk.end) != (place, offset)
+        ]  # it is used up
+        chunks.insert(0, Chunk(place, offset, records[-1].offset + 1, records, size_of(records)))
+        del chunks[CHUNKS_MAX:]
+        while len(chunks) > 1 and sum([chunk.size_bytes for chunk in chunks]) > BYTES_MAX:
+            chunks.pop()
+        return chunks[0]
