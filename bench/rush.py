@@ -4,7 +4,8 @@ Each worker has a client of its own, and a stream to every leader. The brokers a
 again. A worker is back when the leaders of all partitions list it. The command fails unless all come back,
 jobs are done afterwards, and no broker is fenced once all are ready.
 
-The workers stand for other machines, so their processes have a lower priority than the brokers.
+The workers stand for other machines, so their processes have a lower priority than the brokers. They starve
+unless the machine is otherwise idle. On two cores, use `--partitions 1`: its leader still has all workers.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import resource
 import sys
 import time
 from contextlib import AsyncExitStack, suppress
+from itertools import cycle, islice
 from typing import Any
 
 import millpond
@@ -46,15 +48,15 @@ async def work(bootstrap: str, workers: int) -> None:
     async def handle(_message: Any) -> None:
         return
 
-    async def run() -> None:
+    async def run(address: str) -> None:
         async with turns:
-            client = await millpond.connect(bootstrap, timeout=120)
+            client = await millpond.connect(address, timeout=120)
             worker = await client.worker(QUEUE, group=QUEUE, concurrency=1)
         await worker.run(handle)
 
     async with asyncio.TaskGroup() as tasks:
-        for _ in range(workers):
-            tasks.create_task(run())
+        for address in islice(cycle(bootstrap.split(",")), workers):  # as a load balancer spreads them
+            tasks.create_task(run(address))
         await asyncio.to_thread(sys.stdin.read)
         os._exit(0)
 
@@ -115,7 +117,10 @@ async def measure(workers: int, partitions: int, processes: int, nice: int, seco
         async with asyncio.timeout(seconds_max):
             await cluster.aio.restart(*range(BROKERS))
             ready, before = time.perf_counter() - began, fences(cluster)  # those of the killed processes
-            await connected(client, workers)
+            try:
+                await connected(client, workers)
+            finally:
+                print(f"fenced so far: {at_first + fences(cluster) - before}", file=sys.stderr)
             back = time.perf_counter() - began
             await do_jobs(client)
             await settled(client)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from random import Random
+from types import SimpleNamespace
+
 import pytest
 
 from millpond.wire.ranges import Range
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Settlement, Terms, Verdict
-from millpond_broker.core.queues.order import preferred
+from millpond_broker.core.queues.order import CHOICES_MAX, preferred
 from millpond_broker.core.queues.progress import Progress
 from millpond_broker.queues.ordering import OFFER_SECONDS, YIELD_SECONDS, Turns
 
@@ -86,3 +89,12 @@ def test_an_owner_keeps_it_if_the_other_one_does_not_come(partition):
     partition.settle(0, 5, Verdict.ACK)
     assert not partition.turns.may_take(partition.table, partition.a, 1.0)
     assert partition.turns.may_take(partition.table, partition.a, 1.0 + OFFER_SECONDS)
+
+
+def test_a_leader_that_compares_only_newcomers_chooses_as_one_that_compares_all():
+    draw, table, partitions = Random(1), SimpleNamespace(workers={}, members=0), CHOICES_MAX // 5
+    turns = Turns(2, table.workers, lambda: partitions)
+    for table.members in range(300):
+        if table.workers.pop(name := str(draw.randrange(12)), None) is None:
+            table.workers[name] = name
+        assert turns._preferred_worker(table) == preferred(table.workers, 2, partitions)

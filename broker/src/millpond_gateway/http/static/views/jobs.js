@@ -44,7 +44,7 @@ function States({ app, state, filter }) {
   const { counts, complete } = useData(url`/v1/apps/${app}/counts`, { queue: filter.queue, limit: RESULTS_MAX }, { every }).data ?? {};
   return html`<nav class="pills" aria-label="States">${["", ...Object.keys(ACTIONS)].map((each) => html`
     <a href=${href(["tasks", app], { tab: "jobs", ...filter, state: each })} aria-current=${each === state ? "true" : undefined}>
-      ${capitalized(each || "all")}${each && counts && !filter.task && html` <b>${count(counts[each])}${!complete && FROM_RESULTS.includes(each) && "+"}</b>`}
+      ${capitalized(each || "all")}${each && counts && !filter.task && html` <b>${count(counts[each])}${!complete && (FROM_RESULTS.includes(each) || (each === "scheduled" && counts[each] >= RESULTS_MAX)) && "+"}</b>`}
     </a>`)}</nav>`;
 }
 
