@@ -267,6 +267,12 @@ def test_more_keys_than_there_is_room_for_get_even_turns():
     assert (len(turns), max(turns.values()) <= 8, len(queue.done)) == (30, True, 300)
 
 
+def test_outcomes_are_stored_while_a_flood_of_failures_fills_every_step():
+    queue = Queue("x" * 1000)
+    queue.run(lambda offset, _: fail() if offset else ACK, steps=12, credit=30)
+    assert queue.ask(ReadProgress(KEY)).progress.head == 1
+
+
 @pytest.mark.search
 @pytest.mark.parametrize("seed", seeds(20, in_search=300))
 def test_all_is_done_once_and_in_order_whatever_changes(seed):

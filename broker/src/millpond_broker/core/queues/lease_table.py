@@ -768,7 +768,7 @@ class LeaseTable:
     @property
     def is_urgent(self) -> bool:
         """Whether leasing is blocked until the next step is stored, so the step must not be delayed."""
-        if self.holders.unlisted:
+        if self.holders.unlisted or self.changes.rest is not None:
             return True
         return self.changes.pending.leased_to > 0 and self._progress.leased_to <= self._next
 

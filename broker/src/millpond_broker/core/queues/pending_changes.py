@@ -81,6 +81,25 @@ class Step:
             self.settled or self.again or self.answers or self.leased_to or self.posting or self.reopened
         )
 
+    def split(self) -> Step | None:
+        """Split off a step with the first moves and redeliveries, if there are too many for one step. Answers
+        wait for the last part.
+        """
+        first, characters = Step(leased_to=self.leased_to, moves=self.moves[:STEP_RECORDS_MAX]), 0
+        if len(self.moves) <= STEP_RECORDS_MAX:
+            for offset, entry in self.again.items():
+                characters += len(entry.reason)
+                if len(first.again) >= STEP_RECORDS_MAX or characters > STEP_CHARACTERS_MAX:
+                    break
+                first.again[offset] = entry
+            else:
+                return None
+        del self.moves[:STEP_RECORDS_MAX]
+        for offset in first.again:
+            del self.again[offset]
+        self.leased_to = 0
+        return first
+
     def change(self) -> Change:
         """The part of the step that the coordinator stores."""
         return Change(
@@ -106,6 +125,8 @@ class PendingChanges:
         self.progress: Final = progress
         self.pending = Step()
         self.storing: Step | None = None
+        self.rest: Step | None = None
+        """What is left of changes that were too many for one step. It takes no more, so that it ends."""
         self.answers: Final[deque[Answer]] = deque()
         """Answers whose steps are stored, ready to be sent to their callers."""
         self.settling = 0
@@ -164,7 +185,7 @@ class PendingChanges:
     @property
     def may_move(self) -> bool:
         """Whether the next step has room for more moves."""
-        return len(self.pending.moves) < STEP_RECORDS_MAX
+        return len(self.pending.moves) < STEP_RECORDS_MAX // 2
 
     def note_never_ran(self, offset: int) -> None:
         """Remember that a record is cancelled and settled, and that no handler had begun it."""
@@ -193,6 +214,8 @@ class PendingChanges:
     def unstored_steps(self) -> Iterator[Step]:
         """Steps that are not known to be durable."""
         yield self.pending
+        if self.rest is not None:
+            yield self.rest
         if self.storing is not None:
             yield self.storing
 
@@ -214,7 +237,7 @@ class PendingChanges:
     @property
     def has_changes(self) -> bool:
         """Whether a step is pending or being stored."""
-        return self.storing is not None or bool(self.pending)
+        return self.storing is not None or self.rest is not None or bool(self.pending)
 
     # --- storing --------------------------------------------------------------------------------------
 
@@ -222,32 +245,14 @@ class PendingChanges:
         """The next step to store. None while one is under way, or if there is nothing to store. A step whose
         outcome is not known must be repeated until it is known.
         """
-        if self.storing is not None or not self.pending:
+        if self.storing is not None or not self.has_changes:
             return None
-        self.storing = self._split_oversized_step() or self.pending
-        if self.storing is self.pending:
-            self.pending = Step()
+        if self.rest is None:
+            self.rest, self.pending = self.pending, Step()
+        self.storing = self.rest.split()
+        if self.storing is None:
+            self.storing, self.rest = self.rest, None
         return self.storing.change()
-
-    def _split_oversized_step(self) -> Step | None:
-        """Split off a step with the first moves and redeliveries, if there are too many for one step. Answers
-        wait for the last part.
-        """
-        step, characters = Step(leased_to=self.pending.leased_to), 0
-        if len(self.pending.moves) <= STEP_RECORDS_MAX:
-            for offset, entry in self.pending.again.items():
-                characters += len(entry.reason)
-                if len(step.again) >= STEP_RECORDS_MAX or characters > STEP_CHARACTERS_MAX:
-                    break
-                step.again[offset] = entry
-            else:
-                return None
-        step.moves = self.pending.moves[:STEP_RECORDS_MAX]
-        del self.pending.moves[:STEP_RECORDS_MAX]
-        for offset in step.again:
-            del self.pending.again[offset]
-        self.pending.leased_to = 0
-        return step
 
     def stored(self) -> Step:
         """Apply the step that `next_change` returned, now that it is durable, and return it."""
