@@ -273,6 +273,21 @@ def test_outcomes_are_stored_while_a_flood_of_failures_fills_every_step():
     assert queue.ask(ReadProgress(KEY)).progress.head == 1
 
 
+@pytest.mark.parametrize("order", ["key", "strict"])
+def test_all_behind_a_failed_message_count_as_waiting_but_only_while_there_are_workers(order):
+    queue = Queue("x" * 100, order=order)
+    queue.table.key_of = queue.keys.__getitem__
+    queue.run(lambda *_: fail(), steps=40)
+    assert (queue.counts(), queue.listed(State.WAITING), queue.listed(State.READY)) == (
+        (0, 0, 100),
+        [*range(100)],
+        [],
+    )
+    queue.table.leave("w", queue.now_ms)
+    queue.store()
+    assert (queue.counts(), queue.listed(State.WAITING)) == ((99, 0, 1), [0])
+
+
 @pytest.mark.search
 @pytest.mark.parametrize("seed", seeds(20, in_search=300))
 def test_all_is_done_once_and_in_order_whatever_changes(seed):

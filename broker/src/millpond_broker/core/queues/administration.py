@@ -13,6 +13,8 @@ from typing import Final, NamedTuple
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Terms
+from millpond_broker.core.queues.placement.basic import Placement
+from millpond_broker.core.queues.placement.record_keys import ONE_KEY
 from millpond_broker.core.queues.progress import (
     Change,
     Progress,
@@ -117,11 +119,14 @@ def describe(
     busy = _offsets_not_ready(table, held, waiting, letters)
     leased = sum(offset in counted for offset in held)
     free = (part for open_ in is_open for part in busy.missing(*open_))
-    shelved, blocked = progress.shelf.count_in(*counted), table.placement.count_blocked(counted.end, now_ms)
+    shelved, blocked = progress.shelf.count_in(*counted), _judge_of(table).count_blocked(counted.end, now_ms)
     first_open = next((at for at, end in is_open if end - at > count_hidden(at, end)), OFFSET_MAX)
     oldest = min(first_open, progress.shelf.first)
+    ready = sum(part.end - part.start - count_hidden(*part) for part in free) + shelved - blocked
+    if _is_all_blocked(table, now_ms):
+        ready, blocked = 0, blocked + ready
     return Description(
-        ready=sum(part.end - part.start - count_hidden(*part) for part in free) + shelved - blocked,
+        ready=ready,
         leased=leased,
         waiting=sum(offset in counted for offset in waiting) + blocked,
         dead=dead,
@@ -149,10 +154,12 @@ def list_records(
     end: int = OFFSET_MAX,
 ) -> list[Listed]:
     """List records in this state from `start` up to `end`, whose latest failure has `reason` in it."""
-    found: Iterable[Listed] = _list_in_state(table, state, now_ms, start, has_failed=bool(reason))
-    found = takewhile(lambda each: each.offset < end, found)
-    if state in (State.READY, State.WAITING):
-        found = heapq.merge(found, _list_shelved(table, state, now_ms, Range(start, end)))
+    states, can_be_shelved = [state], state in (State.READY, State.WAITING)
+    if can_be_shelved and _is_all_blocked(table, now_ms):
+        states = [] if state is State.READY else [State.READY, State.WAITING]
+    parts = [_list_in_state(table, each, now_ms, start, has_failed=bool(reason)) for each in states]
+    parts += [_list_shelved(table, each, now_ms, Range(start, end)) for each in states if can_be_shelved]
+    found = takewhile(lambda each: each.offset < end, heapq.merge(*parts))
     return list(islice((each for each in found if reason in each.reason), min(limit, LISTED_MAX)))
 
 
@@ -163,7 +170,7 @@ def listing_ends(table: LeaseTable, state: State, start: int) -> list[int]:
 
 
 def _list_shelved(table: LeaseTable, state: State, now_ms: int, records: Range) -> Iterator[Listed]:
-    is_blocked = cache(table.placement.is_blocked)
+    is_blocked = cache(_judge_of(table).is_blocked)
     for offset, due_ms, key, note in table.changes.progress.shelf.rows(*records):
         if (due_ms > now_ms or is_blocked(key, now_ms)) == (state is State.WAITING):
             yield Listed(offset, note.failures, note.reason, due_ms if due_ms > now_ms else 0)
@@ -286,6 +293,19 @@ def _settle_up_to(table: LeaseTable, end: int) -> None:
 
 
 # --- what is where ------------------------------------------------------------------------------------
+
+
+def _judge_of(table: LeaseTable) -> Placement:
+    """Return what tells which shelved records wait. Only with workers do records wait behind others, so that
+    a purge of a stopped queue's waiting records takes only those that have failed.
+    """
+    return table.placement if table.workers else Placement(table.places)
+
+
+def _is_all_blocked(table: LeaseTable, now_ms: int) -> bool:
+    """Whether the order is strict, and the first record awaits a retry."""
+    first = table.changes.latest_redelivery(table.changes.progress.head)
+    return _judge_of(table).source == ONE_KEY and first is not None and first.due_ms > now_ms
 
 
 def _unsettled_end(table: LeaseTable, end: int | None = None) -> int:

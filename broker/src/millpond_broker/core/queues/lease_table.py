@@ -90,14 +90,14 @@ class LeaseTable:
         self.parked: Final = Parked(self.changes, self.waiting)
         self._claims: Sequence[int] = ()
         """The claims of the step that is being stored."""
-        self._places: Final = Places(self.changes, self.waiting, self.parked)
-        self.placement = Placement(self._places)
+        self.places: Final = Places(self.changes, self.waiting, self.parked)
+        self.placement = Placement(self.places)
         self._choice: Final = Choice(may_shelve=progress.shelf.count > 0)
         self._tick_at: float | None = None
         self._stable_end = OFFSET_MAX
         self._retries = self._new_turns = 0
         """How many retries were leased in their turn, and how many new records may still go first."""
-        self.outcomes: Final = Outcomes(self._places, jitter, has_letters=has_letters)
+        self.outcomes: Final = Outcomes(self.places, jitter, has_letters=has_letters)
         self.workers: Final[dict[str, Worker]] = {}
         self.settings: QueueSettings = DEFAULTS
         self.has_letters: Final = has_letters
@@ -178,8 +178,8 @@ class LeaseTable:
         self.parked.discard(records)
         if any(offset in self._progress.again for offset in self.waiting.discard(records)):
             self._interrupt_ordered_workers()
-        for offset in among(self._places.waking, records):
-            del self._places.waking[offset]
+        for offset in among(self.places.waking, records):
+            del self.places.waking[offset]
         self.placement.drop(records)
         self._progress.apply(Change([*records]))
 
@@ -405,7 +405,7 @@ class LeaseTable:
         self._choice.choose(self.settings)
 
     def _tick_placement(self, now: float, now_ms: int) -> None:
-        if (placement := self._choice.next_placement(self._places)) is not None:
+        if (placement := self._choice.next_placement(self.places)) is not None:
             offsets = [*self.waiting.offsets(), *self.parked.take_all(), *self.placement.admitted]
             self.waiting.discard(OffsetSet([(0, OFFSET_MAX)]))
             self.placement = placement
@@ -414,7 +414,7 @@ class LeaseTable:
                 self._interrupt_ordered_workers()
         placement, self._tick_at = self.placement, None
         if not (self.is_in_order and self.doubtful):
-            free = len(self.waiting) + len(placement.admitted) + len(self._places.waking)
+            free = len(self.waiting) + len(placement.admitted) + len(self.places.waking)
             placement.tick(now_ms, held=self.unsettled - free, open_max=OPEN_MAX)
         if (at_ms := placement.tick_ms) is not None:
             self._tick_at = now + ((at_ms - now_ms) / 1000 if at_ms > now_ms else LATE_SECONDS)
@@ -468,7 +468,7 @@ class LeaseTable:
 
     def is_unleased(self, offset: int) -> bool:
         """Whether it is certain that a record without a `Redelivery` was never leased."""
-        places = self.waiting, self._places.waking, self.placement.admitted, self._progress.shelf
+        places = self.waiting, self.places.waking, self.placement.admitted, self._progress.shelf
         return offset >= self._next or any(offset in each for each in places)
 
     # --- leases ---------------------------------------------------------------------------------------
@@ -790,7 +790,7 @@ class LeaseTable:
             self.parked.answered(self._claims, granted, now)
             self._claims = ()
         woken = (offset for move in step.moves if move.ticket for offset in range(move.start, move.end))
-        free = [offset for offset in woken if offset in self._places.waking]
+        free = [offset for offset in woken if offset in self.places.waking]
         for part in step.settled if self.placement.source else ():
             self.placement.finish(part)
         for offset, entry in step.again.items():
