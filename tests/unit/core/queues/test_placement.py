@@ -41,7 +41,7 @@ class Queue:
 
     def __init__(self, keys, size_bytes=0, **terms):
         self.keys, self.size_bytes = [key.encode() for key in keys], size_bytes
-        self.terms = Terms(retries_s=[1.0] * 99, **terms)
+        self.terms = Terms(retries_s=[1.0] * 99, follows_order=True)._replace(**terms)
         self.now, self.machine, self.begun, self.done = 100.0, QueueMachine(), [], []
         self.take_over()
 
@@ -215,6 +215,16 @@ def test_only_one_large_message_waits_in_a_worker_behind_another(order):
     queue = Queue(["big"] * 20, size_bytes=1 << 20, order=order)
     queue.run(lambda *_: None, steps=20)
     assert [*queue.held] == [0, 1]
+    queue.terms = queue.terms._replace(order="strict")
+    queue.connect()
+    queue.run(lambda *_: None, steps=20)
+    assert len(queue.held) <= 4
+
+
+def test_an_older_worker_decides_itself_which_messages_wait_for_each_other():
+    queue = Queue("x" * 30, order="key", follows_order=False)
+    queue.run(lambda *_: fail(), steps=30)
+    assert len(queue.held) == 30
 
 
 def test_followers_of_failed_messages_are_taken_back_when_they_fill_their_room():
@@ -304,7 +314,7 @@ def test_all_is_done_once_and_in_order_whatever_changes(seed):
         queue.now += draw.choice([0.01, 0.5])
         queue.keys += [b"%d" % draw.randrange(names)] * draw.choice([0, 0, 0, 0, 1, 3])
         if step == 0 or draw.random() < 0.02:
-            queue.terms = draw.choice(kinds)._replace(retries_s=[1.0] * 99)
+            queue.terms = draw.choice(kinds)._replace(retries_s=[1.0] * 99, follows_order=draw.random() < 0.8)
             queue.connect()
         if draw.random() < 0.03 and queue.table.high_watermark:
             gone.add(offset := draw.randrange(queue.table.high_watermark))

@@ -9,14 +9,15 @@ from millpond_broker.core.queues.leases import Terms
 from millpond_broker.core.queues.placement.basic import Placement, Places
 from millpond_broker.core.queues.placement.in_order import InOrder
 from millpond_broker.core.queues.placement.in_turns import InTurns
-from millpond_broker.core.queues.placement.record_keys import KEY, KEY_IF_ANY, ONE_KEY
+from millpond_broker.core.queues.placement.record_keys import KEY, KEY_IF_ANY, ONE_KEY, UNKNOWN
 from millpond_broker.core.queues.placement.shelving import Shelving
 from millpond_broker.core.queues.settings import ORDERS, QueueSettings
 
 
 class _Wish(NamedTuple):
     order: str
-    is_keyless_free: bool
+    is_keyless_free: bool | None
+    """None: the worker is too old to say."""
     fair: str
 
 
@@ -42,7 +43,8 @@ class Choice:
     def join(self, worker: str, terms: Terms) -> None:
         """Add a worker, or change its terms."""
         self.leave(worker)
-        wish = self._of_workers[worker] = _Wish(terms.order, terms.is_keyless_free, terms.fair)
+        is_keyless_free = terms.is_keyless_free if terms.follows_order or not terms.is_in_order else None
+        wish = self._of_workers[worker] = _Wish(terms.order, is_keyless_free, terms.fair)
         self._wishes[wish] += 1
 
     def leave(self, worker: str) -> None:
@@ -61,8 +63,10 @@ class Choice:
         order = self.order(settings)
         if order == "none":
             source = settings.fair or max((wish.fair for wish in self._wishes), default="")
-        elif order == "strict" or not self.has_keys:
+        elif order == "strict":
             source = ONE_KEY
+        elif not self.has_keys or any(wish.is_keyless_free is None for wish in self._wishes):
+            source = UNKNOWN
         else:
             source = KEY_IF_ANY if self._wishes and all(it.is_keyless_free for it in self._wishes) else KEY
         self._wanted = _Chosen(order != "none", source)

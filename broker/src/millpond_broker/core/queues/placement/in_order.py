@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections.abc import Sequence
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final
 
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.placement.basic import Places
 from millpond_broker.core.queues.placement.followers import Followers
-from millpond_broker.core.queues.placement.record_keys import NO_RECORD, ONE_KEY
+from millpond_broker.core.queues.placement.record_keys import NO_RECORD, ONE_KEY, UNKNOWN
 from millpond_broker.core.queues.placement.shelving import SOON_MS, Shelving
 from millpond_broker.core.queues.progress import NEVER_LEASED, Redelivery
 from millpond_broker.core.queues.shelf.keys import KIND, ORDER, SLOT, TIME, TURN, key_of_kind
@@ -30,20 +30,20 @@ class InOrder(Shelving):
     """The placement of a queue with an order. All admitted records are in `waiting`, which is sorted by
     offset.
 
-    With the source ONE_KEY nothing is shelved, since no later record could begin.
+    With the sources ONE_KEY and UNKNOWN nothing is shelved, since no later record may pass.
     """
 
     _by_time = ()
 
     def __init__(self, places: Places, source: str) -> None:
-        self._is_strict: Final = source == ONE_KEY
-        self._by_key = (SLOT,) if self._is_strict else (SLOT, ORDER)
+        self._is_keyless: Final = source in (ONE_KEY, UNKNOWN)
+        self._by_key = (SLOT,) if self._is_keyless else (SLOT, ORDER)
         super().__init__(places)
         self.source = source
         self._open: Final = Followers()
         self._unread: Final = OffsetSet()
         """The records in `waiting` whose keys are not known."""
-        self._foreign: Final = (TIME, TURN, ORDER) if self._is_strict else (TIME, TURN)
+        self._foreign: Final = (TIME, TURN, ORDER) if self._is_keyless else (TIME, TURN)
         """The kinds of keys that say nothing about this order."""
         self._foreign_from = self._first_foreign()
         self._next_round = 0
@@ -58,7 +58,7 @@ class InOrder(Shelving):
         if self._foreign_from < OFFSET_MAX:
             self._foreign_from = self._first_foreign()
         firsts: dict[int, int] = {}
-        for offset in () if self._is_strict else offsets:
+        for offset in () if self._is_keyless else offsets:
             if offset not in self._waiting:
                 continue
             if offset in self._open.known:
@@ -130,7 +130,7 @@ class InOrder(Shelving):
     # --- new records ----------------------------------------------------------------------------------
 
     def may_sort(self, room: int) -> bool:
-        if self._is_strict and not self._open.room(ORDER, OFFSET_MAX, 0):
+        if self._is_keyless and not self._room_without_keys(OFFSET_MAX, 0):
             return False
         return self._room_for_new(room) > 0 and self.barrier == OFFSET_MAX
 
@@ -138,9 +138,9 @@ class InOrder(Shelving):
         return min(room, self._waiting_max * 2 // 5 - len(self._waiting))
 
     def sort(self, records: Range, key: int, size_bytes: int, room: int, now_ms: int) -> int:
-        (start, end), key = records, key_of_kind(ORDER, 0 if self._is_strict else key)
-        if self._is_strict:
-            count = self._open.room(key, start, size_bytes)
+        (start, end), key = records, key_of_kind(ORDER, 0 if self._is_keyless else key)
+        if self._is_keyless:
+            count = self._room_without_keys(start, size_bytes)
         else:
             count = 0 if self._is_away(key) else self._room_of(key, start, size_bytes, now_ms)
             if not count:
@@ -151,6 +151,9 @@ class InOrder(Shelving):
             self._open.add(offset, key, size_bytes)
             self._waiting.add(offset, -math.inf)
         return count
+
+    def _room_without_keys(self, offset: int, size_bytes: int) -> int:
+        return self._open.room(ORDER, offset, size_bytes) if self.source == ONE_KEY else OFFSET_MAX
 
     def _room_of(self, key: int, offset: int, size_bytes: int, now_ms: int) -> int:
         offsets = self._open.offsets.get(key)
@@ -173,8 +176,8 @@ class InOrder(Shelving):
         if self._unread and self.barrier < self._foreign_from:
             return
         if self._foreign_from < OFFSET_MAX and (first is None or first[0] > self._foreign_from):
-            self._wake(self._foreign_rows(max(0, min(room, self._waiting_max // 2))))
-        if not self._is_strict and (first is None or self._waiting.taken >= self._next_round):
+            self._wake(takewhile(self._admit_foreign, self._foreign_rows(min(room, self._waiting_max // 2))))
+        if not self._is_keyless and (first is None or self._waiting.taken >= self._next_round):
             self._wake_keys(now_ms, min(room, self._waiting_max - len(self._waiting)))
 
     def _wake_keys(self, now_ms: int, room: int) -> None:
@@ -196,10 +199,17 @@ class InOrder(Shelving):
             keys, count = keys + bool(rows), count + len(rows)
         self._next_round = self._waiting.taken + count + min(keys, len(self._waiting))
 
+    def _admit_foreign(self, row: Row) -> bool:
+        if self._is_keyless:
+            if not self._room_without_keys(row.offset, row.note.size_bytes):
+                return False
+            self._open.add(row.offset, ORDER, row.note.size_bytes)
+        return True
+
     def _foreign_rows(self, count: int) -> list[Row]:
         """Return the first shelved records that may belong to any key."""
         first = min((page for kind in self._foreign for page in self._index.rows[kind]), default=None)
-        if first is None:
+        if first is None or count <= 0:
             return []
         count = min(count, sum(self._index.rows[kind][first] for kind in self._foreign))
         return list(
@@ -207,7 +217,7 @@ class InOrder(Shelving):
         )
 
     def _first_foreign(self) -> int:
-        waking = [offset for offset in self._waking if offset not in self._open.known]
+        waking = [offset for offset in self._waking if self._is_keyless or offset not in self._open.known]
         return min([*waking, *(row.offset for row in self._foreign_rows(1))], default=OFFSET_MAX)
 
     def is_clogged(self, now_ms: int) -> bool:
@@ -215,7 +225,7 @@ class InOrder(Shelving):
             return False
         self._checked_ms = now_ms
         blocked = (key for key, offsets in self._open.offsets.items() if self._is_far(offsets[0], now_ms))
-        return not self._is_strict and self._open.is_much(sum(self._open.bytes_of[key] for key in blocked))
+        return not self._is_keyless and self._open.is_much(sum(self._open.bytes_of[key] for key in blocked))
 
     # --- for administrators ---------------------------------------------------------------------------
 
@@ -228,7 +238,7 @@ class InOrder(Shelving):
         """Keys that are neither open nor wanted are blocked, unless a visit is due. So this needs no look at
         each key.
         """
-        if self._is_strict or self._foreign_from < OFFSET_MAX:
+        if self._is_keyless or self._foreign_from < OFFSET_MAX:
             return super().count_blocked(end, now_ms)
         total = free = 0
         last = self._shelf.page_of(end)

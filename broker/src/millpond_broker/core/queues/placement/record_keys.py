@@ -18,6 +18,8 @@ KEY_IF_ANY: Final = "key if any"
 """The same, but each record without a key has its own."""
 ONE_KEY: Final = "one key"
 """The source for which all records have the same key."""
+UNKNOWN: Final = "unknown"
+"""The source if only the worker knows which records wait for each other."""
 HEADER: Final = "header:"
 """The beginning of a source that names a header."""
 NO_RECORD: Final = 0
@@ -38,12 +40,12 @@ class RecordKeys(NamedTuple):
 
 
 def record_keys(batch: Batch, source: str) -> RecordKeys:
-    """Return the keys of a batch that has records. Raises UnsupportedFormat, except with ONE_KEY."""
+    """Return the keys of a batch that has records. Raises UnsupportedFormat, if it has to decompress."""
     header = batch.header
     span = range(header.base_offset, header.next_offset)
     try:
         size_bytes = declared_body_bytes(batch) // header.record_count
-        offsets, keys = (span, None) if source == ONE_KEY else _decode(batch, source)
+        offsets, keys = (span, None) if source in (ONE_KEY, UNKNOWN) else _decode(batch, source)
     except CorruptBatch:  # workers get such records without keys, and reject them
         size_bytes, offsets, keys = 0, span, None
     return hashed(span, offsets, keys or [None] * len(offsets), source, size_bytes)
