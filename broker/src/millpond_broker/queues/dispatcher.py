@@ -388,8 +388,7 @@ class Dispatcher:
                 latest = now + (OFFER_SECONDS if has_offered else IDLE_SECONDS)
                 if settings.is_paused and self._takers:
                     latest = now + OFFER_SECONDS  # to check whether the queue is still paused
-                if self._has_room_at > now:
-                    latest = min(latest, self._has_room_at)
+                latest = min(at for at in (latest, self._has_room_at, self._key_reader.retry_at) if at > now)
                 wait_s = max(0.001, min(table.wake_at(now) or latest, latest) - now)
                 await self._sleep(wait_s)
                 if (late_s := self._clock.monotonic() - now - wait_s) >= LATE_SECONDS:
@@ -408,10 +407,11 @@ class Dispatcher:
         try:
             self._key_reader.feed(table, now, now_ms)
         except MillpondError as error:
-            self._end_takers(error)
+            if not table.available(now):  # what lies before the damage is done first
+                self._end_takers([it for it in self._takers.values() if it.worker in table.workers], error)
 
-    def _end_takers(self, error: MillpondError) -> None:
-        for taker in list(self._takers.values()):
+    def _end_takers(self, takers: Sequence[Taker], error: MillpondError) -> None:
+        for taker in takers:
             taker.end(error)
             self.leave(taker)
 
@@ -426,7 +426,7 @@ class Dispatcher:
         what they hold.
         """
         began = self._clock.monotonic()
-        self._end_takers(BrokerNotReady(reason="no controller answers this broker"))
+        self._end_takers([*self._takers.values()], BrokerNotReady(reason="no controller answers this broker"))
         while self._is_leading and not self._has_lease():
             await self._sleep(LEASE_POLL_SECONDS)
         table.extend_deadlines(self._clock.monotonic() - began)

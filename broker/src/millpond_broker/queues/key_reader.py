@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from collections.abc import Callable
 from typing import Final
 
 from millpond.wire.compacted import is_lost
-from millpond.wire.errors import UnsupportedFormat
+from millpond.wire.errors import MillpondError, UnsupportedFormat
 from millpond.wire.ranges import Range
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.placement.record_keys import (
@@ -26,6 +27,7 @@ from millpond_broker.storage.scan import StoredBatch
 
 _log: Final = logging.getLogger(__name__)
 
+RETRY_SECONDS: Final = 1.0
 READ_BYTES: Final = 128 << 10
 WORK_MAX: Final = 8000
 """How many records one call decodes or sorts before the event loop gets its turn."""
@@ -44,9 +46,19 @@ class KeyReader:
         self._source, self._keys = "", RecordKeys(0, ())
         """The batch that was decoded last."""
         self._has_warned = False
+        self.retry_at = -math.inf
+        """When to read again after an error."""
 
     def feed(self, table: LeaseTable, now: float, now_ms: int) -> None:
         """Pass keys while the table wants them, without waiting for the disk. Raises the errors of reads."""
+        try:
+            if now >= self.retry_at:
+                self._feed(table, now, now_ms)
+        except MillpondError:
+            self.retry_at = now + RETRY_SECONDS
+            raise
+
+    def _feed(self, table: LeaseTable, now: float, now_ms: int) -> None:
         partition, work = self._partition, 0
         read: deque[StoredBatch] = deque()
         while (offset := table.wanted_key) is not None and offset < partition.stable_end:

@@ -490,6 +490,9 @@ class Group:
             return False
         except OffsetOutOfRange:  # the next step passes what retention has removed
             return True
+        except (MillpondError, OSError) as error:
+            self._unreadable = error
+            return False
         first = records[0].offset if records else table.high_watermark
         if first > start:  # their files were lost
             table.skip_to(first)
