@@ -25,9 +25,10 @@ from millpond.wire.errors import (
     Outcome,
 )
 from millpond_broker.core.coordination import (
-    REPLAY_SHARE,
+    SNAPSHOTS,
     Call,
     Coordinator,
+    SnapshotRule,
     StateMachine,
     is_snapshot_due,
     slices,
@@ -93,7 +94,7 @@ class MachineHost:
         has_lease: Callable[[], bool],
         feature_level: Callable[[], int],
         on_effects: Callable[[Sequence[object]], None] = lambda _effects: None,
-        replay_share: float = REPLAY_SHARE,
+        snapshots: Sequence[SnapshotRule] = SNAPSHOTS,
     ) -> None:
         """`machine`: a new, empty machine. `feature_level`: returns the cluster's feature level.
         `on_effects`: receives the effects of each request once the request is committed.
@@ -105,7 +106,7 @@ class MachineHost:
         self._has_lease = has_lease
         self._feature_level = feature_level
         self._on_effects = on_effects
-        self._replay_share = replay_share
+        self._snapshots = snapshots
         self._coordinator: Coordinator | None = None
         self._waiting = 0
         self._error: MillpondError = CoordinatorLoading(reason="it has only just taken over")
@@ -300,13 +301,15 @@ class MachineHost:
     # --- snapshots (rule H7) --------------------------------------------------------------------------
 
     async def _write_snapshots_when_due(self) -> None:
+        written_at = self._clock.monotonic()
         while True:
+            age_s = self._clock.monotonic() - written_at
             if self._begins_anew or is_snapshot_due(
-                self._event_bytes, self._snapshot_bytes, self._replay_share
+                self._event_bytes, self._snapshot_bytes, age_s, self._snapshots
             ):
                 try:
                     await self._write_snapshot()
-                    self._begins_anew = False
+                    self._begins_anew, written_at = False, self._clock.monotonic()
                 except MillpondError as error:  # the next attempt starts from scratch
                     event(_log, logging.INFO, "no_snapshot", log=str(self.partition.name), error=str(error))
             await asyncio.sleep(RETRY_SECONDS)

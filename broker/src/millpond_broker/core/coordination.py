@@ -26,9 +26,20 @@ FORMAT: Final = 1
 SLICE_BYTES: Final = 64 << 10
 """The size of one slice of a snapshot. Encoding it takes about 1 ms, so the event loop stays responsive."""
 SNAPSHOT_AFTER_BYTES: Final = 1 << 20
-"""Up to this many bytes of events are cheap enough to replay, and never call for a snapshot."""
-REPLAY_SHARE: Final = 2.0
-"""Beyond that, a snapshot is due when the events have this many times the size of the last one."""
+"""Up to this many bytes of events are cheap enough to replay."""
+
+
+class SnapshotRule(NamedTuple):
+    """A snapshot is due when the events since the last one exceed `floor` times SNAPSHOT_AFTER_BYTES and
+    `share` times its size, and it is at least `age_s` old (rule H7).
+    """
+
+    floor: float = 1.0
+    share: float = 2.0
+    age_s: float = 0.0
+
+
+SNAPSHOTS: Final = (SnapshotRule(),)
 
 
 class Decision(NamedTuple):
@@ -219,6 +230,12 @@ def _slices(codec: EventCodec, events: Iterable[Event], bytes_max: int) -> Itera
         yield records
 
 
-def is_snapshot_due(event_bytes: int, snapshot_bytes: int, replay_share: float = REPLAY_SHARE) -> bool:
-    """Whether the events since the last snapshot are large enough for a new snapshot (rule H7)."""
-    return event_bytes > max(SNAPSHOT_AFTER_BYTES, replay_share * snapshot_bytes)
+def is_snapshot_due(
+    event_bytes: int, snapshot_bytes: int, age_s: float = 0.0, rules: Sequence[SnapshotRule] = SNAPSHOTS
+) -> bool:
+    """Whether any of the rules calls for a new snapshot."""
+    return any(
+        age_s >= rule.age_s
+        and event_bytes > max(rule.floor * SNAPSHOT_AFTER_BYTES, rule.share * snapshot_bytes)
+        for rule in rules
+    )

@@ -21,7 +21,7 @@ from millpond_broker.core.groups.requests import ClaimName, ReleaseName
 from millpond_broker.core.metadata.commands import QUEUE_SETTINGS_LEVEL, QUEUES_LEVEL
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.queues import messages
-from millpond_broker.core.queues.machine import REPLAY_SHARE, DeleteProgress, Granted, Loaded, QueueMachine
+from millpond_broker.core.queues.machine import SNAPSHOTS, DeleteProgress, Granted, Loaded, QueueMachine
 from millpond_broker.core.queues.rate_shares import AskShare, RateShares, Share
 from millpond_broker.groups.coordinator import Groups
 from millpond_broker.metadata.proposer import Metadata
@@ -62,7 +62,7 @@ class QueueCoordinator:
             clock=clock,
             has_lease=has_lease,
             feature_level=feature_level,
-            replay_share=REPLAY_SHARE,
+            snapshots=SNAPSHOTS,
         )
         self._exists = exists
         self._release = release

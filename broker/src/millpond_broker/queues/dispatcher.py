@@ -304,7 +304,8 @@ class Dispatcher:
                     raise
                 log_name = str(self.partition.name)
                 event(_log, logging.DEBUG, "delivery_not_loaded", log=log_name, error=str(error))
-                await asyncio.sleep(RETRY_SECONDS)
+                waited_s = self._clock.monotonic() - self._began  # a coordinator that loads is soon ready
+                await asyncio.sleep(min(RETRY_SECONDS, (RETRY_SECONDS + waited_s) / 10))
                 continue
             assert isinstance(loaded, Loaded), "it was a request to load"
             for _ in loaded.progress.shelf.build_index():

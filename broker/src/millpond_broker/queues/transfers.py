@@ -16,8 +16,8 @@ from millpond_broker.core.queues.messages import Answer, add_pages, decode_reply
 from millpond_broker.system import Clock
 
 MORE: Final = b"+"
-PARTS_MAX: Final = 12
-"""How many pages go together. Packing one takes a few milliseconds."""
+PARTS_MAX: Final = 32
+"""How many pages go together. Packing one that has changed takes a millisecond or two."""
 KEEP_SECONDS: Final = 10.0
 """How long the rest of a reply waits for its next request."""
 TRANSFERS_MAX: Final = 256

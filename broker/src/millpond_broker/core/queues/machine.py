@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Final, NamedTuple
 from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import InvalidRequest, MillpondError, NotLeader
 from millpond.wire.ranges import Range
-from millpond_broker.core.coordination import Decision, Event
+from millpond_broker.core.coordination import Decision, Event, SnapshotRule
 from millpond_broker.core.queues import events as e
 from millpond_broker.core.queues.holders import ANYBODY, HoldersChange
 from millpond_broker.core.queues.progress import Change, Limit, Move, Posting, Progress, Redelivery
@@ -27,8 +27,8 @@ ROWS_MAX: Final = 50
 RANGES_MAX: Final = 10_000
 """The maximum number of ranges of offsets in one event of a snapshot."""
 
-REPLAY_SHARE: Final = 0.5
-"""See `is_snapshot_due`. The pages of a snapshot load far faster than events of their size."""
+SNAPSHOTS: Final = (SnapshotRule(share=0.5), SnapshotRule(floor=1 / 8, share=1 / 16, age_s=10.0))
+"""Sooner than for other machines: the pages of a snapshot load far faster than events of their size."""
 
 _UNMARKED: Final = Redelivery._fields.index("is_fresh")
 """How many fields of a redelivery are stored without a `ProgressMarked`."""

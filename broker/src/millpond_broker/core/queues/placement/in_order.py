@@ -48,7 +48,7 @@ class InOrder(Shelving):
         self._foreign_from = self._first_foreign()
         self._next_round = 0
         """The value of `Waiting.taken` from which on more keys are woken."""
-        self._checked_ms = 0
+        self._checked_ms = self._go_on_ms = 0
 
     # --- records that come back -----------------------------------------------------------------------
 
@@ -166,6 +166,7 @@ class InOrder(Shelving):
     def tick(self, now_ms: int, *, held: int, open_max: int) -> None:
         # A worker holds what is due soon. With many short waits, that would take all the room.
         self._soon_ms = SOON_MS if held < open_max // 2 else 0
+        self._go_on_ms = 0
         super().tick(now_ms, held=held, open_max=open_max)
         if self._foreign_from < OFFSET_MAX:
             self._foreign_from = self._first_foreign()
@@ -189,7 +190,7 @@ class InOrder(Shelving):
             is_early = offsets[0] < row.offset and found < len(offsets) // 2  # few large moves are cheaper
             return 0 if is_early else min(found, room - count)
 
-        for key in list(wanted):
+        for key in list(islice(wanted, 3 * ROUND_KEYS)):
             if keys >= ROUND_KEYS or count >= room:
                 break
             del wanted[key]
@@ -198,6 +199,12 @@ class InOrder(Shelving):
                 self._open.add(row.offset, key, row.note.size_bytes)
             keys, count = keys + bool(rows), count + len(rows)
         self._next_round = self._waiting.taken + count + min(keys, len(self._waiting))
+        if wanted and room > 0 and not keys:  # no step follows that would bring the next tick
+            self._go_on_ms = now_ms + 1
+
+    @property
+    def tick_ms(self) -> int | None:
+        return self._go_on_ms or super().tick_ms
 
     def _admit_foreign(self, row: Row) -> bool:
         if self._is_keyless:

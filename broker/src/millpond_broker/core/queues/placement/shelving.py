@@ -20,8 +20,10 @@ SOON_MS: Final = 1500
 """Records that are due within this time are woken together. Later ones may be shelved."""
 EARLY_MS: Final = 300
 """How long before it is due a record is woken at the latest, since the move has to be stored."""
-VISITS_MAX: Final = 8
+VISITS_MAX: Final = 4
 """How many pages one tick searches for due records, which takes up to a millisecond each."""
+VISIT_KEYS: Final = 250
+"""This many keys in a page cost as much as another page."""
 PAUSE_MS: Final = 2
 """The pause for each page that was searched."""
 SPARE_PARKED: Final = 8
@@ -32,7 +34,7 @@ class Shelving(Placement):
     """The placement of a queue without order or turns.
 
     A key's shelved records are woken when it is `_wanted`. That happens when one of its open records ends,
-    and when a visit of a page finds one that has become due. Each page is visited once at the start.
+    and when a visit of a page finds one that has become due.
     """
 
     _by_time: tuple[int, ...] = (TIME, ORDER, TURN)
@@ -44,9 +46,9 @@ class Shelving(Placement):
         self._index: Final = self._shelf.index
         self._waiting_max: Final = WAITING_MAX
         self._wanted: Final[dict[int, dict[int, None]]] = {kind: {} for kind in self._by_key}
-        self._visit_ms = dict.fromkeys(self._shelf.pages, 0)
-        """For each page, the earliest due time that no visit has dealt with; 0 before the first."""
-        self._first_visit_ms = 0 if self._visit_ms else OFFSET_MAX
+        self._visit_ms = {first: page.first_due_ms for first, page in self._shelf.pages.items()}
+        """For each page, the earliest due time that no visit has dealt with. Only a first visit has 0."""
+        self._first_visit_ms = min(self._visit_ms.values(), default=OFFSET_MAX)
         self._pause = range(0)
         """The times at which no page is visited."""
         self._soon_ms = SOON_MS
@@ -167,29 +169,32 @@ class Shelving(Placement):
             return
         visits = 0
         for at_ms, first in sorted((at_ms, first) for first, at_ms in self._visit_ms.items()):
-            if visits == VISITS_MAX or at_ms > now_ms + min(EARLY_MS, self._soon_ms):
+            if visits >= VISITS_MAX or at_ms > now_ms + min(EARLY_MS, self._soon_ms):
                 break
             if (at_ms and room <= len(self._waking)) or sum(map(len, self._wanted.values())) > WAITING_MAX:
                 break
             del self._visit_ms[first]
             if first in self._shelf.pages:
-                self._visit(first, at_ms, now_ms + self._soon_ms, max(0, room - len(self._waking)))
-                visits += 1
+                visits += self._visit(first, at_ms, now_ms + self._soon_ms, max(0, room - len(self._waking)))
         self._first_visit_ms = min(self._visit_ms.values(), default=OFFSET_MAX)
         self._pause = range(now_ms, now_ms + visits * PAUSE_MS)
 
-    def _visit(self, first: int, since_ms: int, until_ms: int, room: int) -> None:
+    def _visit(self, first: int, since_ms: int, until_ms: int, room: int) -> int:
+        """Return how many visits this counts as."""
         page = self._shelf.pages[first]
         dues, keys = page.dues, page.keys
         due = list(compress(range(len(page)), map(until_ms.__ge__, dues)))
-        for key in {keys[at]: None for at in due if dues[at] >= since_ms}:
-            self._want(key)
+        found = {keys[at]: None for at in due if dues[at] >= since_ms}
+        for key in found:
+            if self._index.find(key)[0][0] == first:  # otherwise an earlier record decides
+                self._want(key)
         due = sorted((at for at in due if keys[at] & KIND in self._by_time), key=dues.__getitem__)
         later = dues[due[room]] if len(due) > room else min(filter(until_ms.__lt__, dues), default=None)
         if later is not None:
             self._visit_at(first, later)
         parts = ranges_of(first + page.places[at] for at in due[:room])
         self._wake([row for part in parts for row in self._shelf.rows(*part)])
+        return 1 + len(found) // VISIT_KEYS
 
     def _wake_first(self, key: int, room: Callable[[Row], int], now_ms: int) -> list[Row]:
         """Wake a key's first records, up to one that is not due soon. `room` returns how many there may be,

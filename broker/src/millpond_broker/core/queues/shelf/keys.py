@@ -72,6 +72,11 @@ class KeyIndex:
             if not keys:
                 del self._buckets[number], self._numbers[bisect_left(self._numbers, number)]
 
+    def clear(self) -> None:
+        """Remove all keys."""
+        for each in (self._buckets, self._numbers, self.distinct, *self.rows.values()):
+            each.clear()
+
     def find(self, key: int) -> tuple[Sequence[int], Sequence[int]]:
         """Return the pages that have a key, in order, and how many records of it each has."""
         if (bucket := self._buckets.get(key >> _BUCKET_SHIFT)) is None:

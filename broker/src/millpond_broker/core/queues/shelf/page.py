@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import json
-import struct
 import sys
 import zlib
 from array import array
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from copy import copy
 from functools import lru_cache
 from itertools import accumulate, pairwise
@@ -22,6 +21,7 @@ REASONS_MAX: Final = 50
 REASON_CHARACTERS_MAX: Final = 200
 """The length to which reasons are cut for counting. Longer ones that begin alike count as one."""
 OTHER_REASONS: Final = "other"
+SUMMED_KEYS_MAX: Final = 64
 
 
 class Note(NamedTuple):
@@ -37,10 +37,33 @@ class Note(NamedTuple):
     limit: tuple[Any, ...] = ()
 
 
-class Page:
-    """Rows in the order of their `places`, which are offsets minus that of the page."""
+class Summary(NamedTuple):
+    """What a leader needs of each page before it leases."""
 
-    __slots__ = ("_blocks", "_due", "_packed", "_recent", "dues", "keys", "notes", "places", "reasons")
+    rows: int
+    first_place: int
+    first_due_ms: int
+    keys: Sequence[Sequence[int]]
+    """Each key with its number of rows; empty if there are more than SUMMED_KEYS_MAX."""
+
+
+class Page:
+    """Rows in the order of their `places`, which are offsets minus that of the page. A page that was
+    loaded stays packed until more than its `summary` is needed.
+    """
+
+    __slots__ = (
+        "_blocks",
+        "_due",
+        "_packed",
+        "_recent",
+        "_summary",
+        "dues",
+        "keys",
+        "notes",
+        "places",
+        "reasons",
+    )
 
     def __init__(self) -> None:
         self.places = array("H")
@@ -54,11 +77,35 @@ class Page:
         self._recent: list[Note] = []
         """The notes that do not fill a block yet."""
         self._packed = b""
+        self._summary: Summary | None = None
+        """Known while the page is as it was loaded."""
         self._due = (0, 0, 0)
         """From when, and until when, how many rows are due."""
 
     def __len__(self) -> int:
-        return len(self.places)
+        return len(self.places) if self._summary is None else self._summary.rows
+
+    def __getattr__(self, name: str) -> Any:
+        """Called for the columns of a page that is still packed."""
+        if name not in self.__slots__:
+            raise AttributeError(name)
+        self.open()
+        return getattr(self, name)
+
+    @property
+    def first_place(self) -> int:
+        return self.places[0] if self._summary is None else self._summary.first_place
+
+    @property
+    def first_due_ms(self) -> int:
+        return min(self.dues) if self._summary is None else self._summary.first_due_ms
+
+    def count_keys(self, rows: range) -> Mapping[int, int]:
+        """Count some rows by their keys."""
+        if self._summary is not None and self._summary.keys and len(rows) == len(self):
+            return {each[0]: each[1] for each in self._summary.keys}
+        keys = self.keys[rows.start : rows.stop]
+        return {keys[0]: len(keys)} if keys[1:] == keys[:-1] else Counter(keys)
 
     def rows(self, start: int, end: int) -> range:
         """Return the numbers of the rows with places from `start` up to `end`."""
@@ -100,7 +147,7 @@ class Page:
             reason = note.reason[:REASON_CHARACTERS_MAX]
             has_room = reason in self.reasons or len(self.reasons) < REASONS_MAX
             self.reasons[reason if has_room else OTHER_REASONS] += count
-        self._packed, self._due = b"", (0, 0, 0)
+        self._packed, self._due, self._summary = b"", (0, 0, 0), None
 
     def remove(self, rows: range) -> None:
         """Remove rows by their numbers."""
@@ -113,7 +160,7 @@ class Page:
                     del self.reasons[reason]
         for column in self._columns:
             del column[rows.start : rows.stop]
-        self._packed, self._due = b"", (0, 0, 0)
+        self._packed, self._due, self._summary = b"", (0, 0, 0), None
 
     def _number_of(self, note: Note) -> int:
         if note not in self._recent:
@@ -143,38 +190,56 @@ class Page:
         return made
 
     def pack(self) -> bytes:
-        """Return the stored form: a line of JSON, the columns, and the blocks, all compressed. A column has
-        the least significant byte of all its numbers first, and so on, which compresses much better.
+        """Return the stored form: a line of JSON with the summary and the reasons, and then, compressed, one
+        about the notes, the columns, and the blocks. A column has the least significant byte of all its
+        numbers first, and so on, which compresses much better.
         """
         if not self._packed:
-            head = len(self), [*map(len, self._blocks)], self._recent, self.reasons
-            parts = [json.dumps(head).encode(), b"\n"]
+            keys = [*self.count_keys(range(len(self))).items()]
+            summary = (
+                len(self),
+                self.first_place,
+                self.first_due_ms,
+                keys if len(keys) <= SUMMED_KEYS_MAX else (),
+            )
+            parts = [json.dumps(([*map(len, self._blocks)], self._recent)).encode(), b"\n"]
             for column in self._columns:
-                data = struct.pack(f"<{len(column)}{column.typecode}", *column)
+                data = _little_endian(column[:]).tobytes()
                 parts += [data[at :: column.itemsize] for at in range(column.itemsize)]
-            self._packed = zlib.compress(b"".join((*parts, *self._blocks)), 1)
+            body = zlib.compress(b"".join((*parts, *self._blocks)), 1)
+            self._packed = b"%s\n%s" % (json.dumps((summary, self.reasons)).encode(), body)
         return self._packed
 
     @classmethod
-    def unpack(cls, packed: bytes) -> Page:
+    def load(cls, packed: bytes) -> Page:
         """The inverse of `pack`. Raises ValueError."""
+        page, (summary, reasons) = cls.__new__(cls), json.loads(packed[: packed.index(b"\n")])
+        page._summary, page.reasons, page._packed = Summary(*summary), Counter(reasons), packed
+        page._due = 0, page._summary.first_due_ms, 0
+        return page
+
+    def open(self) -> None:
+        """Unpack the columns of a page that was loaded. Raises ValueError."""
         try:
-            head, _, data = zlib.decompress(packed).partition(b"\n")
+            head, _, data = zlib.decompress(self._packed.partition(b"\n")[2]).partition(b"\n")
         except zlib.error as error:
             raise ValueError(f"a page of waiting messages is damaged: {error}") from None
-        count, sizes, recent, reasons = json.loads(head)
-        page, at = cls(), 0
-        for column in page._columns:
+        (sizes, recent), count, at, columns = json.loads(head), len(self), 0, Page()._columns
+        for column in columns:
             joined = bytearray(count * column.itemsize)
             for byte in range(column.itemsize):
                 joined[byte :: column.itemsize] = data[at : at + count]
                 at += count
             column.frombytes(joined)
-            if sys.byteorder == "big":
-                column.byteswap()
-        page._blocks = [data[start:end] for start, end in pairwise(accumulate(sizes, initial=at))]
-        page._recent, page.reasons, page._packed = _notes_of(recent), Counter(reasons), packed
-        return page
+        self.places, self.dues, self.keys, self.notes = map(_little_endian, columns)
+        self._blocks = [data[start:end] for start, end in pairwise(accumulate(sizes, initial=at))]
+        self._recent = _notes_of(recent)
+
+
+def _little_endian(column: array[int]) -> array[int]:
+    if sys.byteorder == "big":
+        column.byteswap()
+    return column
 
 
 @lru_cache(maxsize=256)

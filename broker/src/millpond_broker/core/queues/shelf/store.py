@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from base64 import b64decode, b64encode
 from bisect import bisect_left, insort
-from collections import Counter
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
@@ -66,7 +65,7 @@ class Shelf:
     @property
     def first(self) -> int:
         """The least offset, or OFFSET_MAX."""
-        return self._firsts[0] + self.pages[self._firsts[0]].places[0] if self.count else OFFSET_MAX
+        return self._firsts[0] + self.pages[self._firsts[0]].first_place if self.count else OFFSET_MAX
 
     def parts(self, start: int, end: int) -> Iterator[tuple[int, Page, range]]:
         """Yield the pages that have records in a range, with their first offsets and the numbers of those
@@ -75,7 +74,8 @@ class Shelf:
         firsts = self._firsts
         for first in firsts[bisect_left(firsts, start - start % PAGE_OFFSETS) : bisect_left(firsts, end)]:
             page = self.pages[first]
-            if rows := page.rows(start - first, end - first):
+            is_whole = start <= first and first + PAGE_OFFSETS <= end
+            if rows := range(len(page)) if is_whole else page.rows(start - first, end - first):
                 yield first, page, rows
 
     def count_in(self, start: int, end: int) -> int:
@@ -84,10 +84,10 @@ class Shelf:
 
     def span(self, start: int, end: int) -> Range:
         """Return the shortest range that has all records of this one. It may be empty."""
-        found = [
-            first + page.places[rows[at]] for first, page, rows in self.parts(start, end) for at in (0, -1)
-        ]
-        return Range(found[0], found[-1] + 1) if found else Range(start, start)
+        if not (parts := [*self.parts(start, end)]):
+            return Range(start, start)
+        (low, low_page, low_rows), (high, high_page, high_rows) = parts[0], parts[-1]
+        return Range(low + low_page.places[low_rows[0]], high + high_page.places[high_rows[-1]] + 1)
 
     def missing(self, start: int, end: int) -> Iterator[Range]:
         """Yield the offsets of a range that are not here, in order."""
@@ -122,12 +122,13 @@ class Shelf:
         return self._index
 
     def build_index(self) -> Iterator[None]:
-        """Build `index`, and yield after each page. The shelf must not change meanwhile."""
-        index = KeyIndex()
+        """Build `index`, and yield after each few milliseconds of work. The shelf must not change meanwhile."""
+        index, pairs = KeyIndex(), 0
         for first, page in self.pages.items():
-            for key, count in _count_keys(page, range(len(page))).items():
+            for key, count in page.count_keys(range(len(page))).items():
                 index.change(key, first, count)
-            yield
+                if not (pairs := pairs + 1) % PAGE_OFFSETS:
+                    yield
         self._index = index
 
     # --- changes --------------------------------------------------------------------------------------
@@ -144,11 +145,15 @@ class Shelf:
 
     def discard(self, start: int, end: int) -> None:
         """Remove the records in a range."""
+        index = self._index
+        if index is not None and end - start >= self.count and self.count_in(start, end) == self.count:
+            index.clear()  # a purge does not look at each key
+            index = None
         for first, page, rows in self.parts(start, end):
             self.count -= len(rows)
-            if self._index is not None:
-                for key, count in _count_keys(page, rows).items():
-                    self._index.change(key, first, -count)
+            if index is not None:
+                for key, count in page.count_keys(rows).items():
+                    index.change(key, first, -count)
             if len(rows) < len(page):
                 self._to_change(first).remove(rows)
             else:
@@ -184,12 +189,7 @@ class Shelf:
         """Add a page that is not here, once all its pieces have come in order. Raises ValueError."""
         self._pieces = (b"" if piece.is_first else self._pieces) + b64decode(piece.text)
         if piece.is_last:
-            page = self.pages[piece.first_offset] = Page.unpack(self._pieces)
+            page = self.pages[piece.first_offset] = Page.load(self._pieces)
             insort(self._firsts, piece.first_offset)
             self.count += len(page)
             self._pieces, self._index = b"", None
-
-
-def _count_keys(page: Page, rows: range) -> dict[int, int]:
-    keys = page.keys[rows.start : rows.stop]
-    return {keys[0]: len(keys)} if keys[1:] == keys[:-1] else Counter(keys)
