@@ -2,7 +2,7 @@
 
 Each case has a new cluster of three brokers. All its jobs, of 100 bytes, are in one partition, whose leader
 also coordinates the queue. Healthy jobs alternate between that queue and an empty one on the same broker. The
-broker is killed once before the backlog is there, and once with it. This process is worker and producer.
+broker is killed before the backlog is there, and again with it. This process is worker and producer.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ KINDS = ("retries", "key", "limit", "fair")
 JOB_BYTES = 100
 TOGETHER = 1000
 SLOTS = 500
+KILLS = 5
 ROUNDS = 7
 ROUND_JOBS = 20_000
 SINGLE_JOBS = 20
@@ -114,7 +115,7 @@ async def open_queues(stack: AsyncExitStack, client: Client, kind: str, size: in
     topics = {each.name: each.partitions for each in await client.admin.list_topics(internal=True)}
     names, hosts = (f"group-{number}" for number in range(1000)), topics["__queues"]
     options: dict[str, dict[str, Any]] = {
-        "retries": {"concurrency": 20, "retries": [40 + size / 6000] * 9},
+        "retries": {"concurrency": 20, "retries": [45 + size / 12_000] * 9},
         "key": {"concurrency": 20, "order": "key"},
         "limit": {"concurrency": SLOTS + 20},
         "fair": {"concurrency": 20, "fair": "key"},
@@ -129,14 +130,19 @@ async def open_queues(stack: AsyncExitStack, client: Client, kind: str, size: in
 
 
 async def kill(cluster: LocalCluster, client: Client, broker: int, queue: Queue) -> float:
-    """Kill a broker, and return the seconds until a new healthy job starts. Then let it lead again."""
-    cluster.kill(broker - 1)
-    seconds, _ = await queue.healthy(1)
-    await cluster.aio.restart(broker - 1)
-    await settled(client)
-    await client.admin.elect_leaders()
-    await queue.healthy(1)
-    return seconds
+    """Return the median seconds from the kill of a broker until a new healthy job starts."""
+    seconds = []
+    for _ in range(KILLS):
+        began = time.perf_counter()
+        cluster.kill(broker - 1)
+        await queue.healthy(1)
+        seconds.append(time.perf_counter() - began)
+        await cluster.aio.restart(broker - 1)
+        await settled(client)
+        await client.admin.elect_leaders()
+        await queue.healthy(1)
+        await asyncio.sleep(1.0)
+    return median(seconds)
 
 
 async def compare(queues: list[Queue]) -> str:
