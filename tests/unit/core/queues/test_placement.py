@@ -319,7 +319,7 @@ def test_all_is_done_once_and_in_order_whatever_changes(seed):
         if draw.random() < 0.03 and queue.table.high_watermark:
             gone.add(offset := draw.randrange(queue.table.high_watermark))
             change(queue.table, None, [Range(offset, offset + 1)], [], queue.now)
-        if draw.random() < 0.03 and not queue.table.changes.pending.settled:
+        if draw.random() < 0.03 and not any(step.settled for step in queue.table.changes.unstored_steps()):
             queue.take_over()
         queue.lead()
         queue.work(handle, draw.randrange(8))

@@ -74,7 +74,8 @@ class KeyIndex:
 
     def clear(self) -> None:
         """Remove all keys."""
-        for each in (self._buckets, self._numbers, self.distinct, *self.rows.values()):
+        self._buckets, self._numbers = {}, []
+        for each in (self.distinct, *self.rows.values()):
             each.clear()
 
     def find(self, key: int) -> tuple[Sequence[int], Sequence[int]]:

@@ -49,7 +49,7 @@ class Summary(NamedTuple):
 
 class Page:
     """Rows in the order of their `places`, which are offsets minus that of the page. A page that was
-    loaded stays packed until more than its `summary` is needed.
+    loaded stays packed until more than its `Summary` is needed.
     """
 
     __slots__ = (
@@ -65,22 +65,24 @@ class Page:
         "reasons",
     )
 
-    def __init__(self) -> None:
-        self.places = array("H")
-        self.dues = array("q")
-        """In ms since 1970."""
-        self.keys = array("Q")
-        self.notes = array("H")
-        """Numbers for `note`."""
-        self.reasons: Counter[str] = Counter()
-        self._blocks: list[bytes] = []
-        self._recent: list[Note] = []
-        """The notes that do not fill a block yet."""
-        self._packed = b""
+    def __init__(self, packed: bytes = b"") -> None:
+        """Make an empty page, or load the result of `pack`. Raises ValueError."""
+        self._packed = packed
         self._summary: Summary | None = None
         """Known while the page is as it was loaded."""
         self._due = (0, 0, 0)
         """From when, and until when, how many rows are due."""
+        self.reasons: Counter[str] = Counter()
+        if packed:
+            summary, reasons = json.loads(packed[: packed.index(b"\n")])
+            self._summary, self.reasons = Summary(*summary), Counter(reasons)
+            self._due = 0, self._summary.first_due_ms, 0
+            return
+        # `dues` are in ms since 1970, and `notes` are numbers for `note`.
+        self.places, self.dues, self.keys, self.notes = _new_columns()
+        self._blocks: list[bytes] = []
+        self._recent: list[Note] = []
+        """The notes that do not fill a block yet."""
 
     def __len__(self) -> int:
         return len(self.places) if self._summary is None else self._summary.rows
@@ -210,21 +212,13 @@ class Page:
             self._packed = b"%s\n%s" % (json.dumps((summary, self.reasons)).encode(), body)
         return self._packed
 
-    @classmethod
-    def load(cls, packed: bytes) -> Page:
-        """The inverse of `pack`. Raises ValueError."""
-        page, (summary, reasons) = cls.__new__(cls), json.loads(packed[: packed.index(b"\n")])
-        page._summary, page.reasons, page._packed = Summary(*summary), Counter(reasons), packed
-        page._due = 0, page._summary.first_due_ms, 0
-        return page
-
     def open(self) -> None:
         """Unpack the columns of a page that was loaded. Raises ValueError."""
         try:
             head, _, data = zlib.decompress(self._packed.partition(b"\n")[2]).partition(b"\n")
         except zlib.error as error:
             raise ValueError(f"a page of waiting messages is damaged: {error}") from None
-        (sizes, recent), count, at, columns = json.loads(head), len(self), 0, Page()._columns
+        (sizes, recent), count, at, columns = json.loads(head), len(self), 0, _new_columns()
         for column in columns:
             joined = bytearray(count * column.itemsize)
             for byte in range(column.itemsize):
@@ -234,6 +228,10 @@ class Page:
         self.places, self.dues, self.keys, self.notes = map(_little_endian, columns)
         self._blocks = [data[start:end] for start, end in pairwise(accumulate(sizes, initial=at))]
         self._recent = _notes_of(recent)
+
+
+def _new_columns() -> tuple[array[int], ...]:
+    return array("H"), array("q"), array("Q"), array("H")
 
 
 def _little_endian(column: array[int]) -> array[int]:

@@ -122,7 +122,7 @@ class Shelf:
         return self._index
 
     def build_index(self) -> Iterator[None]:
-        """Build `index`, and yield after each few milliseconds of work. The shelf must not change meanwhile."""
+        """Build `index`, and yield every few milliseconds. The shelf must not change meanwhile."""
         index, pairs = KeyIndex(), 0
         for first, page in self.pages.items():
             for key, count in page.count_keys(range(len(page))).items():
@@ -189,7 +189,7 @@ class Shelf:
         """Add a page that is not here, once all its pieces have come in order. Raises ValueError."""
         self._pieces = (b"" if piece.is_first else self._pieces) + b64decode(piece.text)
         if piece.is_last:
-            page = self.pages[piece.first_offset] = Page.load(self._pieces)
+            page = self.pages[piece.first_offset] = Page(self._pieces)
             insort(self._firsts, piece.first_offset)
             self.count += len(page)
             self._pieces, self._index = b"", None
