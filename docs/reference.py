@@ -105,7 +105,7 @@ PAGES: Final = (
                 "message",
                 shows=(
                     *("id", "attempt", "error", "ack", "nack", "reject", "release", "outcome", "reason"),
-                    *("defer", "is_redriven", "is_cancelled", "may_have_run", "take_slot"),
+                    *("defer", "is_redriven", "is_cancelled", "may_have_run", "take_slot", "take_token"),
                 ),
             ),
             Part("runner.Runner", "runner", made="millpond.Runner"),

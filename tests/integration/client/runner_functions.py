@@ -43,7 +43,11 @@ def hang(message):
 
 
 def alone(message):
-    if message.take_slot(1, "directory"):
+    if (
+        message.take_token(50, "directory", limit=1)
+        if message.offset % 2
+        else message.take_slot(1, "directory")
+    ):
         directory = Path(message.value.decode())
         (directory / "lock").touch(exist_ok=False)
         (directory / "lock").rename(directory / f"done-{message.offset}")

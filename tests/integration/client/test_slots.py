@@ -8,6 +8,7 @@ from collections import Counter
 import pytest
 
 from millpond import testing
+from millpond._core.worker import lease
 from millpond.errors import InvalidRequest
 from tests.integration.client import runner_functions
 from tests.support.waiting import until
@@ -85,6 +86,23 @@ async def test_a_second_key_and_a_queue_with_an_order_are_refused(client, name):
     async with client.worker(name, group=f"{name}2", order="key") as worker:
         with pytest.raises(InvalidRequest, match="with an order"):
             (await anext(worker)).take_slot(1, "a")
+
+
+async def test_a_token_is_refused_after_a_slot_and_before_an_upgrade(client, name, monkeypatch):
+    message = testing.message(b"v")
+    for rate in 0, float("nan"), float("inf"), "5":
+        with pytest.raises(ValueError, match="rate must be"):
+            message.take_token(rate, "a")
+    assert message.take_slot(1, "a")
+    with pytest.raises(InvalidRequest, match="only once"):
+        message.take_token(5, "a")
+    monkeypatch.setattr(lease, "RATES_LEVEL", 99)
+    await client.admin.create_topic(name, partitions=1)
+    async with client.producer() as producer:
+        await producer.send(name, b"v")
+    async with client.worker(name, group=name) as worker:
+        with pytest.raises(InvalidRequest, match="upgraded"):
+            (await anext(worker)).take_token(5, "a")
 
 
 def test_a_test_message_always_has_a_slot_and_checks_the_arguments():

@@ -66,6 +66,22 @@ def test_a_key_at_its_limit_holds_up_no_other(real):
     assert most["big"] == 2
 
 
+def test_each_key_has_its_own_rate(real):
+    @real.app.task(rate=(1 / 3600, "{tenant}"), limit=(2, "{tenant}"), fair="{tenant}")
+    def hourly(tenant: str) -> None: ...
+
+    @real.app.task(rate=(20, "{tenant}"))
+    def often(tenant: str) -> None: ...
+
+    real.start(concurrency=4)
+    hourly.enqueue("big").result(WAIT)
+    later = hourly.using(priority="high").enqueue("big")
+    hourly.enqueue("small").result(WAIT)
+    often.enqueue_many([("big",)] * 12).results(WAIT)
+    real.until_state(later, "scheduled")
+    assert later.cancel()
+
+
 def test_of_many_callers_one_makes_the_unique_job(real):
     ran = []
 

@@ -126,7 +126,7 @@ class Dispatcher:
         self._key_reader = KeyReader(partition, self.look, self.note_lost)
         self._began = clock.monotonic()
         self._load = self._step = 0
-        self._granted: Sequence[int] = ()
+        self._granted = Granted(())
         """The slots that the last stored step has got."""
         suffix = partition.name.topic.rpartition(".")[2]
         self._priority = suffix if suffix in WEIGHTS else "normal"
@@ -505,7 +505,8 @@ class Dispatcher:
 
     def parking(self, table: LeaseTable, settlement: Settlement) -> Settlement:
         """Return the outcome to apply for messages that ask for a slot. They have not used the rate."""
-        if table.is_in_order or self._level() < SINGLE_MESSAGES_LEVEL:
+        level = SHELF_LEVEL if settlement.limit and settlement.limit.rate else SINGLE_MESSAGES_LEVEL
+        if table.is_in_order or self._level() < level:
             return settlement._replace(limit=None, delay_s=UNPARKED_SECONDS)
         if self._bucket is not None:
             self._bucket.refund(settlement.records.end - settlement.records.start)
@@ -532,7 +533,7 @@ class Dispatcher:
             if change is None or not await self._store_step(change, table.holders.next_change()):
                 continue
             self.counters.count(change)
-            if deaths := table.stored(self._clock.monotonic(), self._clock.now_ms(), self._granted):
+            if deaths := table.stored(self._clock.monotonic(), self._clock.now_ms(), *self._granted):
                 self.counters.count_deaths(deaths)
                 self._died(self.partition, self.key[0], deaths)
             answers = table.changes.answers
@@ -561,7 +562,7 @@ class Dispatcher:
                 log_name = str(self.partition.name)
                 event(_log, logging.DEBUG, "delivery_not_stored", log=log_name, error=repr(error))
             else:
-                self._granted = reply.offsets if isinstance(reply, Granted) else ()
+                self._granted = reply if isinstance(reply, Granted) else Granted(())
                 return True
             await asyncio.sleep(RETRY_SECONDS)
         return False

@@ -16,6 +16,7 @@ from millpond.v1 import queues_pb2 as pb
 from millpond.wire.batch import encode_batch
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.fair import is_fair_option
+from millpond.wire.key_rates import RATE_MAX, RATE_MIN
 from millpond.wire.ranges import Range
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
@@ -323,6 +324,8 @@ def _decode_settlement(message: pb.Settlement) -> Settlement:
     verdict = _VERDICTS.get(message.verdict)
     if verdict is None:
         raise InvalidRequest(reason=f"verdict {message.verdict} is not supported")
+    if (rate := message.limit.rate) and not RATE_MIN <= rate <= RATE_MAX:
+        raise InvalidRequest(reason=f"the rate of a key must be from {RATE_MIN} to {RATE_MAX}, not {rate}")
     is_parked = verdict is Verdict.RELEASE and message.limit.slots > 0
     return Settlement(
         message.number,
@@ -332,7 +335,7 @@ def _decode_settlement(message: pb.Settlement) -> Settlement:
         message.delay_ms / 1000 if message.HasField("delay_ms") else None,
         message.reason,
         is_unstarted=message.unstarted,
-        limit=Limit(message.limit.key, message.limit.slots) if is_parked else None,
+        limit=Limit(message.limit.key, message.limit.slots, rate) if is_parked else None,
     )
 
 

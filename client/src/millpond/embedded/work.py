@@ -608,7 +608,7 @@ class Group:
         # those before it.
         self._home.log.ask([step for step in self._storing.values() if not step.change.claims])
         granted = {
-            number: self._home.log.ask([step])[0].offsets
+            number: self._home.log.ask([step])[0]
             for number, step in self._storing.items()
             if step.change.claims
         }
@@ -617,7 +617,7 @@ class Group:
         told: dict[Taker, None] = {}
         for number in stored:
             table = self._tables[number]
-            table.stored(now, now_ms, granted.get(number, ()))
+            table.stored(now, now_ms, *granted.get(number, ()))
             while table.changes.answers:
                 answer = table.changes.answers.popleft()
                 assert isinstance(answer, Settled), "nobody asks for anything else"
@@ -694,7 +694,7 @@ class _LeaseHolder:
         self._is_fresh = lease.is_fresh
         self._slot = lease.slot
 
-    def slot_key(self) -> int | None:
+    def slot_key(self, _has_rate: bool = False, /) -> int | None:
         """The key for which the lease came with a slot."""
         return self._slot
 

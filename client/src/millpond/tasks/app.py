@@ -147,7 +147,7 @@ class App:
         unique: a template such as "{user}", or True for all arguments. While a job with the same values is
             unfinished, `enqueue` returns that one.
         limit: how many jobs may run at once in all workers: `2`, or `(2, "{tenant}")` for each tenant.
-        rate: how many jobs may begin each second in all workers.
+        rate: how many jobs may begin each second in all workers; `(5, "{tenant}")`: for each key.
         fair: a template such as `"{tenant}"`. Waiting jobs take turns by it, in the task's whole queue.
         cron, timezone, every: run it periodically, without arguments.
         overlap: "skip" leaves out a run that is due while the last one is unfinished. The default is "allow".

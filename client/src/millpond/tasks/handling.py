@@ -13,10 +13,17 @@ from millpond._core.tasks.status import Progress
 from millpond.tasks.app import App
 from millpond.tasks.body import ending_of
 from millpond.tasks.context import Current
+from millpond.tasks.options import KeyLimit
 from millpond.tasks.task import Task
 from millpond.wire.errors import InvalidArguments, UnknownTask
 
 RunBody = Callable[[Task[Any, Any], Current, Call], Awaitable[Ending]]
+
+
+def _take(lease: Lease, slot: KeyLimit) -> bool:
+    if slot.rate is not None:
+        return lease.take_token(slot.rate, slot.key, slot.slots)
+    return slot.slots is None or lease.take_slot(slot.slots, slot.key)
 
 
 async def attempt(
@@ -37,7 +44,7 @@ async def attempt(
         slot = task.slot_of(call)
     except (UnknownTask, InvalidArguments) as error:
         ending = ending_of("unfit", error)
-    if slot is not None and not lease.take_slot(*slot):
+    if slot is not None and not _take(lease, slot):
         return None
     known = await attempts.admit(call, lease) if needs_status(call, lease) else UNKNOWN
     if known is None:

@@ -19,6 +19,7 @@ from millpond._core.tasks.call import (
 )
 from millpond.wire.companions import Priority, companion
 from millpond.wire.errors import InvalidConfig
+from millpond.wire.key_rates import RATE_MAX, RATE_MIN
 from millpond.wire.schedules import AHEAD_MS_MAX
 
 RETRIES: Final = 16
@@ -41,12 +42,20 @@ class TaskOptions(TypedDict, total=False):
     keep: Duration
     unique: str | bool
     limit: int | tuple[int, str]
-    rate: float
+    rate: float | tuple[float, str]
     fair: str
     cron: str
     every: Duration
     timezone: str | tzinfo
     overlap: Literal["allow", "skip"]
+
+
+class KeyLimit(NamedTuple):
+    """How many jobs of a key may run at once, and begin each second. In `Settings`, the key is a template."""
+
+    slots: int | None
+    key: str
+    rate: float | None = None
 
 
 class Settings(NamedTuple):
@@ -57,7 +66,7 @@ class Settings(NamedTuple):
     time_limit: float | None
     waits: tuple[float, ...]
     fail_on: tuple[type[BaseException], ...]
-    limit: tuple[int, str] | None
+    limit: KeyLimit | None
 
 
 def settings_of(function: Callable[..., Any], default_name: str, options: TaskOptions) -> Settings:
@@ -81,7 +90,7 @@ def settings_of(function: Callable[..., Any], default_name: str, options: TaskOp
         None if time_limit is None else checked_ms(time_limit, "time_limit") / 1000,
         waits,
         kinds,
-        _limit_of(signature, options.get("limit")),
+        _with_rate(signature, _limit_of(signature, options.get("limit")), options.get("rate")),
     )
 
 
@@ -93,6 +102,8 @@ def _info_of(signature: inspect.Signature, name: str, options: TaskOptions) -> T
             raise InvalidConfig(key="name", reason=f"{each!r} is not 1 to {NAME_CHARACTERS_MAX} characters")
     check_queue_name(queue := options.get("queue", "default"))
     companion("", priority := options.get("priority", "normal"))
+    if isinstance(rate, tuple | list):
+        rate = None  # it is by key
     if rate is not None and not (is_number(rate) and rate > 0):
         raise InvalidConfig(key="rate", reason=f"must be a number of jobs a second above 0, not {rate!r}")
     if unique not in (None, True, False):
@@ -141,18 +152,30 @@ def _schedule_of(signature: inspect.Signature, options: TaskOptions) -> tuple[st
     return None if cron is None else when.cron, in_seconds(every), when.timezone
 
 
-def _limit_of(signature: inspect.Signature, limit: object) -> tuple[int, str] | None:
+def _limit_of(signature: inspect.Signature, limit: object) -> KeyLimit | None:
     match limit:
         case None:
             return None
         case int() if not isinstance(limit, bool) and limit >= 1:
-            return limit, "all"
+            return KeyLimit(limit, "all")
         case (int() as number, str() as template) if not isinstance(number, bool) and number >= 1:
             _check_template("limit", signature, template)
-            return number, template
+            return KeyLimit(number, template)
     raise InvalidConfig(
         key="limit", reason=f'{limit!r} is not a number from 1, nor such as (2, "{{tenant}}")'
     )
+
+
+def _with_rate(signature: inspect.Signature, limit: KeyLimit | None, rate: object) -> KeyLimit | None:
+    if not isinstance(rate, tuple | list):
+        return limit
+    if len(rate) != 2 or not (is_number(rate[0]) and RATE_MIN <= rate[0] <= RATE_MAX):
+        reason = f'{rate!r} is not such as (5, "{{tenant}}"), with a number from {RATE_MIN} to {RATE_MAX}'
+        raise InvalidConfig(key="rate", reason=reason)
+    _check_template("rate", signature, rate[1])
+    if limit is not None and limit.key != rate[1]:
+        raise InvalidConfig(key="limit", reason=f"must have the same key as the rate, {rate[1]!r}")
+    return KeyLimit(None if limit is None else limit.slots, rate[1], rate[0])
 
 
 def _check_template(option: str, signature: inspect.Signature, template: object) -> None:

@@ -19,7 +19,7 @@ from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, encode, 
 from millpond._core.tasks.jobs import Enqueued, Jobs, as_members
 from millpond.tasks.deferral import Deferral, Deferred, deferral_of
 from millpond.tasks.job import Batch, Job
-from millpond.tasks.options import TaskOptions, settings_of
+from millpond.tasks.options import KeyLimit, TaskOptions, settings_of
 from millpond.tasks.session import Work, new_id
 from millpond.tasks.signature import Signature
 from millpond.wire.companions import Priority
@@ -301,12 +301,12 @@ class Task(Bound[P, R]):
     def info(self) -> TaskInfo:
         return structs.replace(self.settings.info, parameters=self.signature.parameters)
 
-    def slot_of(self, call: Call) -> tuple[int, str] | None:
+    def slot_of(self, call: Call) -> KeyLimit | None:
         """Return the limit of a job, and its key for that. Raises InvalidArguments."""
         if (limit := self.settings.limit) is None:
             return None
         first_name = (*self.info.aliases, self.name)[0]  # which the release before a renaming uses too
-        return limit[0], key_of(self.info, limit[1], bytes(call.arguments), first_name)
+        return limit._replace(key=key_of(self.info, limit.key, bytes(call.arguments), first_name))
 
 
 class AsyncTask(Task[P, R]):

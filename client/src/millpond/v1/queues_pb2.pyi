@@ -152,12 +152,14 @@ class Settlement(_message.Message):
     def __init__(self, number: _Optional[int] = ..., handle: _Optional[int] = ..., ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., verdict: _Optional[_Union[Verdict, str]] = ..., delay_ms: _Optional[int] = ..., reason: _Optional[str] = ..., unstarted: bool = ..., limit: _Optional[_Union[Limit, _Mapping]] = ...) -> None: ...
 
 class Limit(_message.Message):
-    __slots__ = ("key", "slots")
+    __slots__ = ("key", "slots", "rate")
     KEY_FIELD_NUMBER: _ClassVar[int]
     SLOTS_FIELD_NUMBER: _ClassVar[int]
+    RATE_FIELD_NUMBER: _ClassVar[int]
     key: int
     slots: int
-    def __init__(self, key: _Optional[int] = ..., slots: _Optional[int] = ...) -> None: ...
+    rate: float
+    def __init__(self, key: _Optional[int] = ..., slots: _Optional[int] = ..., rate: _Optional[float] = ...) -> None: ...
 
 class WorkResponse(_message.Message):
     __slots__ = ("leased", "settled", "ended", "pong", "redriven", "missed", "cancelled", "returned")

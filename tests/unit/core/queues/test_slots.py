@@ -43,11 +43,11 @@ class Group:
 class Leader:
     """A partition whose worker has parked all its messages."""
 
-    def __init__(self, group, topic, count=5, weight=15):
+    def __init__(self, group, topic, count=5, weight=15, limit=ONE):
         self.group, self.key, self.count, self.weight = group, ("g", topic, 0), count, weight
         self.take_over()
         for lease in self.take():
-            self.settle(lease, Verdict.RELEASE, is_unstarted=True, limit=ONE)
+            self.settle(lease, Verdict.RELEASE, is_unstarted=True, limit=limit)
 
     def take_over(self):
         now, loaded = self.group.now, self.group.ask(LoadProgress(self.key, ((0, 0),), self.count))
@@ -67,7 +67,7 @@ class Leader:
             request = StoreProgress(self.key, self.load, self.step, change, self.weight)
             reply = group.ask(request)
             assert group.ask(request) == reply
-            table.stored(group.now, group.now_ms, reply.offsets if reply else ())
+            table.stored(group.now, group.now_ms, *(reply or ()))
             table.tick(group.now, group.now_ms)
 
     def take(self):

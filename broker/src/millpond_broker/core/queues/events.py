@@ -92,6 +92,8 @@ class ProgressMarked(NamedTuple):
     limit_slots: tuple[int, ...]
     """0: the record has no limit."""
     have_slots: tuple[bool, ...]
+    limit_rates: tuple[float, ...] = ()
+    """Empty if no record has a rate."""
 
 
 class ProgressMoved(NamedTuple):
@@ -105,6 +107,8 @@ class ProgressMoved(NamedTuple):
     keys: tuple[int, ...]
     sizes_bytes: tuple[int, ...]
     tickets: tuple[int, ...]
+    due_ms: tuple[int, ...] = ()
+    """Empty if all are 0."""
 
 
 class PageStored(NamedTuple):
@@ -161,5 +165,8 @@ CODEC: Final = EventCodec(
         "page-stored": SHELF_LEVEL,
         "holders-listed": HOLDERS_LEVEL,
     },
+    level_of_fields=lambda event: (
+        SHELF_LEVEL if isinstance(event, ProgressMarked) and event.limit_rates else 0
+    ),
 )
 """The names of the events are stored, and must not change."""

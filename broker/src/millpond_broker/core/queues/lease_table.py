@@ -489,7 +489,9 @@ class LeaseTable:
         admitted = self.placement.first_admitted()
         if self.waiting.next_at > now or (first := self.waiting.first()) is None:
             return admitted
-        may_pass = self._new_turns > 0 and not self.is_in_order and first[0] not in self._progress.slots
+        may_pass = self._new_turns > 0 and not self.is_in_order
+        if may_pass and first[0] in self._progress.slots:
+            may_pass = self._progress.again[first[0]].has_rate
         if may_pass and (admitted is not None or self._count_leasable_new_records(self._stable_end)):
             return admitted
         return first[0]
@@ -589,7 +591,9 @@ class LeaseTable:
                 return None
             while at < end and at not in again and self.waiting.pop_if_next(at, now):
                 at += 1
-        if entry.failures or self._progress.shelf.count:
+        elif entry.has_rate:
+            self.parked.note_leased(start)
+        if entry.failures or entry.has_rate or self._progress.shelf.count:
             self._retries += at - start
             if self._retries >= TURN_RECORDS:
                 self._retries, self._new_turns = 0, TURN_RECORDS
@@ -683,13 +687,14 @@ class LeaseTable:
                 for offset in range(*part):
                     before = self._progress.again.get(offset, NEVER_LEASED)
                     entry = before._replace(ticket=self.changes.new_ticket(), is_fresh=False)
+                    if entry.has_rate:  # or all that were running would begin again at once
+                        entry = entry._replace(has_slot=False)
                     self.changes.set_redelivery(Range(offset, offset + 1), entry)
             self.doubtful = OffsetSet()
         if not self.doubtful and self.holders.awaited:
             self.holders.stop_waiting()
         self._tick_placement(now, now_ms)
-        if self.parked.count or self._progress.slots:
-            self.parked.tick(now, has_workers=bool(self.workers))
+        self.parked.tick(now, has_workers=bool(self.workers))
         if self._progress.reopened and self.workers:
             self.look_ahead(now)
 
@@ -755,8 +760,8 @@ class LeaseTable:
             times.append(self._tick_at)
         if self.doubtful:
             times.append(self._doubtful_until)
-        if self.parked.count and self.workers:
-            times.append(self.parked.ask_at)
+        if self.workers and (ask_at := self.parked.ask_at) is not None:
+            times.append(ask_at)
         if (deadline := self.receipts.next_deadline) is not None:
             times.append(deadline)
         if (first := self.waiting.first()) is not None and first[1] > now:
@@ -775,19 +780,21 @@ class LeaseTable:
     def next_change(self) -> Change | None:
         """Return the next change to store at the coordinator, or None; see `PendingChanges.next_change`."""
         change = self.changes.next_change()
-        if change is None or not (self.parked.count and self.workers):
+        if change is None or not self.workers:
             return change
         self._claims = self.parked.claims(change)
-        return change._replace(claims=self._claims)
+        return change._replace(claims=self._claims) if self._claims else change
 
-    def stored(self, now: float, now_ms: int, granted: Sequence[int] = ()) -> Sequence[Death]:
+    def stored(
+        self, now: float, now_ms: int, granted: Sequence[int] = (), waits_ms: Sequence[int] = ()
+    ) -> Sequence[Death]:
         """Apply the last `next_change`, which is now durable, and the slots that its claims have got. Return
         the messages that failed for good.
         """
         step = self.changes.stored()
         self.holders.stored()
         if self._claims:
-            self.parked.answered(self._claims, granted, now)
+            self.parked.answered(self._claims, granted, waits_ms, now, now_ms)
             self._claims = ()
         woken = (offset for move in step.moves if move.ticket for offset in range(move.start, move.end))
         free = [offset for offset in woken if offset in self.places.waking]
@@ -800,7 +807,9 @@ class LeaseTable:
             if entry.is_dead:
                 self.letters.add(offset, entry)
                 self.placement.finish(Range(offset, offset + 1))
-            elif not (entry.is_out or entry.is_cancelled):
+            elif entry.is_out or entry.is_cancelled:
+                continue
+            elif not (entry.has_slot and entry.has_rate) or self.parked.take_back(offset, now):
                 free.append(offset)
         if free:
             self.placement.place(sorted(free), now, now_ms)

@@ -6,8 +6,10 @@ numbered steps. After a later load, by the next leader, steps of the earlier one
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import repeat
 from typing import Any, ClassVar, Final, NamedTuple
 
 from millpond.wire.companions import WEIGHTS
@@ -16,6 +18,7 @@ from millpond.wire.ranges import Range
 from millpond_broker.core.coordination import Decision, Event, SnapshotRule
 from millpond_broker.core.queues import events as e
 from millpond_broker.core.queues.holders import ANYBODY, HoldersChange
+from millpond_broker.core.queues.key_rates import KeyRates
 from millpond_broker.core.queues.progress import Change, Limit, Move, Posting, Progress, Redelivery
 from millpond_broker.core.queues.shelf.store import Piece
 from millpond_broker.core.queues.slots import Line
@@ -75,6 +78,8 @@ class Granted(NamedTuple):
     """The reply to a step with claims: the offsets of the records that have a slot now (rule Q16)."""
 
     offsets: tuple[int, ...]
+    waits_ms: tuple[int, ...] = ()
+    """For each claim, how long its key has no token (rule Q20). Empty if all are 0."""
 
 
 class ReadProgress(NamedTuple):
@@ -111,7 +116,9 @@ class QueueMachine:
         self._exists = exists
         self._stored: dict[Key, _StoredProgress] = {}
         self._load = 0
+        self._of_groups: dict[str, dict[Key, Progress]] = {}
         self._line = Line()
+        self._rates = KeyRates()
         self._now_ms = 0
 
     def decide(self, request: Any, now_ms: int) -> Decision:
@@ -159,7 +166,7 @@ class QueueMachine:
         claims = request.change.claims
         if request.step == stored.step:  # a repeated step, whose answer was lost
             granted = tuple(offset for offset in claims if offset in stored.progress.slots)
-            return Decision(reply=Granted(granted) if claims else None)
+            return Decision(reply=self._granted(request, granted) if claims else None)
         if request.step != stored.step + 1:
             raise InvalidRequest(reason=f"step {request.step} cannot follow step {stored.step}")
         events = changed(request.key, request.step, request.change)
@@ -169,14 +176,45 @@ class QueueMachine:
 
     def _decide_claims(self, request: StoreProgress, progress: Progress, events: list[Event]) -> Decision:
         """Grant the slots that are free in the whole group once the step's change is applied."""
-        taken = progress.slots_after(request.change)
-        for key, other in self._stored.items():
-            if key[0] == request.key[0] and key != request.key and self._exists(key[1]):
-                taken.update(other.progress.slots.values())
-        claims = {at: progress.again[at] for at in request.change.claims if at in progress.again}
+        group, claims = request.key[0], self._within_rates(request, progress)
+        keys, taken = {entry.limit.key: None for entry in claims.values() if entry.limit}, Counter[int]()
+        for place, other in self._of_groups[group].items():
+            if other.taken and (other is progress or self._exists(place[1])):
+                taken.update({key: other.taken[key] for key in keys.keys() & other.taken.keys()})
+        taken.subtract(progress.freed_by(request.change))
         granted = self._line.grant(request.key, claims, taken, weight=request.weight, now_ms=self._now_ms)
+        for limit in (claims[at].limit for at in granted):
+            if limit is not None and limit.rate:
+                self._rates.take(group, limit, self._now_ms)
         marks = _marks(request.key, [(at, claims[at]._replace(has_slot=True)) for at in granted])
-        return Decision([*events, *marks], reply=Granted(tuple(granted)))
+        new = {*granted}
+        have = [at for at in request.change.claims if at in new or at in progress.slots]
+        return Decision([*events, *marks], reply=self._granted(request, have))
+
+    def _within_rates(self, request: StoreProgress, progress: Progress) -> dict[int, Redelivery]:
+        """Return the claims that need no token, or for which there is one."""
+        group, found, used = request.key[0], {}, Counter[int]()
+        for offset in request.change.claims:
+            if (entry := progress.again.get(offset)) is None or (limit := entry.limit) is None:
+                continue
+            if limit.rate and entry.has_slot:
+                self._rates.hold(group, limit, self._now_ms)
+            elif not limit.rate or used[limit.key] < self._rates.room(group, limit, self._now_ms):
+                used[limit.key] += 1
+                found[offset] = entry
+        return found
+
+    def _granted(self, request: StoreProgress, offsets: Sequence[int]) -> Granted:
+        again = self._stored[request.key].progress.again
+        limits = [again[at].limit if at in again else None for at in request.change.claims]
+        waits: dict[Limit | None, int] = {
+            limit: self._rates.wait_ms(request.key, limit, request.weight, self._now_ms)
+            for limit in dict.fromkeys(limits)
+            if limit is not None and limit.rate
+        }
+        return Granted(
+            tuple(offsets), tuple(waits.get(it, 0) for it in limits) if any(waits.values()) else ()
+        )
 
     def _decide_read(self, request: ReadProgress) -> Decision:
         stored = self._stored.get(request.key)
@@ -200,6 +238,7 @@ class QueueMachine:
 
     def _apply_loaded(self, event: e.ProgressLoaded) -> None:
         stored = self._stored.setdefault(event[:3], _StoredProgress())
+        self._of_groups.setdefault(event.group, {})[event[:3]] = stored.progress
         stored.load, stored.step = event.load, 0
         stored.epochs = tuple(zip(event.epochs, event.epoch_starts, strict=True))
         if event.cut_from >= 0:
@@ -222,7 +261,7 @@ class QueueMachine:
         progress.apply(Change(again=_with_marks(progress.again, event)))
 
     def _apply_moved(self, event: e.ProgressMoved) -> None:
-        self._stored[event[:3]].progress.apply(Change(moves=[*map(Move, *event[3:])]))
+        self._stored[event[:3]].progress.apply(Change(moves=moves_of(event)))
 
     def _apply_page(self, event: e.PageStored) -> None:
         self._stored[event[:3]].progress.apply(Change(pages=[Piece(*event[3:])]))
@@ -233,7 +272,9 @@ class QueueMachine:
 
     def _apply_deleted(self, event: e.ProgressDeleted) -> None:
         for key in [key for key in self._stored if key[:2] == event]:
-            del self._stored[key]
+            del self._stored[key], self._of_groups[event.group][key]
+        if not self._of_groups.get(event.group):
+            self._of_groups.pop(event.group, None)
 
     def _apply_load_reached(self, event: e.LoadReached) -> None:
         self._load = max(self._load, event.load)
@@ -308,7 +349,7 @@ def changed(key: Key, step: int, change: Change) -> list[Event]:
     )
     is_extended = rest != e.ProgressExtended(*key)
     return [
-        *([e.ProgressMoved(*key, *zip(*change.moves, strict=True))] if change.moves else []),
+        *([_moved(key, change.moves)] if change.moves else []),
         event._replace(posting=posting),
         *([rest] if is_extended else []),
         *_marks(key, change.again),
@@ -316,23 +357,37 @@ def changed(key: Key, step: int, change: Change) -> list[Event]:
     ]
 
 
+def _moved(key: Key, moves: Sequence[Move]) -> e.ProgressMoved:
+    event = e.ProgressMoved(*key, *zip(*moves, strict=True))
+    return event if any(event.due_ms) else event._replace(due_ms=())
+
+
+def moves_of(event: e.ProgressMoved) -> list[Move]:
+    """Decode the moves of a step."""
+    return [*map(Move, *event[3:-1], event.due_ms or repeat(0))]
+
+
 def _marks(key: Key, again: Sequence[tuple[int, Redelivery]]) -> list[e.ProgressMarked]:
     """Return the event for those redeliveries that need one, if any does."""
     rows = [
-        (offset, entry.is_fresh, entry.is_cancelled, *(entry.limit or (0, 0)), entry.has_slot)
+        (offset, entry.is_fresh, entry.is_cancelled, limit.key, limit.slots, entry.has_slot, limit.rate)
         for offset, entry in again
         if entry.is_cancelled or entry.limit is not None
+        for limit in [entry.limit or Limit(0, 0)]
     ]
-    return [e.ProgressMarked(*key, *zip(*rows, strict=True))] if rows else []
+    if not rows:
+        return []
+    event = e.ProgressMarked(*key, *zip(*rows, strict=True))
+    return [event if any(event.limit_rates) else event._replace(limit_rates=())]
 
 
 def _with_marks(again: Mapping[int, Redelivery], event: e.ProgressMarked) -> list[tuple[int, Redelivery]]:
     """Return the marked redeliveries, except those that the same step has settled."""
-    found = []
-    for offset, is_fresh, is_cancelled, key, slots, has_slot in zip(*event[3:], strict=True):
+    found, rates = [], event.limit_rates or (0.0,) * len(event.offsets)
+    for offset, is_fresh, is_cancelled, key, slots, has_slot, rate in zip(*event[3:-1], rates, strict=True):
         if offset in again:
             entry = again[offset]._replace(is_fresh=is_fresh, is_cancelled=is_cancelled, has_slot=has_slot)
-            found.append((offset, entry._replace(limit=Limit(key, slots) if slots else None)))
+            found.append((offset, entry._replace(limit=Limit(key, slots, rate) if slots else None)))
     return found
 
 

@@ -21,8 +21,9 @@ from millpond_broker.core.queues.machine import (
     StoreProgress,
     change_of,
     changed,
+    moves_of,
 )
-from millpond_broker.core.queues.progress import Change, Move, Progress
+from millpond_broker.core.queues.progress import Change, Progress
 from millpond_broker.core.queues.rate_shares import AskShare, Share
 from millpond_broker.core.queues.shelf.store import Piece
 
@@ -180,8 +181,6 @@ def _change_from_events(events: Sequence[Event]) -> Change:
     extended = next((each for each in events if isinstance(each, e.ProgressExtended)), None)
     marks = next((each for each in events if isinstance(each, e.ProgressMarked)), None)
     return change_of(change, extended, marks)._replace(
-        moves=tuple(
-            it for each in events if isinstance(each, e.ProgressMoved) for it in map(Move, *each[3:])
-        ),
+        moves=tuple(it for each in events if isinstance(each, e.ProgressMoved) for it in moves_of(each)),
         pages=tuple(Piece(*each[3:]) for each in events if isinstance(each, e.PageStored)),
     )

@@ -10,7 +10,7 @@ from millpond_broker.core.queues.leases import RETRIES_SECONDS, AttemptHistory, 
 from millpond_broker.core.queues.order import SUSPECT_DEATHS
 from millpond_broker.core.queues.pending_changes import Cause, Death
 from millpond_broker.core.queues.placement.basic import Places
-from millpond_broker.core.queues.progress import Redelivery
+from millpond_broker.core.queues.progress import Limit, Redelivery
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
 
 REPEATED_MAX: Final = 1000
@@ -92,6 +92,12 @@ class Outcomes:
                 entry = self._released(records, tried, 0)
                 self._changes.set_redelivery(records, entry._replace(limit=settlement.limit))
                 return False
+            case Verdict.RELEASE if settlement.is_unstarted and (
+                limit := self._token_of(settlement, records)
+            ):
+                entry = self._released(records, tried, 0)
+                self._changes.set_redelivery(records, entry._replace(limit=limit, has_slot=True))
+                return False
             case Verdict.RELEASE:
                 self.give_back(records, tried, now_ms + round(1000 * (settlement.delay_s or 0.0)))
                 return False
@@ -103,6 +109,13 @@ class Outcomes:
             delay_s=settlement.delay_s,
             is_last=settlement.verdict is Verdict.REJECT,
         )
+
+    def _token_of(self, settlement: Settlement, records: Range) -> Limit | None:
+        """Return the limit of a record that keeps its token, since the next one may be hours away."""
+        known = self._changes.progress.again.get(records.start)
+        if known is None or settlement.delay_s or records.end - records.start > 1:
+            return None
+        return known.limit if known.has_rate and known.has_slot else None
 
     def fail(
         self,

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.shelf.page import OTHER_REASONS, REASON_CHARACTERS_MAX, REASONS_MAX, Note
 from millpond_broker.core.queues.shelf.store import Piece, Row, Shelf
+from millpond_broker.core.queues.waiting import among
 
 
 class Limit(NamedTuple):
@@ -21,6 +22,8 @@ class Limit(NamedTuple):
 
     key: int
     slots: int
+    rate: float = 0.0
+    """How many get a slot each second (rule Q20); 0: any number. More needs `SHELF_LEVEL`."""
 
 
 class Redelivery(NamedTuple):
@@ -58,6 +61,11 @@ class Redelivery(NamedTuple):
         """Whether the record waits for a slot."""
         return self.limit is not None and not self.has_slot
 
+    @property
+    def has_rate(self) -> bool:
+        """Whether the record's slot takes a token of its key's rate."""
+        return self.limit is not None and self.limit.rate > 0
+
 
 NEVER_LEASED: Final = Redelivery(0, is_fresh=True)
 """Stands for the history of a record that has no `Redelivery`."""
@@ -85,6 +93,8 @@ class Move(NamedTuple):
     key: int = 0
     size_bytes: int = 0
     ticket: int = 0
+    due_ms: int = 0
+    """A record with a `Redelivery` is shelved with at least this due time."""
 
 
 class Change(NamedTuple):
@@ -109,7 +119,9 @@ class Change(NamedTuple):
     is_closed: bool = False
     """Whether the group gets only reopened records of this partition."""
     claims: Sequence[int] = ()
-    """Parked records for which the leader asks for slots. Only those that are granted are stored."""
+    """Parked records for which the leader asks for slots. Only those that are granted are stored. A claim
+    of a record that has its slot says that no worker takes it (rule Q20).
+    """
     moves: Sequence[Move] = ()
     """Applied in order, and before the other fields. This and the next field need `SHELF_LEVEL`."""
     pages: Sequence[Piece] = ()
@@ -139,6 +151,10 @@ class Progress:
     slots: dict[int, int] = field(default_factory=dict)
     """The key of each record in `again` that has a slot, by offset."""
     shelf: Shelf = field(default_factory=Shelf)
+    taken: Counter[int] = field(default_factory=Counter)
+    """The number of `slots`, by key."""
+    freed: dict[int, None] | None = field(default=None, compare=False)
+    """At a leader: the keys that have lost a slot since it last looked."""
 
     def apply(self, change: Change) -> None:
         """Apply a change. This is the only way in which a leader changes the stored state."""
@@ -149,10 +165,10 @@ class Progress:
         for offset, entry in change.again:
             if self.is_open(offset):
                 self.again[offset] = entry
+                self._free_slot(offset)
                 if entry.limit is not None and entry.has_slot:
                     self.slots[offset] = entry.limit.key
-                elif self.slots:
-                    self.slots.pop(offset, None)
+                    self.taken[entry.limit.key] += 1
                 self.reopened.discard(offset, offset + 1)
         for start, end in change.settled:
             self.passed.add(max(start, self.head), end)
@@ -176,7 +192,7 @@ class Progress:
 
     def move(self, move: Move) -> None:
         """Shelve open records, or wake shelved ones."""
-        start, end, key, size_bytes, ticket = move
+        start, end, key, size_bytes, ticket, least_ms = move
         if ticket:
             for row in self.shelf.rows(start, end):
                 if row.note.was_leased:
@@ -187,8 +203,8 @@ class Progress:
         due_ms, note = 0, Note(size_bytes)
         if (entry := self.again.pop(start, None)) is not None:
             history = entry.failures, entry.deaths, entry.reason, entry.is_fresh
-            due_ms, note = entry.due_ms, Note(size_bytes, True, *history, entry.limit or ())
-            self.slots.pop(start, None)
+            due_ms, note = max(entry.due_ms, least_ms), Note(size_bytes, True, *history, entry.limit or ())
+            self._free_slot(start)
         self.shelf.add(start, end, due_ms, key, note)
         self.passed.add(start, end)
 
@@ -239,12 +255,20 @@ class Progress:
         self._drop_redeliveries(end, self.leased_to)
         self.head, self.leased_to = min(self.head, end), min(self.leased_to, end)
 
-    def slots_after(self, change: Change) -> Counter[int]:
-        """Count by key the slots that are still taken once a change is applied."""
+    def freed_by(self, change: Change) -> Counter[int]:
+        """Count by key the slots that a change would free."""
         if not self.slots:
             return Counter()
-        settled, freed = OffsetSet(change.settled), {at for at, entry in change.again if not entry.has_slot}
-        return Counter(key for at, key in self.slots.items() if at not in freed and at not in settled)
+        replaced = (at for at, entry in change.again if at in self.slots and not entry.has_slot)
+        return Counter(self.slots[at] for at in {*replaced, *among(self.slots, OffsetSet(change.settled))})
+
+    def _free_slot(self, offset: int) -> None:
+        if (key := self.slots.pop(offset, None)) is not None:
+            self.taken[key] -= 1
+            if not self.taken[key]:
+                del self.taken[key]
+            if self.freed is not None:
+                self.freed[key] = None
 
     def is_open(self, offset: int) -> bool:
         """Whether the record is neither settled nor shelved."""
@@ -304,17 +328,19 @@ class Progress:
             finished=self.finished.copy(),
             dead=self.dead.copy(),
             slots=self.slots.copy(),
+            taken=self.taken.copy(),
+            freed=None,
         )
 
     def _drop_redeliveries(self, start: int, end: int) -> None:
         if end - start < len(self.again):
             for offset in range(start, end):
                 self.again.pop(offset, None)
-                self.slots.pop(offset, None)
+                self._free_slot(offset)
         else:
             for offset in [offset for offset in self.again if start <= offset < end]:
                 del self.again[offset]
-                self.slots.pop(offset, None)
+                self._free_slot(offset)
 
     def _advance_head(self) -> None:
         for part in self.passed:

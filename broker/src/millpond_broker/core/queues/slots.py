@@ -6,13 +6,15 @@ slot is part of a record's `Redelivery`, and is free once that is replaced or th
 
 from __future__ import annotations
 
+import heapq
 import math
 from bisect import bisect_left, insort
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from millpond.wire.ranges import OffsetSet, Range
+from millpond_broker.core.queues.key_rates import at_once
 from millpond_broker.core.queues.pending_changes import PendingChanges
 from millpond_broker.core.queues.progress import Change, Limit, Redelivery
 from millpond_broker.core.queues.waiting import Waiting, among
@@ -31,21 +33,41 @@ slot idle for up to ASK_SECONDS.
 """
 FORGOTTEN_MS: Final = 10_000
 """A partition that has not claimed for this long loses its place in the line."""
+LONG_MS: Final = 3000
+"""A line that waits longer for a token is shelved. It is well above the time by which lines wake early."""
+UNUSED_SECONDS: Final = 0.3
+"""The time after which the coordinator is told that no worker takes a record with a token."""
+UNUSED_MAX: Final = 500
+"""How many keys may have tokens that are not leased yet."""
 
 
 class Parked:
-    """The records of one partition that wait for a slot, by key and in the order of their offsets."""
+    """The records of one partition that wait for a slot, by key and in the order of their offsets.
+
+    A step looks only at the keys in `_asking`. A key comes back there when what it waits for happens.
+    """
 
     def __init__(self, changes: PendingChanges, waiting: Waiting) -> None:
         self._changes = changes
         self._waiting = waiting
         self._limits: dict[int, Limit] = {}
         self._offsets: dict[int, list[int]] = {}
-        """By key, the one that was claimed for least recently first."""
+        self._asking: OrderedDict[int, None] = OrderedDict()
+        self._refused: dict[int, None] = {}
+        """The keys whose slots other partitions have."""
+        self._paused: set[int] = set()
+        """The keys that wait for a token."""
+        self._pause_ends: list[tuple[float, int]] = []
+        self._resting: dict[int, int] = {}
+        """The paused keys that are to be shelved, with the time of day of their next token."""
+        self._unused: dict[int, tuple[int, float]] = {}
+        """By key, the last record that has got a token, and when, until it is leased."""
+        self._reports: list[int] = []
+        """Those of them that the next step reports."""
+        self._freed = changes.progress.freed = dict[int, None]()
         self._shortened: dict[int, None] = {}
         self.count = 0
-        self.ask_at = 0.0
-        """When to store a step only for its claims."""
+        self._repeat_at = 0.0
         for offset, entry in sorted(changes.progress.again.items()):
             if entry.limit is not None and entry.is_parked:
                 self.add(offset, entry.limit)
@@ -56,6 +78,27 @@ class Parked:
     def count_of(self, key: int) -> int:
         """Count the records that wait for this key."""
         return len(self._offsets.get(key, ()))
+
+    @property
+    def unasked(self) -> int:
+        """The number of keys that wait only to be claimed for."""
+        return len(self._asking)
+
+    @property
+    def ask_at(self) -> float | None:
+        """When `tick` may have to store a step only for its claims."""
+        times = [self._repeat_at] if self._refused or self._unused or self._asking else []
+        return min([*times, *(at for at, _ in self._pause_ends[:1])], default=None)
+
+    def take_resting(self) -> list[tuple[int, list[int], int]]:
+        """Remove the lines that wait long for a token. Return each one's key, records and due time."""
+        if not self._resting:
+            return []
+        lines = [(key, self._offsets.pop(key, []), due_ms) for key, due_ms in self._resting.items()]
+        for offset in (offset for _, offsets, _ in lines for offset in offsets):
+            del self._limits[offset]
+        self._resting, self.count = {}, len(self._limits)
+        return lines
 
     def take_shortened(self) -> Iterable[int]:
         """Return the keys that have lost records since the last call, while others were shelved."""
@@ -71,7 +114,43 @@ class Parked:
         """Park a record, once that is stored."""
         self._limits[offset] = limit
         insort(self._offsets.setdefault(limit.key, []), offset)
-        self.count, self.ask_at = len(self._limits), 0.0
+        self.count = len(self._limits)
+        if limit.key not in self._refused:
+            self._ask(limit.key)
+
+    def _ask(self, key: int) -> None:
+        if key in self._offsets and key not in self._paused and key not in self._unused:
+            self._asking[key] = None
+
+    def pause(self, key: int, wait_ms: int, now: float) -> None:
+        """Claim nothing for a key for a while."""
+        if key not in self._paused:
+            self._paused.add(key)
+            self._asking.pop(key, None)
+            heapq.heappush(self._pause_ends, (now + min(wait_ms, LONG_MS) / 1000, key))
+
+    def take_back(self, offset: int, now: float) -> bool:
+        """Return whether a record that was given back may keep its token. Only one of a key may, or they
+        would all begin together; the others are parked again.
+        """
+        progress = self._changes.progress
+        if (key := progress.slots[offset]) in self._unused:
+            self._give_up(offset)
+            return False
+        self._unused[key] = offset, now - UNUSED_SECONDS
+        self._asking.pop(key, None)
+        return True
+
+    def _give_up(self, offset: int) -> None:
+        entry = self._changes.progress.again[offset]._replace(has_slot=False)
+        self._changes.set_redelivery(Range(offset, offset + 1), entry)
+
+    def note_leased(self, offset: int) -> None:
+        """Note that a record with a token has left `waiting`."""
+        key = self._changes.progress.slots.get(offset)
+        if key is not None and key in self._unused and self._unused[key][0] == offset:
+            del self._unused[key]
+            self._ask(key)
 
     def discard(self, records: OffsetSet) -> None:
         """Remove records that are settled."""
@@ -85,44 +164,92 @@ class Parked:
         if not offsets:
             del self._offsets[key]
         self.count -= 1
+        self._ask(key)  # its next record may have another limit
         if self._changes.progress.shelf.count:
             self._shortened[key] = None
 
     def tick(self, now: float, *, has_workers: bool) -> None:
         """Ask for slots if it is time. Without workers, give up those that other partitions could use."""
         changes = self._changes
-        if has_workers and self.count and now >= self.ask_at:
-            self.ask_at = now + ASK_SECONDS
-            changes.pending.has_claims |= changes.storing is None and bool(self.claims(Change()))
-        elif not has_workers and (idle := [at for at in changes.progress.slots if at in self._waiting]):
+        while self._pause_ends and self._pause_ends[0][0] <= now:
+            _, key = heapq.heappop(self._pause_ends)
+            self._paused.remove(key)
+            self._resting.pop(key, None)
+            self._ask(key)
+        if now >= self._repeat_at:
+            self._repeat(now)
+        while self._freed:
+            self._ask(self._freed.popitem()[0])
+        if has_workers:
+            if changes.storing is None and (self._reports or (self._asking and self._has_claims())):
+                changes.pending.has_claims = True
+        elif idle := [at for at in changes.progress.slots if at in self._waiting]:
             self._waiting.discard(OffsetSet((offset, offset + 1) for offset in idle))
             for offset in idle:
-                entry = changes.progress.again[offset]._replace(has_slot=False)
-                changes.set_redelivery(Range(offset, offset + 1), entry)
+                self._give_up(offset)
 
-    def claims(self, change: Change) -> list[int]:
-        """Return the first records of each key, as many as have room beside this partition's own slots."""
-        taken, found = self._changes.progress.slots_after(change), list[int]()
-        for key, offsets in self._offsets.items():
-            for offset in offsets:
-                if taken[key] >= self._limits[offset].slots or len(found) >= CLAIMS_MAX:
-                    break
-                taken[key] += 1
-                found.append(offset)
+    def _repeat(self, now: float) -> None:
+        keys, self._refused = [*self._refused, *self._unused], {}
+        self._unused = {key: each for key, each in self._unused.items() if each[0] in self._waiting}
+        self._reports = [offset for offset, since in self._unused.values() if now - since >= UNUSED_SECONDS]
+        self._repeat_at = now + ASK_SECONDS
+        for key in keys:
+            self._ask(key)
+
+    def _has_claims(self) -> bool:
+        while self._asking and not self._first_of(next(iter(self._asking)), 0, 1):
+            self._asking.popitem(last=False)
+        return bool(self._asking) and len(self._unused) < UNUSED_MAX
+
+    def _first_of(self, key: int, freed: int, count: int) -> list[int]:
+        """Return up to `count` first records of a key that have room beside this partition's own slots."""
+        taken, found = self._changes.progress.taken[key] - freed, list[int]()
+        for offset in self._offsets.get(key, ()):
+            limit = self._limits[offset]
+            if len(found) >= min(count, limit.slots - taken, at_once(limit)):
+                break
+            found.append(offset)
         return found
 
-    def answered(self, claims: Sequence[int], granted: Sequence[int], now: float) -> None:
-        """Make the records that have got a slot available to workers."""
-        progress = self._changes.progress
-        for key in {self._limits[offset].key: None for offset in claims if offset in self._limits}:
-            self._offsets[key] = self._offsets.pop(key)  # other keys come first in the next step
+    def claims(self, change: Change) -> Sequence[int]:
+        """Return the claims of the step with this change. `answered` has to follow if there are any."""
+        if not (self.count or self._reports):
+            return ()
+        freed, room = self._changes.progress.freed_by(change), UNUSED_MAX - len(self._unused)
+        for key in freed:
+            self._ask(key)
+        found, self._reports = [offset for offset in self._reports if offset in self._waiting], []
+        while self._asking and len(found) < CLAIMS_MAX and room > 0:
+            key, _ = self._asking.popitem(last=False)
+            if first := self._first_of(key, freed[key], CLAIMS_MAX - len(found)):
+                room -= self._limits[first[0]].rate > 0
+                found += first
+        return found
+
+    def answered(
+        self, claims: Sequence[int], granted: Sequence[int], waits_ms: Sequence[int], now: float, now_ms: int
+    ) -> None:
+        """Make the records that have got a slot available to workers, and note what the others wait for."""
+        progress, limits = self._changes.progress, self._limits
+        waits = {limits[at].key: ms for at, ms in zip(claims, waits_ms, strict=False) if ms and at in limits}
+        for key, wait_ms in waits.items():
+            self.pause(key, wait_ms, now)
+            if wait_ms > LONG_MS:
+                self._resting[key] = now_ms + wait_ms
+        granted = [offset for offset in granted if offset in limits]  # the others were settled meanwhile
+        progress.apply(Change(again=[(at, progress.again[at]._replace(has_slot=True)) for at in granted]))
         for offset in granted:
-            if offset in self._limits:  # it was not settled meanwhile
-                self._remove(offset)
-                progress.apply(Change(again=[(offset, progress.again[offset]._replace(has_slot=True))]))
-                self._waiting.add(offset, -math.inf)  # its slot is idle until it is leased
-        if len(claims) >= CLAIMS_MAX and granted:
-            self.ask_at = now
+            key, _, rate = limits[offset]
+            if rate:
+                self._unused[key] = offset, now
+                self._asking.pop(key, None)
+            self._remove(offset)
+            # A slot is idle until it is leased. But a rate may be more than the workers can do.
+            self._waiting.add(offset, now if rate else -math.inf)
+        for key in (limits[offset].key for offset in claims if offset in limits):
+            self._refused[key] = None
+            self._asking.pop(key, None)
+            self._freed.pop(key, None)
 
 
 class _Waiter(NamedTuple):

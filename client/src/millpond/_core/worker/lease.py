@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 _ACK: Final = Verdict.ACK
 SLOTS_LEVEL: Final = 10
 """The feature level from which brokers park messages."""
+RATES_LEVEL: Final = 11
+"""The one from which they know rates by key."""
 
 
 class Loop(Protocol):
@@ -151,7 +153,7 @@ class Lease:
         """Whether the message is a redriven dead letter."""
         return self.partition.is_redriven
 
-    def slot_key(self) -> int | None:
+    def slot_key(self, has_rate: bool = False, /) -> int | None:
         """The key for which the lease came with a slot. Raises InvalidRequest if it can have none."""
         if self.partition.order is not None:
             raise InvalidRequest(
@@ -159,6 +161,8 @@ class Lease:
             )
         if self.slot is None and self._inbox.feature_level() < SLOTS_LEVEL:
             raise InvalidRequest(reason="slots are available once all brokers have been upgraded")
+        if has_rate and self.slot is None and self._inbox.feature_level() < RATES_LEVEL:
+            raise InvalidRequest(reason="rates by key are available once all brokers have been upgraded")
         return self.slot
 
     def may_have_run(self) -> bool:

@@ -8,11 +8,12 @@ from hashlib import blake2b
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, NoReturn, Protocol, Self, TypeVar
 
-from millpond._core.durations import Duration, in_seconds
+from millpond._core.durations import Duration, in_seconds, is_number
 from millpond._core.receipts import Receipt
 from millpond._core.timestamps import seconds
 from millpond._core.typed_json import Json, is_model
 from millpond.wire.errors import InvalidRequest, MillpondError
+from millpond.wire.key_rates import RATE_MAX, RATE_MIN
 from millpond.wire.record import Record
 
 if TYPE_CHECKING:  # with defaults, a bare `Message` is a complete annotation
@@ -49,6 +50,8 @@ class Limit(NamedTuple):
 
     key: int
     slots: int
+    rate: float = 0.0
+    """How many may begin each second; 0: any number."""
 
 
 class Holder(Protocol):
@@ -61,7 +64,7 @@ class Holder(Protocol):
     def is_redriven(self) -> bool:
         """Whether the message is a redriven dead letter."""
 
-    def slot_key(self) -> int | None:
+    def slot_key(self, has_rate: bool = False, /) -> int | None:
         """The key for which the lease came with a slot. Raises InvalidRequest if it can have none."""
 
     def may_have_run(self) -> bool:
@@ -102,7 +105,7 @@ class LocalHolder:
         self.failures = failures
         self.is_last = is_last
 
-    def slot_key(self) -> int | None:
+    def slot_key(self, _has_rate: bool = False, /) -> int | None:
         """Return ANY_KEY: no other message competes for slots."""
         return ANY_KEY
 
@@ -154,7 +157,7 @@ class Message(Record[K, V], Generic[K, V]):
     """Whether the message was released before a handler had begun it."""
     limit: Limit | None = None
     """The limit for whose slot the message was parked."""
-    _has_slot = False
+    _granted: Limit | None = None
 
     @property
     def error(self) -> MillpondError | None:
@@ -202,11 +205,26 @@ class Message(Record[K, V], Generic[K, V]):
         handler has to return. It waits in the broker, without a failure and without holding up other keys,
         and comes again with a slot. Raises InvalidRequest in a queue with an order, and for a second key.
         """
-        wanted = _limit_of(limit, key)
-        if self.lease.slot_key() in (wanted.key, ANY_KEY):
-            self._has_slot = True
+        return self._take(_limit_of(limit, key))
+
+    def take_token(self, rate: float, key: str | bytes, limit: int | None = None) -> bool:
+        """Ask to be one of the `rate` messages of this key that may begin each second, in the whole group.
+
+        It returns and raises as `take_slot` does, and replaces it: with a `limit`, it takes a slot too.
+        """
+        if not (is_number(rate) and RATE_MIN <= rate <= RATE_MAX):
+            raise ValueError(f"rate must be a number from {RATE_MIN} to {RATE_MAX}, not {rate!r}")
+        hashed, slots, _ = _limit_of(SLOTS_MAX if limit is None else limit, key)
+        # Without a limit, the message must not fill the slots of others with this key.
+        return self._take(Limit(hashed ^ (limit is None), slots, float(rate)))
+
+    def _take(self, wanted: Limit) -> bool:
+        if self._granted is not None and self._granted.rate != wanted.rate:
+            raise InvalidRequest(reason="a message can ask only once: use take_token(rate, key, limit=...)")
+        if self.lease.slot_key(wanted.rate > 0) in (wanted.key, ANY_KEY):
+            self._granted = wanted
             return True
-        if self._has_slot:
+        if self._granted is not None:
             raise InvalidRequest(
                 reason=f"message {self.id} has a slot for another key, and can have only one"
             )

@@ -57,10 +57,10 @@ class _RemoteLease:
         self._facts = facts
         self.was_cancelled = False
 
-    def slot_key(self) -> int | None:
-        if isinstance(self._facts.slot, str):
-            raise InvalidRequest(reason=self._facts.slot)
-        return self._facts.slot
+    def slot_key(self, has_rate: bool = False, /) -> int | None:
+        if isinstance(slot := self._facts.slots[has_rate], str):
+            raise InvalidRequest(reason=slot)
+        return slot
 
     def may_have_run(self) -> bool:
         return self._facts.may_have_run

@@ -39,8 +39,8 @@ class LeaseFacts(NamedTuple):
     is_redriven: bool
     may_have_run: bool
     receipt: Receipt | None
-    slot: int | str | None
-    """The key of the lease's slot, or why it can have none."""
+    slots: list[int | str | None]
+    """`Holder.slot_key` without a rate and with one, or the reason of its refusal."""
 
 
 def frame(*items: object) -> bytes:

@@ -353,13 +353,16 @@ def _pickle_message(message: Message[Any, Any]) -> bytes:
     except InvalidRequest:
         receipt = None
     facts = {"own_id": message.id, "expires_at": message.expires_at, "trace": getattr(message, "trace", None)}
-    slot: int | str | None
-    try:
-        slot = message.lease.slot_key()
-    except InvalidRequest as refusal:
-        slot = refusal.reason
+    slots: list[int | str | None] = []
+    for has_rate in False, True:
+        try:
+            slots.append(message.lease.slot_key(has_rate))
+        except InvalidRequest as refusal:
+            slots.append(refusal.reason)
     lease = message.lease
-    holder = LeaseFacts(lease.failures, lease.is_last, lease.is_redriven, lease.may_have_run(), receipt, slot)
+    holder = LeaseFacts(
+        lease.failures, lease.is_last, lease.is_redriven, lease.may_have_run(), receipt, slots
+    )
     found = (*message[:6],), message.headers or None, facts, holder
     return pickle.dumps(found, pickle.HIGHEST_PROTOCOL)
 

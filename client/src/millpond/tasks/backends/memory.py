@@ -73,6 +73,9 @@ class MemoryMessage:
     def take_slot(self, _limit: int, _key: str) -> bool:
         return True  # one job runs at a time
 
+    def take_token(self, _rate: float, _key: str, _limit: int | None) -> bool:
+        return True  # rates have no effect in memory
+
     def ack(self) -> None:
         self._settle("ack", "settled")
 

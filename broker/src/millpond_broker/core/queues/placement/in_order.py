@@ -251,7 +251,8 @@ class InOrder(Shelving):
         last = self._shelf.page_of(end)
         for first, page, rows in self._shelf.parts(0, end):
             total += len(rows)
-            free += self._index.rows[SLOT][first]
+            if self._index.rows[SLOT][first]:
+                free += sum(page.keys[at] & KIND == SLOT and page.dues[at] <= now_ms for at in rows)
             free += page.count_due(now_ms) if self._visit_ms.get(first, OFFSET_MAX) <= now_ms else 0
         keys = [*self._open.offsets, *self._wanted[ORDER]] if total else []
         flowing = {key for key in keys if key in self._index and not self.is_blocked(key, now_ms)}

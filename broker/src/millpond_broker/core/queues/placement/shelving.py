@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from itertools import compress
+from itertools import compress, islice
 from typing import Final
 
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range, ranges_of
+from millpond_broker.core.queues.key_rates import at_once
 from millpond_broker.core.queues.placement.basic import Placement, Places
 from millpond_broker.core.queues.progress import NEVER_LEASED, Limit, Move, Redelivery
 from millpond_broker.core.queues.shelf.keys import KIND, ORDER, SLOT, TIME, TURN, key_of_kind
@@ -69,6 +70,8 @@ class Shelving(Placement):
             entry = self._again.get(offset, NEVER_LEASED)
             if entry.limit is not None and entry.is_parked:
                 self._park(offset, entry.limit, firsts)
+                if entry.has_rate and entry.due_ms > now_ms:
+                    self._parked.pause(entry.limit.key, entry.due_ms - now_ms, now)
             elif offset in woken:
                 self._place_woken(woken[offset], now + max(0, entry.due_ms - now_ms) / 1000)
             elif self._is_surplus(entry, now_ms):
@@ -99,12 +102,12 @@ class Shelving(Placement):
             self._parked.add(offset, limit)
 
     def _room_in_line(self, limit: Limit) -> int:
-        return min(2 * limit.slots, WAITING_MAX) + SPARE_PARKED - self._parked.count_of(limit.key)
+        return min(2 * at_once(limit), WAITING_MAX) + SPARE_PARKED - self._parked.count_of(limit.key)
 
-    def _shelve(self, records: Range, key: int, size_bytes: int = 0) -> None:
+    def _shelve(self, records: Range, key: int, size_bytes: int = 0, least_ms: int = 0) -> None:
         """Shelve one record, or several that were never leased."""
-        due_ms = self._again.get(records.start, NEVER_LEASED).due_ms
-        self._changes.move(Move(*records, key, size_bytes))
+        due_ms = max(least_ms, self._again.get(records.start, NEVER_LEASED).due_ms)
+        self._changes.move(Move(*records, key, size_bytes, due_ms=least_ms))
         if due_ms or key & KIND in self._by_time:
             self._visit_at(records.start, due_ms)
 
@@ -141,6 +144,9 @@ class Shelving(Placement):
             self._wanted[key & KIND][key] = None
 
     def tick(self, now_ms: int, *, held: int, open_max: int) -> None:
+        for key, offsets, due_ms in self._parked.take_resting():
+            for at in offsets:
+                self._shelve(Range(at, at + 1), key_of_kind(SLOT, key), 0, due_ms if at == offsets[0] else 0)
         for key in self._parked.take_shortened():
             self._want(key_of_kind(SLOT, key))
         if not self._shelf.count:
@@ -157,7 +163,7 @@ class Shelving(Placement):
         room = min(room, WAITING_MAX * 3 // 4 - len(self._waiting))
         self._visit_pages(now_ms, room if len(self._waiting) <= WAITING_MAX // 2 else 0)
         wanted = self._wanted[SLOT]
-        for key in list(wanted)[:WAITING_MAX]:
+        for key in list(islice(wanted, max(0, WAITING_MAX - self._parked.unasked))):
             if len(self._waking) >= 2 * WAITING_MAX:
                 break
             del wanted[key]

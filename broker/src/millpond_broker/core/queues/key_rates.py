@@ -1,0 +1,77 @@
+"""A coordinator's token buckets for rates by key (rule Q20)."""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from hashlib import blake2b
+from typing import Final
+
+from millpond.wire.companions import WEIGHTS
+from millpond_broker.core.queues.progress import Limit
+
+BURST_MS: Final = 250
+"""The unused allowance of this much time can be used at once. It covers the time between two claims."""
+HOLD_MS: Final = 400
+"""How long a key gets no token at least, after a leader has reported one that no worker takes."""
+SPREAD_MS: Final = 40
+"""The mean of what is added to the wait of a partition of normal priority."""
+KEYS_MAX: Final = 250_000
+"""How many buckets that are not full a coordinator keeps, at about 170 bytes each."""
+
+
+def at_once(limit: Limit) -> int:
+    """Return the most slots that a key can get in one step."""
+    return min(limit.slots, 1 + int(limit.rate * BURST_MS / 1000)) if limit.rate else limit.slots
+
+
+class KeyRates:
+    """The time of the next token, by group and key. It is not stored: a key without one has a full bucket."""
+
+    def __init__(self) -> None:
+        self._next_ms: OrderedDict[int, float] = OrderedDict()
+
+    def __len__(self) -> int:
+        return len(self._next_ms)
+
+    def _next(self, group: str, limit: Limit, now_ms: int) -> float:
+        name, latest_ms = hash(group) ^ limit.key, _held_until(limit, now_ms)
+        if self._next_ms.get(name, 0) > latest_ms:  # the rate was raised, or the clock set back
+            self._next_ms[name] = latest_ms
+        return max(self._next_ms.get(name, -math.inf), now_ms - BURST_MS)
+
+    def room(self, group: str, limit: Limit, now_ms: int) -> int:
+        """Count the tokens of a key."""
+        return max(0, 1 + math.floor((now_ms - self._next(group, limit, now_ms)) * limit.rate / 1000))
+
+    def take(self, group: str, limit: Limit, now_ms: int) -> None:
+        """Use one token."""
+        self._set(group, limit, self._next(group, limit, now_ms) + 1000 / limit.rate, now_ms)
+
+    def hold(self, group: str, limit: Limit, now_ms: int) -> None:
+        """Empty a bucket, since its last token is not used yet."""
+        self._set(group, limit, _held_until(limit, now_ms), now_ms)
+
+    def wait_ms(self, place: tuple[str, str, int], limit: Limit, weight: int, now_ms: int) -> int:
+        """Return when a group's partition is to claim again; 0 if there is a token. The first to come gets
+        the next one, so an exponential draw is added, which lets partitions win by their weights.
+        """
+        if (next_ms := self._next(place[0], limit, now_ms)) <= now_ms:
+            return 0
+        draw = (1 + int.from_bytes(blake2b(repr((place, now_ms)).encode(), digest_size=2).digest())) / 65536
+        spread_ms = -math.log(draw) * SPREAD_MS * WEIGHTS["normal"] / weight
+        return math.ceil(next_ms - now_ms + min(spread_ms, BURST_MS / 2))
+
+    def _set(self, group: str, limit: Limit, next_ms: float, now_ms: int) -> None:
+        times, name = self._next_ms, hash(group) ^ limit.key
+        for _ in range(0 if name in times else min(3, len(times))):  # each new key clears up a little
+            other, at_ms = times.popitem(last=False)
+            if at_ms > now_ms - BURST_MS:
+                times[other] = at_ms
+        times[name] = next_ms
+        if len(times) > KEYS_MAX:
+            times.popitem(last=False)
+
+
+def _held_until(limit: Limit, now_ms: int) -> float:
+    return now_ms + max(1000 / limit.rate, HOLD_MS)
