@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections import Counter
 from typing import Final
 
 BYTES_MAX: Final = 16 << 20
 """The size of all followers of one partition, which a worker may have in memory."""
 SIZE_BYTES_MIN: Final = 4 << 10
 """The least size that a record counts with, which bounds the number of followers."""
+OPEN_MIN: Final = 16
+"""How many open records a key may have that has finished none lately, if there is room."""
 SHARES: Final = 4
 """One key's followers may take this fraction of what is free, so that some room is left for any key."""
 
@@ -60,3 +63,27 @@ class Followers:
     def is_much(size_bytes: int) -> bool:
         """Whether this is over half of the room."""
         return 2 * size_bytes > BYTES_MAX
+
+
+class Paces:
+    """How many records each key has finished in the last second or two. A slow key needs few followers, and
+    each one would prolong a fail-over, or a hand-over to another worker.
+    """
+
+    def __init__(self) -> None:
+        self._latest: Counter[int] = Counter()
+        self._before: Counter[int] = Counter()
+        self._second = 0
+
+    def tick(self, now_ms: int) -> None:
+        """Forget what was long ago."""
+        if now_ms // 1000 != self._second:
+            self._second, self._before, self._latest = now_ms // 1000, self._latest, Counter()
+
+    def note(self, key: int, count: int) -> None:
+        """Count finished records of a key that has more."""
+        self._latest[key] += count
+
+    def open_max(self, key: int) -> int:
+        """Return how many open records a key needs."""
+        return OPEN_MIN + 2 * (self._latest.get(key, 0) + self._before.get(key, 0))

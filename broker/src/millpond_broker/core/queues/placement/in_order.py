@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Sequence
 from itertools import islice, takewhile
 from typing import Final
 
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.placement.basic import Places
-from millpond_broker.core.queues.placement.followers import Followers
+from millpond_broker.core.queues.placement.followers import Followers, Paces
 from millpond_broker.core.queues.placement.record_keys import NO_RECORD, ONE_KEY, UNKNOWN
 from millpond_broker.core.queues.placement.shelving import SOON_MS, Shelving
 from millpond_broker.core.queues.progress import NEVER_LEASED, Redelivery
@@ -41,6 +42,7 @@ class InOrder(Shelving):
         super().__init__(places)
         self.source = source
         self._open: Final = Followers()
+        self._paces: Final = Paces()
         self._unread: Final = OffsetSet()
         """The records in `waiting` whose keys are not known."""
         self._foreign: Final = (TIME, TURN, ORDER) if self._is_keyless else (TIME, TURN)
@@ -105,7 +107,7 @@ class InOrder(Shelving):
             for offset in range(*part):
                 if offset in self._waiting and keys[offset - start] != NO_RECORD:
                     key = key_of_kind(ORDER, keys[offset - start])
-                    has_room = self._open.room(key, offset, size_bytes) > 0
+                    has_room = self._room_of(key, offset, size_bytes, now_ms) > 0
                     self._open.add(offset, key, size_bytes)
                     self._check(offset, firsts, is_surplus=not has_room or self._is_far(offset, now_ms))
 
@@ -118,8 +120,10 @@ class InOrder(Shelving):
         self._close(OffsetSet([records]))
 
     def _close(self, records: OffsetSet) -> None:
-        for key in {self._open.remove(offset): None for offset in among(self._open.known, records)}:
-            self._want(key)
+        for key, count in Counter(map(self._open.remove, among(self._open.known, records))).items():
+            if key in self._open.offsets or key in self._index:
+                self._paces.note(key, count)
+                self._want(key)
 
     def drop(self, records: OffsetSet) -> None:
         super().drop(records)
@@ -156,10 +160,10 @@ class InOrder(Shelving):
         return self._open.room(ORDER, offset, size_bytes) if self.source == ONE_KEY else OFFSET_MAX
 
     def _room_of(self, key: int, offset: int, size_bytes: int, now_ms: int) -> int:
-        offsets = self._open.offsets.get(key)
-        if offsets is not None and offsets[0] < offset and self._is_far(offsets[0], now_ms):
+        offsets = self._open.offsets.get(key, ())
+        if (earlier := bisect_left(offsets, offset)) and self._is_far(offsets[0], now_ms):
             return 0
-        return self._open.room(key, offset, size_bytes)
+        return max(0, min(self._open.room(key, offset, size_bytes), self._paces.open_max(key) - earlier))
 
     # --- from the shelf -------------------------------------------------------------------------------
 
@@ -167,6 +171,7 @@ class InOrder(Shelving):
         # A worker holds what is due soon. With many short waits, that would take all the room.
         self._soon_ms = SOON_MS if held < open_max // 2 else 0
         self._go_on_ms = 0
+        self._paces.tick(now_ms)
         super().tick(now_ms, held=held, open_max=open_max)
         if self._foreign_from < OFFSET_MAX:
             self._foreign_from = self._first_foreign()
