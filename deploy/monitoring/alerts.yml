@@ -223,8 +223,8 @@ groups:
           runbook_url: docs/operate/runbook.md#groups-queues-and-schedules
           summary: Group {{ $labels.group }} begins nothing new in {{ $value }} partitions of {{ $labels.topic }}
           description: >-
-            10,000 of their messages are in work or wait for a retry. `millpond queue describe {{ $labels.topic }}` has
-            the reasons of failures.
+            10,000 of their messages are with workers, or cannot be stored as dead letters.
+            `millpond queue describe {{ $labels.topic }}` shows who holds them.
 
       - alert: MillpondQueueGrows
         expr: >-

@@ -29,7 +29,7 @@ UNSETTLED_MAX: Final = 10_000
 OF_CLIENTS: Final = {
     "MillpondScheduledSetAside": "a topic's limit is lowered below a scheduled message",
     "MillpondDeadLetters": "a worker rejects a message",
-    "MillpondQueueFull": "10,000 messages wait for a retry",
+    "MillpondQueueFull": "10,000 messages are with workers",
     "MillpondMembersStuck": "a consumer commits nothing while records come",
     "MillpondTransactionHangs": "a transaction is left open",
 }

@@ -252,7 +252,7 @@ _LOOKED_UP: Final = {
     "queue_ready": "Messages of a work queue that any worker can take, in partitions led by this broker",
     "queue_leased": "Messages of a work queue that workers have, in partitions led by this broker",
     "queue_waiting": "Messages that wait for another attempt, in partitions led by this broker",
-    "queue_full": "Partitions that lease nothing new because too many messages are leased or await a retry",
+    "queue_full": "Partitions that lease nothing new because too many messages are with workers",
     "queue_workers": "Workers that take messages from this broker",
     "queue_oldest_seconds": "Age of the oldest message that is not settled, in partitions led by this broker",
     "queue_unattended_days": "Days since a queue last had workers",

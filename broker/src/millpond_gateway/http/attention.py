@@ -109,7 +109,7 @@ def _of_queue(queue: QueueFigures, *, is_complete: bool) -> Iterator[Finding]:
             "dead_letters", "critical", f"{name} has {_counted(count, 'dead letter')}.", cause, count
         )
     if queue.full:
-        text = f"{name} delivers no new messages, because too many are leased or await a retry."
+        text = f"{name} delivers no new messages, because too many are with workers."
         yield finding("queue_full", "critical", text, cause, queue.waiting)
     if queue.paused:
         yield finding("queue_paused", "warning", f"{name} is paused.", age, backlog)

@@ -71,7 +71,7 @@ class QueueDescription(AsDict):
     and `expired` the messages that were past their time to live, so far. `oldest_seconds` is the age of the
     oldest message that is not settled; 0 if there is none. `reasons` counts the failure reasons of waiting
     and dead messages so far. `members` lists the workers. `full` is the number of partitions that deliver no
-    new messages, because 10,000 of their messages are leased or wait for a retry.
+    new messages, because 10,000 of their messages are with workers.
     """
 
     topic: str

@@ -542,7 +542,7 @@ def _explain_queue_state(queue: QueueListing, state: State, listed: Listed, know
     if not known.workers:
         return "no worker is connected to the leader of the partition"
     if known.full:
-        return "nothing new begins in the partition: 10,000 messages are in work there or wait for a retry"
+        return "nothing new begins in the partition: 10,000 of its messages are with workers"
     if known.ready:
         return f"{_count_with_noun(known.ready, 'message')} before it can be taken first"
     return "the next free worker gets it"

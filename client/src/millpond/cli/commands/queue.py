@@ -184,7 +184,7 @@ def describe(common: CommonOptions, topic: str, group: str | None) -> None:
         if each.full:
             print(
                 f"\nNothing new begins in {counted(each.full, 'partition')} of {each.group}: 10,000 messages "
-                "are in work there or wait for a retry."
+                "are with workers there."
             )
     reasons = [(each.group, count, reason) for each in found for reason, count in each.reasons.items()]
     if reasons:

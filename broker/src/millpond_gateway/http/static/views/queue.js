@@ -101,7 +101,7 @@ export function Queue({ topic, group }) {
     badges=${found && html`<${QueueState} queue=${found} />`} actions=${found && html`<${Pause} queue=${found} />`}>
     <${Loaded} of=${result}>${(queue) => html`
       ${queue.full > 0 && html`<${Notice} tone="warn">
-        Too many messages are leased or wait for a retry in ${plural(queue.full, "partition")}, so no new ones are delivered there.
+        Too many messages are with workers in ${plural(queue.full, "partition")}, so no new ones are delivered there.
       <//>`}
       <${Tabs} tabs=${[
         ["summary", "Summary"],
