@@ -7,11 +7,13 @@ the setting `restoring` take them, and those are closed to everybody else.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
-from typing import Final
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass
+from typing import Final, NamedTuple
 
 from millpond.wire.errors import (
+    BrokerNotReady,
     CorruptBatch,
     InvalidRequest,
     MillpondError,
@@ -20,10 +22,12 @@ from millpond.wire.errors import (
     StorageFull,
 )
 from millpond_broker.core.queues.machine import Key, Loaded, LoadProgress, ReadProgress, StoreProgress
-from millpond_broker.core.queues.messages import Answer, Request, decode_reply, encode_reply
-from millpond_broker.core.queues.restoring import restore_steps
+from millpond_broker.core.queues.messages import Answer, Request, decode_head, decode_piece
+from millpond_broker.core.queues.progress import Change
+from millpond_broker.core.queues.restoring import RestoreSteps
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.queues.dispatcher import Dispatchers
+from millpond_broker.queues.transfers import MORE, split_part
 from millpond_broker.replication.partition import Bounds, Partition, WaitingCaller
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.storage.replica import parse_restored
@@ -32,6 +36,65 @@ BATCHES_MAX: Final = 1000
 """The maximum number of batches in one request, which take a few milliseconds to append."""
 WAIT_SECONDS_MAX: Final = 60.0
 """How long a request waits for the disk and the replicas, whatever its own deadline."""
+UNFINISHED_MAX: Final = 64
+"""How many states may await their next part. Beyond that, the restore of the oldest begins again."""
+
+
+class Part(NamedTuple):
+    """Some lines of a queue's state, the name of the rest, and in the first part the first offset that was
+    never leased.
+    """
+
+    lines: bytes
+    rest: bytes
+    end: int = 0
+
+
+class Saving:
+    """Passes a queue's state from its coordinator to a backup, without unpacking the shelf. All methods
+    raise as `Queues.ask`.
+    """
+
+    def __init__(self, read_part: Callable[[ReadProgress, bytes], Awaitable[bytes]]) -> None:
+        self._read_part = read_part
+
+    async def first(self, key: Key) -> Part:
+        """Return the first part of a group's progress in one partition, as it is now."""
+        rest, lines = split_part(await self._read_part(ReadProgress(key), b""))
+        progress, _ = decode_head(lines.split(b"\n"))
+        return Part(lines, rest, max(progress.leased_to, progress.head))
+
+    async def more(self, key: Key, rest: bytes) -> Part:
+        """Return the next part. Raises InvalidRequest if it is lost, since asking again would not help."""
+        if rest.startswith(MORE):  # the coordinator would take anything else for a request
+            with suppress(BrokerNotReady):
+                rest, lines = split_part(await self._read_part(ReadProgress(key), rest))
+                return Part(lines, rest)
+        raise InvalidRequest(reason=f"reading the state of queue {key[0]!r} was interrupted; begin again")
+
+    async def whole(self, key: Key, bytes_max: int) -> Part:
+        """Return all parts as one. Raises InvalidRequest if they are larger than `bytes_max`."""
+        lines, rest, end = await self.first(key)
+        found = bytearray(lines)
+        while rest and len(found) <= bytes_max:
+            await asyncio.sleep(0)
+            rest, lines = split_part(await self._read_part(ReadProgress(key), rest))
+            found += b"\n" + lines if lines else b""
+        if len(found) > bytes_max:
+            raise InvalidRequest(
+                reason=f"queue {key[0]!r} is too large for this client: use a newer millpond"
+            )
+        return Part(bytes(found), b"", end)
+
+
+@dataclass(slots=True)
+class _Unfinished:
+    """A queue's state that is being restored."""
+
+    steps: RestoreSteps
+    load: int
+    step: int = 0
+    next_part: int = 0
 
 
 class Restoring:
@@ -47,6 +110,7 @@ class Restoring:
         self._partitions = partitions
         self._ask = ask
         self._dispatchers = dispatchers
+        self._unfinished: dict[Key, _Unfinished] = {}
 
     # --- records --------------------------------------------------------------------------------------
 
@@ -115,34 +179,62 @@ class Restoring:
 
     # --- work queues ----------------------------------------------------------------------------------
 
-    async def read_progress(self, key: Key) -> tuple[bytes, int]:
-        """Return a group's encoded progress in one partition, and the first offset never leased."""
-        loaded = await self._ask(ReadProgress(key))
-        assert isinstance(loaded, Loaded), "it was a request to read"
-        return encode_reply(loaded), max(loaded.progress.leased_to, loaded.progress.head)
-
-    async def restore_progress(self, key: Key, stored: bytes) -> None:
-        """Store the progress that `read_progress` returned, unless it is restored already. Raises
-        UnsupportedFormat, and the errors of `Ask`.
+    async def restore_progress(self, key: Key, data: bytes, part: int, *, has_more: bool) -> int | None:
+        """Store some lines of what `Saving` returned. Return the number of the part that is needed next, or
+        None once the progress is restored. Raises InvalidRequest, UnsupportedFormat, and the errors of `Ask`.
         """
-        _, topic_id, number = key
-        partition = self._find_restoring_partition(bytes.fromhex(topic_id), number)
+        partition, lines = self._find_restoring_partition(bytes.fromhex(key[1]), key[2]), data.split(b"\n")
+        state = self._unfinished.pop(key, None)  # after any failure, the restore begins again
+        if part == 0:
+            with _checking():
+                progress, lines = decode_head(lines)
+                steps = RestoreSteps(progress, partition.bounds().log_end)
+            loaded = await self._load(key, partition)
+            if loaded.progress.leased_to:
+                return None
+            state = _Unfinished(steps, loaded.load)
+            await self._store(key, state, steps.first())
+        elif state is None or part not in (state.next_part, state.next_part - 1):
+            return 0
+        if part == state.next_part:  # otherwise its answer was lost
+            for line in lines:
+                with _checking():
+                    changes = state.steps.of_piece(decode_piece(line))
+                await self._store(key, state, changes)
+                await asyncio.sleep(0)
+            if not has_more:
+                with _checking():
+                    last = state.steps.last()
+                await self._store(key, state, [last])
+                return None
+        state.next_part, self._unfinished[key] = part + 1, state
+        if len(self._unfinished) > UNFINISHED_MAX:
+            del self._unfinished[next(iter(self._unfinished))]
+        return state.next_part
+
+    async def _store(self, key: Key, state: _Unfinished, changes: Iterable[Change]) -> None:
+        for change in changes:
+            state.step += 1
+            await self._ask(StoreProgress(key, state.load, state.step, change))
+
+    async def _load(self, key: Key, partition: Partition) -> Loaded:
         log, leader = partition.leading()
         epochs = [*log.epochs.entries()]
         if not epochs or epochs[-1][0] < leader.term.leader_epoch:
             epochs.append((leader.term.leader_epoch, leader.epoch_start))
-        try:
-            wanted = decode_reply(stored)
-        except (ValueError, TypeError, LookupError) as error:
-            raise InvalidRequest(reason=f"this is not the state of a work queue: {error!r}") from None
         loaded = await self._ask(LoadProgress(key, tuple(epochs), log.log_end))
-        assert isinstance(loaded, Loaded) and isinstance(wanted, Loaded), "both are states"  # noqa: PT018 - one fact
+        assert isinstance(loaded, Loaded), "it was a request to load"
         # As if the records had been leased and settled in this leadership.
         self._dispatchers.unleased_from.setdefault(leader, {})[key[0]] = log.log_end, True
-        if loaded.progress.leased_to:
-            return
-        for step, change in enumerate(restore_steps(wanted.progress, log.log_end), 1):
-            await self._ask(StoreProgress(key, loaded.load, step, change))
+        return loaded
+
+
+@contextmanager
+def _checking() -> Iterator[None]:
+    try:
+        yield
+    except (ValueError, TypeError, LookupError) as error:
+        raise InvalidRequest(reason=f"this is not the state of a work queue: {error!r}") from None
 
 
 @asynccontextmanager

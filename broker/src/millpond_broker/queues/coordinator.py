@@ -21,7 +21,14 @@ from millpond_broker.core.groups.requests import ClaimName, ReleaseName
 from millpond_broker.core.metadata.commands import QUEUE_SETTINGS_LEVEL, QUEUES_LEVEL
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.queues import messages
-from millpond_broker.core.queues.machine import SNAPSHOTS, DeleteProgress, Granted, Loaded, QueueMachine
+from millpond_broker.core.queues.machine import (
+    SNAPSHOTS,
+    DeleteProgress,
+    Granted,
+    Loaded,
+    QueueMachine,
+    ReadProgress,
+)
 from millpond_broker.core.queues.rate_shares import AskShare, RateShares, Share
 from millpond_broker.groups.coordinator import Groups
 from millpond_broker.metadata.proposer import Metadata
@@ -131,13 +138,31 @@ class Queues:
         """Return the reply of the group's coordinator. Raises NotLeader if another leader of the partition
         has taken over, and retriable errors, after which the outcome is unknown: repeat the request.
         """
-        if self._metadata.image.feature_level < QUEUES_LEVEL:
-            raise BrokerNotReady(reason="work queues are available once all brokers have been upgraded")
+        self._check_level()
         leader = self._leader_of(request)
         if leader is None or leader == self._broker_id:
             return await self._serve(request)
         group, encoded = messages.group_of(request), messages.encode_request(request)
         return await whole_reply(lambda data: self._others.ask(leader, Coordinate(group, data)), encoded)
+
+    async def read_part(self, request: ReadProgress, rest: bytes) -> bytes:
+        """Return one encoded part of a state (see `transfers`): the first, or the one that `rest` names.
+        Raises as `ask`.
+        """
+        self._check_level()
+        leader, data = self._leader_of(request), rest or messages.encode_request(request)
+        if leader is None or leader == self._broker_id:
+            return await self._serve_encoded(data)
+        return await self._others.ask(leader, Coordinate(request.key[0], data))
+
+    def _check_level(self) -> None:
+        if self._metadata.image.feature_level < QUEUES_LEVEL:
+            raise BrokerNotReady(reason="work queues are available once all brokers have been upgraded")
+
+    async def _serve_encoded(self, request: bytes) -> bytes:
+        if request.startswith(MORE):
+            return self._transfers.more(request)
+        return self._transfers.first(await self._serve(messages.decode_request(request)))
 
     async def release(self, group: str) -> None:
         """Release the name of a group if no topic uses it any more. Raises as `ask`."""
@@ -170,10 +195,7 @@ class Queues:
     async def answer(self, question: Coordinate) -> Reply:
         """Serve a coordinator request from a partition's leader on another broker."""
         try:
-            if question.request.startswith(MORE):
-                return Coordinated(self._transfers.more(question.request))
-            reply = await self._serve(messages.decode_request(question.request))
-            return Coordinated(self._transfers.first(reply))
+            return Coordinated(await self._serve_encoded(question.request))
         except MillpondError as error:
             event(_log, logging.DEBUG, "not_coordinated", group=question.group, error=str(error))
             return Coordinated(b"", Refused.of(error))

@@ -45,7 +45,7 @@ from millpond_broker.observe.metrics import Gauge
 from millpond_broker.peers.control_messages import Coordinate, Reply
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.queues.backlog import Backlogs
-from millpond_broker.queues.backup import Restoring
+from millpond_broker.queues.backup import Restoring, Saving
 from millpond_broker.queues.batches import Parcel, next_read
 from millpond_broker.queues.coordinator import Queues
 from millpond_broker.queues.dead_letters import DeadLetters
@@ -143,7 +143,8 @@ class WorkQueues:
         self._sessions: WeakKeyDictionary[WorkSession, None] = WeakKeyDictionary()
         self._single = SingleMessages(self._dispatchers, clock)
         self.restoring: Final = Restoring(partitions, self.registry.ask, self._dispatchers)
-        """Reads and restores queues for backups."""
+        """Restores records and queues from backups."""
+        self.saving: Final = Saving(self._coordinators.read_part)
         self.backlogs = Backlogs(metadata, partitions, self._dispatchers, clock)
         """The progress of the queues in this broker's partitions."""
         self.growth: Final = Growth(metadata, partitions, self._dispatchers, others, broker_id)

@@ -36,17 +36,19 @@ class Transfers:
         if self._rests:
             now = self._clock.monotonic()
             self._rests = {line: rest for line, rest in self._rests.items() if rest[0] > now}
-        return self._part_of(reply_parts(reply))
+        # A backup holds commits while it waits for the first part (rule 60).
+        is_urgent = isinstance(reply, Loaded) and not reply.load and len(reply.progress.shelf.pages) > 1
+        return self._part_of(reply_parts(reply), 1 if is_urgent else PARTS_MAX)
 
     def more(self, line: bytes) -> bytes:
         """Return the next part of a reply. Raises BrokerNotReady if it was dropped."""
         if line not in self._rests:
             raise BrokerNotReady(reason="the transfer of a queue's state was interrupted")
-        return self._part_of(self._rests.pop(line)[1])
+        return self._part_of(self._rests.pop(line)[1], PARTS_MAX)
 
-    def _part_of(self, rest: Iterator[bytes]) -> bytes:
-        lines = list(islice(rest, PARTS_MAX))
-        if len(lines) == PARTS_MAX:
+    def _part_of(self, rest: Iterator[bytes], most: int) -> bytes:
+        lines = list(islice(rest, most))
+        if len(lines) == most:
             if len(self._rests) >= TRANSFERS_MAX:
                 raise BrokerNotReady(reason=f"{TRANSFERS_MAX} states of queues are being transferred")
             # The time tells this transfer from those before a restart.
@@ -57,14 +59,15 @@ class Transfers:
 
 async def whole_reply(ask: Callable[[bytes], Awaitable[bytes]], request: bytes) -> Answer:
     """Send a request to another broker's coordinator, and collect all parts of its reply."""
-    more, data = _split(await ask(request))
+    more, data = split_part(await ask(request))
     reply = decode_reply(data)
     while more:
         assert isinstance(reply, Loaded), "only states have several parts"
-        more, data = _split(await ask(more))
+        more, data = split_part(await ask(more))
         add_pages(reply.progress, data)
     return reply
 
 
-def _split(data: bytes) -> tuple[bytes, bytes]:
+def split_part(data: bytes) -> tuple[bytes, bytes]:
+    """Return the request for the next part, which is empty after the last one, and the lines of this one."""
     return data.partition(b"\n")[::2] if data.startswith(MORE) else (b"", data)

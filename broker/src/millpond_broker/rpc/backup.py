@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, Final
 
 import grpc
 
@@ -20,6 +20,9 @@ from millpond_broker.core.schedules.messages import Message
 from millpond_broker.queues.registry import REFUSED
 from millpond_broker.replication.partition import Bounds
 from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, unary
+
+WHOLE_BYTES_MAX: Final = MESSAGE_BYTES_MAX - 4096
+"""The largest state of a queue that a client without `in_parts` can read and restore."""
 
 
 class BackupService:
@@ -83,8 +86,12 @@ class BackupService:
 
     async def _read_progress(self, request: pb.ReadProgressRequest) -> pb.StoredProgress:
         key = request.group, request.topic_id.hex(), request.partition
-        progress, end = await self._broker.queues().restoring.read_progress(key)
-        return pb.StoredProgress(progress=progress, end=end)
+        saving = self._broker.queues().saving
+        if request.rest:
+            part = await saving.more(key, request.rest)
+        else:
+            part = await (saving.first(key) if request.in_parts else saving.whole(key, WHOLE_BYTES_MAX))
+        return pb.StoredProgress(progress=part.lines, end=part.end, rest=part.rest)
 
     async def _read_scheduled(self, request: pb.ReadScheduledRequest) -> pb.StoredScheduled:
         offset = request.offset if request.HasField("offset") else None
@@ -113,8 +120,9 @@ class BackupService:
 
     async def _restore_progress(self, request: pb.RestoreProgressRequest) -> pb.RestoreProgressResponse:
         key = request.group, request.topic_id.hex(), request.partition
-        await self._broker.queues().restoring.restore_progress(key, request.progress)
-        return pb.RestoreProgressResponse()
+        restore = self._broker.queues().restoring.restore_progress
+        next_part = await restore(key, request.progress, request.part, has_more=request.has_more)
+        return pb.RestoreProgressResponse(next_part=next_part)
 
 
 def _create_topic_request(topic: TopicImage) -> CreateTopicRequest:

@@ -15,16 +15,20 @@ from millpond._core.queue_lanes import dead_letters, lanes
 from millpond._transport.admin.ends import Logs, written_ends
 from millpond._transport.backup import calls
 from millpond._transport.backup.holding import Hold, between_commits
+from millpond._transport.backup.queue_states import QueueStates
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.membership import GROUPS_TOPIC
 from millpond.backup.pieces import PieceWriter
 from millpond.backup.scope import Scope
 from millpond.backup.side_by_side import side_by_side
+from millpond.wire.errors import MillpondError
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC
 
 QUEUES_TOPIC: Final = "__queues"
 """The internal topic in which brokers store the progress of work queues."""
+MOMENTS_MAX: Final = 3
+"""How many moments are tried if the rest of a queue's state is lost, as in a fail-over."""
 
 
 class Moment(NamedTuple):
@@ -51,9 +55,23 @@ class MomentFinder:
         self._scope = scope
         self._writer = writer
         self._earlier = earlier
+        self._states = QueueStates(connection)
 
     async def find(self, *, is_dry: bool) -> tuple[Moment, Hold | None]:
         """Read the moment, and say whether commits stood still; None if there was no need."""
+        left = MOMENTS_MAX
+        try:
+            while True:
+                moment, hold = await self._begin(is_dry=is_dry)
+                try:
+                    return moment._replace(queues=await self._states.complete(moment.queues)), hold
+                except MillpondError:
+                    if not (left := left - 1):
+                        raise
+        finally:
+            await self._states.clear()
+
+    async def _begin(self, *, is_dry: bool) -> tuple[Moment, Hold | None]:
         connection = self._connection
 
         async def read() -> Moment:
@@ -89,6 +107,7 @@ class MomentFinder:
         return found
 
     async def _read_queues(self, requests: Iterable[Mapping[str, Any]]) -> tuple[QueueProgress, ...]:
+        await self._states.clear()
         self._scope.leave_out_deleted()
         known = self._connection.view.topics
         keys = {
@@ -106,8 +125,7 @@ class MomentFinder:
             if partition not in outage.down:
                 with outage.tolerated(partition, QUEUES_TOPIC), self._scope.unless_deleted(partition.topic):
                     deadline = outage.deadline(QUEUES_TOPIC)
-                    progress, end = await calls.read_progress(self._connection, *key, deadline)
-                    if end:
+                    if (progress := await self._states.begin(*key, deadline)) is not None:
                         found[key] = progress
                     return
             if self._scope.is_deleted(partition.topic):

@@ -57,22 +57,28 @@ class StoredToken(_message.Message):
     def __init__(self, request: _Optional[_Union[_access_pb2.CreateTokenRequest, _Mapping]] = ..., expires_ms: _Optional[int] = ...) -> None: ...
 
 class ReadProgressRequest(_message.Message):
-    __slots__ = ("group", "topic_id", "partition")
+    __slots__ = ("group", "topic_id", "partition", "in_parts", "rest")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
+    IN_PARTS_FIELD_NUMBER: _ClassVar[int]
+    REST_FIELD_NUMBER: _ClassVar[int]
     group: str
     topic_id: bytes
     partition: int
-    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ...) -> None: ...
+    in_parts: bool
+    rest: bytes
+    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., in_parts: bool = ..., rest: _Optional[bytes] = ...) -> None: ...
 
 class StoredProgress(_message.Message):
-    __slots__ = ("progress", "end")
+    __slots__ = ("progress", "end", "rest")
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
+    REST_FIELD_NUMBER: _ClassVar[int]
     progress: bytes
     end: int
-    def __init__(self, progress: _Optional[bytes] = ..., end: _Optional[int] = ...) -> None: ...
+    rest: bytes
+    def __init__(self, progress: _Optional[bytes] = ..., end: _Optional[int] = ..., rest: _Optional[bytes] = ...) -> None: ...
 
 class ReadScheduledRequest(_message.Message):
     __slots__ = ("partition", "offset")
@@ -141,17 +147,23 @@ class RestoreRecordsResponse(_message.Message):
     def __init__(self, log_start: _Optional[int] = ..., log_end: _Optional[int] = ...) -> None: ...
 
 class RestoreProgressRequest(_message.Message):
-    __slots__ = ("group", "topic_id", "partition", "progress")
+    __slots__ = ("group", "topic_id", "partition", "progress", "part", "has_more")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    PART_FIELD_NUMBER: _ClassVar[int]
+    HAS_MORE_FIELD_NUMBER: _ClassVar[int]
     group: str
     topic_id: bytes
     partition: int
     progress: bytes
-    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., progress: _Optional[bytes] = ...) -> None: ...
+    part: int
+    has_more: bool
+    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., progress: _Optional[bytes] = ..., part: _Optional[int] = ..., has_more: bool = ...) -> None: ...
 
 class RestoreProgressResponse(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("next_part",)
+    NEXT_PART_FIELD_NUMBER: _ClassVar[int]
+    next_part: int
+    def __init__(self, next_part: _Optional[int] = ...) -> None: ...

@@ -11,7 +11,7 @@ from millpond_broker.core.queues.lease_table import AWAY_SECONDS, LEADER_LEASE_S
 from millpond_broker.core.queues.leases import Verdict
 from millpond_broker.core.queues.machine import Loaded
 from millpond_broker.core.queues.messages import decode_reply, encode_reply
-from millpond_broker.core.queues.restoring import restore_steps
+from millpond_broker.core.queues.restoring import RestoreSteps
 from tests.unit.core.queues.test_lease_table import MS, Queue
 
 
@@ -105,4 +105,4 @@ def test_a_restore_settles_what_was_cancelled():
     queue, _ = leased()
     cancel(queue.table, 0, MS)
     queue.store()
-    assert next(restore_steps(queue.progress, 3)).settled == [Range(0, 1)]
+    assert next(RestoreSteps(queue.progress, 3).first()).settled == [Range(0, 1)]

@@ -17,7 +17,7 @@ from millpond_broker.core.queues.leases import Settlement, Terms, Verdict
 from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, ReadProgress, StoreProgress
 from millpond_broker.core.queues.placement.record_keys import hashed
 from millpond_broker.core.queues.progress import Limit
-from millpond_broker.core.queues.restoring import restore_steps
+from millpond_broker.core.queues.restoring import RestoreSteps
 from tests.support.seeds import seeds
 from tests.support.small_bounds import SMALL_BOUNDS
 
@@ -178,7 +178,9 @@ def test_a_restore_brings_the_shelved_messages_that_the_log_has():
     del queue.keys[200:]
     for _ in range(2):  # a restore may be repeated
         number = queue.ask(LoadProgress(KEY, ((0, 0),), 200)).load
-        for step, each in enumerate(restore_steps(saved, 200), 1):
+        steps = RestoreSteps(saved.copy(), 200)
+        pages = [each for piece in saved.shelf.pieces() for each in steps.of_piece(piece)]
+        for step, each in enumerate([*steps.first(), *pages, steps.last()], 1):
             queue.ask(StoreProgress(KEY, number, step, each))
     queue.take_over()
     queue.run(steps=5)

@@ -6,6 +6,7 @@ The same encoding as that of events: fields are only added at the end, with defa
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 from millpond_broker.core.coordination import Event, EventCodec
@@ -156,7 +157,24 @@ def reply_parts(reply: Answer) -> Iterator[bytes]:
 
 def add_pages(progress: Progress, data: bytes) -> None:
     """Add later parts of a reply, one on each line, to the progress in its first part."""
-    progress.apply(Change(pages=[Piece(*_CODEC.decode(line)[3:]) for line in data.splitlines()]))
+    progress.apply(Change(pages=[decode_piece(line) for line in data.splitlines()]))
+
+
+def decode_piece(line: bytes) -> Piece:
+    """Decode a later part of a state. Raises ValueError and UnsupportedFormat."""
+    if not isinstance(event := _CODEC.decode(line), e.PageStored):
+        raise ValueError("a page was expected")  # noqa: TRY004 - the data is wrong
+    return Piece(*event[3:])
+
+
+def decode_head(lines: list[bytes]) -> tuple[Progress, list[bytes]]:
+    """Return a state without its shelf, and the remaining lines. Raises ValueError and UnsupportedFormat."""
+    events = [*takewhile(lambda each: not isinstance(each, e.PageStored), map(_CODEC.decode, lines))]
+    if not (events and isinstance(events[0], _Loaded)):
+        raise ValueError("it does not begin as a state does")
+    progress = Progress()
+    progress.apply(_change_from_events(events[1:]))
+    return progress, lines[len(events) :]
 
 
 def decode_reply(data: bytes) -> Answer:

@@ -5,38 +5,81 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TypeVar
 
-from millpond.wire.ranges import Range
+from millpond.wire.ranges import OFFSET_MAX, Range
 from millpond_broker.core.queues.machine import RANGES_MAX, ROWS_MAX
 from millpond_broker.core.queues.progress import Change, Progress
+from millpond_broker.core.queues.shelf.store import Piece, Shelf
 
 T = TypeVar("T")
 
 
-def restore_steps(progress: Progress, log_end: int) -> Iterator[Change]:
-    """Yield the changes that recreate `progress`, without the records from `log_end` on, which the log lacks.
+class RestoreSteps:
+    """The changes that recreate a state, without the records from `log_end` on, which the log lacks:
+    `first`, those of each piece of its shelf, and `last`.
 
     Tickets, and the producer of dead letters, belonged to the other cluster. The last step has `leased_to`
     and the counters, so a state without them is not completely restored.
     """
-    progress.cut_from(log_end)
-    progress.apply(Change([Range(at, at + 1) for at, entry in progress.again.items() if entry.is_cancelled]))
-    whole = progress.whole()
-    unlimited = [(offset, entry._replace(limit=None, has_slot=False)) for offset, entry in whole.again]
-    again = [
-        (offset, entry._replace(ticket=0, is_out=False, due_ms=0 if entry.is_out else entry.due_ms))
-        for offset, entry in unlimited
-    ]
-    for settled in _chunks(whole.settled, RANGES_MAX):
-        yield Change(settled=settled)
-    for entries in _chunks(again, ROWS_MAX):
-        yield Change(again=entries)
-    for finished in _chunks(whole.finished, RANGES_MAX):
-        yield Change(finished=finished)
-    for reopened in _chunks(whole.reopened, RANGES_MAX):
-        yield Change(reopened=reopened)
-    for piece in progress.shelf.pieces():
-        yield Change(pages=[piece])
-    yield Change(leased_to=whole.leased_to, expired=whole.expired, dead=whole.dead, is_closed=whole.is_closed)
+
+    def __init__(self, progress: Progress, log_end: int) -> None:
+        progress.cut_from(log_end)
+        progress.apply(
+            Change([Range(at, at + 1) for at, entry in progress.again.items() if entry.is_cancelled])
+        )
+        self._progress = progress
+        self._whole = progress.whole()
+        self._log_end = log_end
+        self._shelf: Shelf | None = None
+        """Collects the pieces of one page."""
+        self._last_page = -1
+
+    def first(self) -> Iterator[Change]:
+        """Yield the changes for all but the shelf. They also remove the pages of an earlier attempt."""
+        whole = self._whole
+        unlimited = [(offset, entry._replace(limit=None, has_slot=False)) for offset, entry in whole.again]
+        again = [
+            (offset, entry._replace(ticket=0, is_out=False, due_ms=0 if entry.is_out else entry.due_ms))
+            for offset, entry in unlimited
+        ]
+        for settled in _chunks(whole.settled, RANGES_MAX):
+            yield Change(settled=settled)
+        for entries in _chunks(again, ROWS_MAX):
+            yield Change(again=entries)
+        for finished in _chunks(whole.finished, RANGES_MAX):
+            yield Change(finished=finished)
+        for reopened in _chunks(whole.reopened, RANGES_MAX):
+            yield Change(reopened=reopened)
+
+    def of_piece(self, piece: Piece) -> list[Change]:
+        """Return the changes for a page once it is complete and checked: a coordinator must never store one
+        that it cannot load. Raises ValueError, TypeError and LookupError.
+        """
+        first = piece.first_offset
+        if type(first) is not int or first <= self._last_page or piece.is_first != (self._shelf is None):
+            raise ValueError("its pages are out of order")
+        shelf = self._shelf = self._shelf or Shelf()
+        shelf.put(piece)
+        if not piece.is_last:
+            return []
+        self._shelf, self._last_page = None, first
+        shelf.pages[first].check()
+        end = first + shelf.pages[first].places[-1] + 1
+        if shelf.page_of(end - 1) != first:
+            raise ValueError("a page has offsets of another")
+        shelf.discard(self._log_end, max(end, OFFSET_MAX))
+        open_parts = self._progress.passed.missing(max(first, self._progress.head), end)
+        if any(shelf.count_in(*part) for part in open_parts):
+            raise ValueError("a page has messages that are open")
+        return [Change(pages=[each]) for each in shelf.pieces()]
+
+    def last(self) -> Change:
+        """Return the change that completes the state. Raises ValueError."""
+        if self._shelf is not None:
+            raise ValueError("its last page is incomplete")
+        whole = self._whole
+        return Change(
+            leased_to=whole.leased_to, expired=whole.expired, dead=whole.dead, is_closed=whole.is_closed
+        )
 
 
 def _chunks(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import base64
 from collections.abc import Container, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.json_format import MessageToDict
 
-from millpond._core.backup.snapshot import GroupPosition, QueueProgress
+from millpond._core.backup.snapshot import GroupPosition
 from millpond._core.cluster_view import TopicView
 from millpond._core.retry import Deadline
 from millpond._transport.admin.groups import ask_coordinator, group_request, list_groups
@@ -135,16 +134,17 @@ async def read_positions(connection: Connection, outage: Outage) -> dict[str, tu
 
 
 async def read_progress(
-    connection: Connection, key: TopicPartition, group: str, deadline: Deadline
-) -> tuple[QueueProgress, int]:
-    """Return a queue group's progress in a partition, and the offset from which no message was delivered yet.
-    Raises UnknownTopic.
+    connection: Connection, key: TopicPartition, group: str, deadline: Deadline | None, rest: bytes = b""
+) -> pb.StoredProgress:
+    """Return the first part of a queue group's progress in a partition, or the one that `rest` names. Raises
+    UnknownTopic, and InvalidRequest if the rest is lost.
     """
     topic_id = topic_of(connection, key.topic).topic_id
-    request = pb.ReadProgressRequest(group=group, topic_id=topic_id, partition=key.partition)
+    request = pb.ReadProgressRequest(
+        group=group, topic_id=topic_id, partition=key.partition, in_parts=True, rest=rest
+    )
     found: pb.StoredProgress = await ask_leader(connection, key, "ReadProgress", request, deadline=deadline)
-    progress = base64.b64encode(found.progress).decode()
-    return QueueProgress(key.topic, key.partition, group, progress), found.end
+    return found
 
 
 async def read_scheduled(

@@ -15,7 +15,7 @@ from millpond._transport.admin.access import ACCESS
 from millpond._transport.admin.groups import ask_coordinator
 from millpond._transport.admin.rights import RIGHTS
 from millpond._transport.admin.topics import ADMIN
-from millpond._transport.backup.calls import ask_leader
+from millpond._transport.backup.calls import ask_leader, topic_of
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
 from millpond._transport.producer.scheduling import BYTES_MAX, MESSAGES_MAX, SCHEDULES, coordinator_of
@@ -23,10 +23,14 @@ from millpond._transport.retry import Retry
 from millpond.v1 import access_pb2, admin_pb2, groups_pb2, rights_pb2, schedules_pb2
 from millpond.v1 import backup_pb2 as pb
 from millpond.wire.companions import LAST_RUN
-from millpond.wire.errors import InvalidRequest, OutOfOrderSequence
+from millpond.wire.errors import BrokerNotReady, InvalidRequest, OutOfOrderSequence
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import partition_of
 
+PART_LINES: Final = 32
+"""How many lines of a queue's state go in one request. Earlier brokers need all of theirs, up to four."""
+BEGINNINGS_MAX: Final = 10
+"""How often the restore of a queue's state begins, which it does again after a fail-over."""
 APPEND_SECONDS: Final = 30.0
 """How long all replicas may take to store some megabytes."""
 
@@ -84,14 +88,26 @@ async def set_positions(connection: Connection, group: str, positions: Iterable[
 
 async def set_progress(connection: Connection, stored: QueueProgress) -> None:
     """Restore a queue group's progress in one partition."""
-    request = pb.RestoreProgressRequest(
-        group=stored.group,
-        topic_id=connection.view.topics[stored.topic].topic_id,
-        partition=stored.partition,
-        progress=base64.b64decode(stored.progress),
+    key, lines = (
+        TopicPartition(stored.topic, stored.partition),
+        base64.b64decode(stored.progress).split(b"\n"),
     )
-    key = TopicPartition(stored.topic, stored.partition)
-    await ask_leader(connection, key, "RestoreProgress", request, seconds=APPEND_SECONDS)
+    for _ in range(BEGINNINGS_MAX):
+        for part, at in enumerate(range(0, len(lines), PART_LINES)):
+            request = pb.RestoreProgressRequest(
+                group=stored.group,
+                topic_id=topic_of(connection, stored.topic).topic_id,
+                partition=stored.partition,
+                progress=b"\n".join(lines[at : at + PART_LINES]),
+                part=part,
+                has_more=at + PART_LINES < len(lines),
+            )
+            answer = await ask_leader(connection, key, "RestoreProgress", request, seconds=APPEND_SECONDS)
+            if not answer.HasField("next_part"):
+                return
+            if answer.next_part != part + 1:
+                break
+    raise BrokerNotReady(reason=f"restoring queue {stored.group!r} was interrupted {BEGINNINGS_MAX} times")
 
 
 # --- scheduled messages --------------------------------------------------------------------------------

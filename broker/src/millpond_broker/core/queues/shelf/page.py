@@ -14,6 +14,8 @@ from functools import lru_cache
 from itertools import accumulate, pairwise
 from typing import Any, Final, NamedTuple
 
+from millpond_broker.core.queues.shelf.keys import SLOT
+
 BLOCK_NOTES: Final = 32
 """Notes are compressed in blocks of this many, since each failure may have its own long reason. Stored."""
 REASONS_MAX: Final = 50
@@ -219,6 +221,8 @@ class Page:
         except zlib.error as error:
             raise ValueError(f"a page of waiting messages is damaged: {error}") from None
         (sizes, recent), count, at, columns = json.loads(head), len(self), 0, _new_columns()
+        if count * sum(column.itemsize for column in columns) + sum(sizes) != len(data):
+            raise ValueError("a page of waiting messages has the wrong length")
         for column in columns:
             joined = bytearray(count * column.itemsize)
             for byte in range(column.itemsize):
@@ -228,6 +232,24 @@ class Page:
         self.places, self.dues, self.keys, self.notes = map(_little_endian, columns)
         self._blocks = [data[start:end] for start, end in pairwise(accumulate(sizes, initial=at))]
         self._recent = _notes_of(recent)
+
+    def check(self) -> None:
+        """Check a loaded page that comes from outside the cluster, and stop trusting its summary. Raises
+        ValueError, TypeError and LookupError.
+        """
+        try:
+            notes = {number: self.note(number) for number in sorted(set(self.notes))}
+        except zlib.error as error:
+            raise ValueError(f"a page of waiting messages is damaged: {error}") from None
+        kinds, limits = [*map(type, Note())], ((), (int, int), (int, int, float))
+        if not (
+            [*self.places] == sorted(set(self.places))
+            and all([*map(type, it)] == kinds and (*map(type, it.limit),) in limits for it in notes.values())
+            and all(notes[at].limit for at, key in zip(self.notes, self.keys, strict=True) if key >= SLOT)
+            and all(type(count) is int for count in self.reasons.values())
+        ):
+            raise ValueError("a page of waiting messages has impossible rows")
+        self._packed, self._due, self._summary = b"", (0, 0, 0), None
 
 
 def _new_columns() -> tuple[array[int], ...]:

@@ -1,0 +1,65 @@
+"""Reads the states of queues: the first part of each while commits are held, and the rest later (rule 60)."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final
+
+from millpond._core.backup.snapshot import QueueProgress
+from millpond._core.retry import Deadline
+from millpond._transport.backup import calls
+from millpond._transport.connection import Connection
+from millpond.wire.record import TopicPartition
+
+PAUSE_SECONDS: Final = 2.0
+"""The time between two parts of a state until `complete` is called. Brokers keep a rest for ten seconds."""
+PAUSED_MAX: Final = 100
+"""With more rests than this, they are read at once: a broker keeps only 256."""
+
+
+class QueueStates:
+    """Owns the tasks that read the rests. `clear` has to be called at the end."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._rests: dict[tuple[str, int, str], asyncio.Task[str]] = {}
+        self._is_wanted = asyncio.Event()
+
+    async def begin(self, key: TopicPartition, group: str, deadline: Deadline) -> QueueProgress | None:
+        """Fix a state as it is now, and return it for `complete`; None if nothing was ever leased."""
+        first = await calls.read_progress(self._connection, key, group, deadline)
+        if not first.end:
+            return None
+        if first.rest:
+            reading = self._read_rest(key, group, [first.progress], first.rest)
+            self._rests[key.topic, key.partition, group] = asyncio.create_task(reading, name="backup-queue")
+            if len(self._rests) > PAUSED_MAX:
+                self._is_wanted.set()
+        return QueueProgress(key.topic, key.partition, group, base64.b64encode(first.progress).decode())
+
+    async def _read_rest(self, key: TopicPartition, group: str, parts: list[bytes], rest: bytes) -> str:
+        while rest:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(PAUSE_SECONDS):
+                    await self._is_wanted.wait()
+            found = await calls.read_progress(self._connection, key, group, None, rest)
+            parts.append(found.progress)
+            rest = found.rest
+        return base64.b64encode(b"\n".join(filter(None, parts))).decode()
+
+    async def complete(self, begun: Iterable[QueueProgress]) -> tuple[QueueProgress, ...]:
+        """Return these states with their rests. Raises as `read_progress`."""
+        self._is_wanted.set()
+        rests = {name: await task for name, task in self._rests.items()}
+        return tuple(each._replace(progress=rests.get(each[:3], each.progress)) for each in begun)
+
+    async def clear(self) -> None:
+        """Give up all states that were begun."""
+        tasks, self._rests = self._rests.values(), {}
+        self._is_wanted.clear()
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
