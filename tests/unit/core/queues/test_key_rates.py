@@ -107,6 +107,17 @@ def test_a_rate_above_that_of_the_workers_starves_nobody():
     assert 200 in queue.done
 
 
+def test_a_flood_of_new_keys_starves_no_shelved_line():
+    queue = Queue("11")
+    queue.run(handle := at_rate(queue, 1 / HOUR), steps=20)
+    queue.keys += [b"%d" % number for number in range(2, 600)]
+    queue.run(handle, steps=20, credit=30)
+    assert queue.table.parked.unasked > 8
+    queue.now += HOUR
+    queue.run(handle, steps=200, credit=30)
+    assert (1 in queue.done, queue.table.next_offset < 600) == (True, True)
+
+
 def test_partitions_share_a_rate_also_while_no_worker_takes_anything():
     group, done = Group(), Counter()
     leaders = [Leader(group, topic, 15, limit=Limit(7, 99, 1.0)) for topic in "abc"]

@@ -67,6 +67,8 @@ class Parked:
         self._freed = changes.progress.freed = dict[int, None]()
         self._shortened: dict[int, None] = {}
         self.count = 0
+        self.grants = 0
+        """How many records have got a slot so far."""
         self._repeat_at = 0.0
         for offset, entry in sorted(changes.progress.again.items()):
             if entry.limit is not None and entry.is_parked:
@@ -238,6 +240,7 @@ class Parked:
                 self._resting[key] = now_ms + wait_ms
         granted = [offset for offset in granted if offset in limits]  # the others were settled meanwhile
         progress.apply(Change(again=[(at, progress.again[at]._replace(has_slot=True)) for at in granted]))
+        self.grants += len(granted)
         for offset in granted:
             key, _, rate = limits[offset]
             if rate:

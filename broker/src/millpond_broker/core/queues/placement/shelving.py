@@ -29,6 +29,8 @@ PAUSE_MS: Final = 2
 """The pause for each page that was searched."""
 SPARE_PARKED: Final = 8
 """How many records of a shelved line stay open, besides two for each slot."""
+GRANTS_FOR_LINE: Final = 4
+"""While too many keys await their claims, one line is woken for this many grants, so that none starves."""
 
 
 class Shelving(Placement):
@@ -53,6 +55,7 @@ class Shelving(Placement):
         self._pause = range(0)
         """The times at which no page is visited."""
         self._soon_ms = SOON_MS
+        self._earned_lines = self._parked.grants // GRANTS_FOR_LINE
         self._is_late = False
         """Whether a visit is due."""
         self._waking_from: dict[int, int] = {}
@@ -162,9 +165,10 @@ class Shelving(Placement):
     def _wake_needed(self, now_ms: int, room: int) -> None:
         room = min(room, WAITING_MAX * 3 // 4 - len(self._waiting))
         self._visit_pages(now_ms, room if len(self._waiting) <= WAITING_MAX // 2 else 0)
-        wanted = self._wanted[SLOT]
-        for key in list(islice(wanted, max(0, WAITING_MAX - self._parked.unasked))):
-            if len(self._waking) >= 2 * WAITING_MAX:
+        wanted, waking_max = self._wanted[SLOT], len(self._waking) + WAITING_MAX // 2
+        before, self._earned_lines = self._earned_lines, self._parked.grants // GRANTS_FOR_LINE
+        for key in list(islice(wanted, max(self._earned_lines - before, WAITING_MAX - self._parked.unasked))):
+            if len(self._waking) >= waking_max:
                 break
             del wanted[key]
             self._wake_first(key, lambda row: self._room_in_line(Limit(*row.note.limit)), now_ms)
