@@ -12,6 +12,8 @@ from millpond._core.backup.snapshot import QueueProgress
 from millpond._core.retry import Deadline
 from millpond._transport.backup import calls
 from millpond._transport.connection import Connection
+from millpond._transport.tasks import Tasks
+from millpond.wire.errors import MillpondError
 from millpond.wire.record import TopicPartition
 
 PAUSE_SECONDS: Final = 2.0
@@ -25,7 +27,8 @@ class QueueStates:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._rests: dict[tuple[str, int, str], asyncio.Task[str]] = {}
+        self._tasks = Tasks("the backup")
+        self._rests: dict[tuple[str, int, str], asyncio.Task[str | MillpondError]] = {}
         self._is_wanted = asyncio.Event()
 
     async def begin(self, key: TopicPartition, group: str, deadline: Deadline) -> QueueProgress | None:
@@ -35,17 +38,22 @@ class QueueStates:
             return None
         if first.rest:
             reading = self._read_rest(key, group, [first.progress], first.rest)
-            self._rests[key.topic, key.partition, group] = asyncio.create_task(reading, name="backup-queue")
+            self._rests[key.topic, key.partition, group] = self._tasks.start(reading, "backup-queue")
             if len(self._rests) > PAUSED_MAX:
                 self._is_wanted.set()
         return QueueProgress(key.topic, key.partition, group, base64.b64encode(first.progress).decode())
 
-    async def _read_rest(self, key: TopicPartition, group: str, parts: list[bytes], rest: bytes) -> str:
+    async def _read_rest(
+        self, key: TopicPartition, group: str, parts: list[bytes], rest: bytes
+    ) -> str | MillpondError:
         while rest:
             with suppress(TimeoutError):
                 async with asyncio.timeout(PAUSE_SECONDS):
                     await self._is_wanted.wait()
-            found = await calls.read_progress(self._connection, key, group, None, rest)
+            try:
+                found = await calls.read_progress(self._connection, key, group, None, rest)
+            except MillpondError as error:
+                return error
             parts.append(found.progress)
             rest = found.rest
         return base64.b64encode(b"\n".join(filter(None, parts))).decode()
@@ -53,13 +61,15 @@ class QueueStates:
     async def complete(self, begun: Iterable[QueueProgress]) -> tuple[QueueProgress, ...]:
         """Return these states with their rests. Raises as `read_progress`."""
         self._is_wanted.set()
-        rests = {name: await task for name, task in self._rests.items()}
+        rests = {}
+        for name, task in self._rests.items():
+            if isinstance(found := await task, MillpondError):
+                raise found
+            rests[name] = found
         return tuple(each._replace(progress=rests.get(each[:3], each.progress)) for each in begun)
 
     async def clear(self) -> None:
         """Give up all states that were begun."""
-        tasks, self._rests = self._rests.values(), {}
+        await self._tasks.stop()
+        self._tasks, self._rests = Tasks("the backup"), {}
         self._is_wanted.clear()
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
