@@ -32,7 +32,7 @@ from millpond_broker.storage.scan import StoredBatch
 LEASES_MAX: Final = 1000
 """The most leases in one parcel."""
 PARCEL_BYTES: Final = 1 << 20
-"""A parcel is full with this many decoded bytes. Its last message may exceed them."""
+"""A parcel is full with this many decoded bytes. Its last lease may exceed them."""
 READ_BYTES_MAX: Final = 16 << 20
 """It is also full once this much was read for it, since the broker does nothing else meanwhile."""
 SMALL_BYTES: Final = 4 << 10
@@ -160,7 +160,7 @@ class Parcel:
             if (piece := self._read(offset)) is None:
                 return None
         if isinstance(piece.batch, Unpacked):
-            return piece.batch.reach(offset, self._bytes_max - self.size_bytes)
+            return piece.batch.header.next_offset
         if offset == table.next_offset and is_lost(piece.batch.header):
             table.skip_to(piece.run_end)  # in one piece, since a loss may span millions of offsets
             return None
@@ -219,8 +219,9 @@ class Parcel:
         self._read_bytes += size
         if size > SMALL_BYTES and first.header.record_count > 1:
             with suppress(CorruptBatch, UnsupportedFormat):  # then it goes whole, and the client judges it
-                self._unpacked.add(partition.leader, unpacked := Unpacked(first), self._now)
-                return self._keep(offset, unpacked)
+                return self._keep(
+                    offset, self._unpacked.add(partition.leader, Unpacked(first), offset, self._now)
+                )
         if is_lost(first.header):
             self._on_lost(Range(offset, first.header.next_offset))
             return self._keep(offset, first, first.header.next_offset)

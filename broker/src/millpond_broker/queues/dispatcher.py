@@ -128,8 +128,7 @@ class Dispatcher:
         self._load = self._step = 0
         self._granted = Granted(())
         """The slots that the last stored step has got."""
-        suffix = partition.name.topic.rpartition(".")[2]
-        self._priority = suffix if suffix in WEIGHTS else "normal"
+        self._priority = name if (name := partition.name.topic.rpartition(".")[2]) in WEIGHTS else "normal"
         self._weight = WEIGHTS[self._priority]
         self._takers: dict[str, Taker] = {}
         """By worker id, in round-robin order."""

@@ -8,13 +8,15 @@ from typing import Final
 
 from millpond.wire.excerpts import Unpacked
 
-BYTES_MAX: Final = 32 << 20
-"""For all queues of a broker. The latest batch is kept whatever its size."""
+BLOCK_BYTES: Final = 16 << 10
+"""The decoded size of a block."""
+BYTES_MAX: Final = 16 << 20
+"""For the batches of all queues of a broker, and again for blocks. The latest is kept whatever its size."""
 IDLE_SECONDS: Final = 2.0
 """A batch that nobody has needed for this long is dropped."""
 
 
-class UnpackedBatches:
+class Recent:
     """Batches by leadership and offset. What is committed does not change during a leadership."""
 
     def __init__(self) -> None:
@@ -55,3 +57,35 @@ class UnpackedBatches:
             del offsets[bisect_left(offsets, offset)]
             if not offsets:
                 del self._offsets[leader]
+
+
+class UnpackedBatches:
+    """Hands out blocks of large batches. A block outlasts its batch here, since hundreds of keys may take
+    turns, each in a batch of its own.
+    """
+
+    def __init__(self) -> None:
+        self._batches = Recent()
+        self._blocks = Recent()
+
+    def find(self, leader: object, offset: int, now: float) -> Unpacked | None:
+        """Return the block with this offset, if that needs no read."""
+        if (block := self._blocks.find(leader, offset, now)) is not None:
+            return block
+        batch = self._batches.find(leader, offset, now)
+        return None if batch is None else self._cut(leader, batch, offset, now)
+
+    def add(self, leader: object, batch: Unpacked, offset: int, now: float) -> Unpacked:
+        """Keep a batch, and return its block with this offset."""
+        self._batches.add(leader, batch, now)
+        return self._cut(leader, batch, offset, now)
+
+    def _cut(self, leader: object, batch: Unpacked, offset: int, now: float) -> Unpacked:
+        block = batch if batch.size_bytes <= BLOCK_BYTES else Unpacked(batch.block(offset, BLOCK_BYTES))
+        self._blocks.add(leader, block, now)
+        return block
+
+    def trim(self, now: float) -> None:
+        """Drop what is idle."""
+        self._batches.trim(now)
+        self._blocks.trim(now)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable
+from itertools import accumulate, takewhile
 from operator import attrgetter
 from typing import Final, NamedTuple
 
@@ -12,7 +13,9 @@ from millpond.embedded.partition import Partition, RawRecord
 READ_BYTES: Final = 1 << 20
 """Reads that follow each other in a log double, up to this size."""
 BYTES_MAX: Final = 16 << 20
-CHUNKS_MAX: Final = 64
+CHUNKS_MAX: Final = 256
+SCATTERED_BYTES: Final = BYTES_MAX // CHUNKS_MAX
+"""How much of a read is kept for leases out of order, since many keys may take turns in different batches."""
 RECORD_BYTES: Final = 200
 """About what the objects of a record take besides their contents."""
 _OFFSET: Final = attrgetter("offset")
@@ -51,7 +54,7 @@ class ReadAhead:
         self._chunks: list[Chunk] = []
         """The one that was used last comes first."""
 
-    def chunk_at(self, place: int, offset: int) -> Chunk | None:
+    def chunk_at(self, place: int, offset: int, *, is_scattered: bool = False) -> Chunk | None:
         """Return the chunk with this offset; None at the end of the log. Raises as `Partition.read`."""
         chunks, read_bytes = self._chunks, 1
         for at, chunk in enumerate(chunks):
@@ -59,9 +62,12 @@ class ReadAhead:
                 if offset < chunk.end:
                     chunks.insert(0, chunks.pop(at))
                     return chunk
-                read_bytes = min(READ_BYTES, 2 * chunk.size_bytes)
+                read_bytes = min(SCATTERED_BYTES if is_scattered else READ_BYTES, 2 * chunk.size_bytes)
         if not (records := self._log_at(place).read(offset, read_bytes)):
             return None
+        if is_scattered:
+            sizes = accumulate(size_of([record]) for record in records)
+            del records[1 + sum(1 for _ in takewhile(lambda size: size < SCATTERED_BYTES, sizes)) :]
         chunks[:] = [
             chunk for chunk in chunks if (chunk.place, chunk.end) != (place, offset)
         ]  # it is used up

@@ -541,7 +541,8 @@ class Group:
             return []
         due, end = table.first_due(now), table.high_watermark
         with suppress(MillpondError, OSError):  # `_read` meets it again, and knows what to do
-            if chunk := self._ahead.chunk_at(number, table.next_offset if due is None else due):
+            offset = table.next_offset if due is None else due
+            if chunk := self._ahead.chunk_at(number, offset, is_scattered=due is not None):
                 end = chunk.end
         if due is None:
             return table.take(taker.name, count, now, end)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from array import array
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
 from typing import Final
@@ -12,7 +12,7 @@ from typing import Final
 from millpond.wire.batch import BODY_SIZE, Batch, offsets_of, seal, unpacked_body
 from millpond.wire.columns import locate_columns
 from millpond.wire.compression import Codec, compress
-from millpond.wire.header import CODEC_MASK, HEADER_BYTES, LENGTH_END, Attributes
+from millpond.wire.header import CODEC_MASK, HEADER_BYTES, LENGTH_END, Attributes, BatchHeader
 
 RECORD_BYTES: Final = 100
 BATCH_BYTES: Final = 500
@@ -62,19 +62,27 @@ class Unpacked:
         """Estimate the memory that the records between two offsets take once they are decoded."""
         return self._bytes_at(self._position(end)) - self._bytes_at(self._position(start))
 
-    def reach(self, start: int, bytes_max: int) -> int:
-        """Return the offset at which the records from `start` on make `bytes_max`, or the batch ends."""
-        first, count = self._position(start), len(self._deltas)
-        full = self._bytes_at(first) + bytes_max
-        if self._bytes_at(count) <= full:
-            return self.header.next_offset
-        last = bisect_left(range(count), full, first + 1, key=self._bytes_at)
-        return self.header.base_offset + self._deltas[last] if last < count else self.header.next_offset
+    def block(self, offset: int, block_bytes: int) -> Batch:
+        """Return the records around an offset, as a batch of about `block_bytes` decoded bytes. The blocks of
+        one size cover all offsets, and never overlap.
+        """
+        base, positions = self.header.base_offset, range(len(self._deltas))
+        at = self._bytes_at(max(0, bisect_right(self._deltas, offset - base) - 1))
+        at -= (at - self._bytes_at(0)) % block_bytes
+        first, last = (bisect_left(positions, edge, key=self._bytes_at) for edge in (at, at + block_bytes))
+        start = self._deltas[first] if first else 0
+        end = self._deltas[last] if last in positions else self.header.last_offset_delta + 1
+        header = self.header._replace(base_offset=base + start, last_offset_delta=end - start - 1)
+        return self._cut(header, [(first, last)])
 
     def excerpt(self, ranges: Iterable[tuple[int, int]]) -> Batch:
         """Return a batch with the records in these ranges of offsets, which ascend and do not overlap."""
+        return self._cut(self.header, [(self._position(start), self._position(end)) for start, end in ranges])
+
+    def _cut(self, header: BatchHeader, parts: Sequence[tuple[int, int]]) -> Batch:
         layout = self._layout
-        parts = [(self._position(start), self._position(end)) for start, end in ranges]
+        shift = header.base_offset - self.header.base_offset
+        deltas = [delta - shift for first, last in parts for delta in self._deltas[first:last]]
         pairs = [(self._pairs[first], self._pairs[last]) for first, last in parts] if self._pairs else []
         null_keys, null_values = _bitmap(layout.null_keys, parts), _bitmap(layout.null_values, parts)
         pieces = [
@@ -86,7 +94,7 @@ class Unpacked:
             _column("I", layout.name_lengths, pairs),
             _column("I", layout.content_lengths, pairs),
             _column("q", layout.timestamp_deltas, parts),
-            _column("I", self._deltas, parts),
+            struct.pack(f"<{len(deltas)}I", *deltas),
         ]
         blobs = (self._keys, parts), (self._values, parts), (self._names, pairs), (self._contents, pairs)
         for starts, wanted in blobs:
@@ -97,10 +105,10 @@ class Unpacked:
         block = compress(codec, body)
         flags = self.header.attributes & ~(CODEC_MASK | Attributes.NULL_KEYS | Attributes.NULL_VALUES)
         flags |= Attributes.NULL_KEYS * bool(null_keys) | Attributes.NULL_VALUES * bool(null_values)
-        header = self.header._replace(
+        header = header._replace(
             batch_length=HEADER_BYTES - LENGTH_END + BODY_SIZE.size + len(block),
             attributes=flags | Attributes.OFFSET_DELTAS | codec,
-            record_count=sum([last - first for first, last in parts]),
+            record_count=len(deltas),
         )
         return seal(header, BODY_SIZE.pack(len(body)), block)
 
