@@ -98,7 +98,22 @@ def fill(client: Any) -> dict[str, Any]:
             "expired": None,
             "held": table.set(b"held", b"v", if_version=0, ttl=5 * LATER_MS / 1000),
         }
+    if "idempotency_keys_max" in client.admin.describe_topic("orders").config:
+        found["shelved"] = shelve(client)
     return found
+
+
+def shelve(client: Any) -> int:
+    """Make ordered jobs wait, with reasons so long that a snapshot is due. Return how many."""
+    keys = [b"key %d" % number for number in range(1200)]
+    client.admin.create_topic("outage", partitions=1, config={"retention_ms": -1})
+    with client.producer() as producer:
+        producer.send_many("outage", keys, keys=keys, idempotency_key="all")
+    with client.worker("outage", group="patient", order="key", stop="end") as worker:
+        for message in worker:
+            message.nack(LATER_MS / 1000, "down " * 200)
+    time.sleep(2.0)
+    return len(keys)
 
 
 def schedule_in_transactions(client: Any, at: int) -> list[list[Any]]:

@@ -58,11 +58,24 @@ async def check(client: Client, expected: dict[str, Any]) -> None:
     for key, version in expected.get("keys", {}).items():
         entry = await client.table("locks", lazy=True).get(key.encode())
         assert (entry and entry.version) == version
+    if "shelved" in expected:
+        await check_shelf(client, expected["shelved"])
     if "table" in expected:
         async with client.table("people", key_deserializer=bytes.decode) as table:
             assert sorted(table) == expected["table"]
     async with client.producer() as producer:
         assert (await producer.send("orders", b"new")).offset > 0
+
+
+async def check_shelf(client: Client, count: int) -> None:
+    """The stored jobs still wait, and hold up their own keys only."""
+    async with client.producer() as producer:
+        await producer.send_many("outage", [b"", b""], keys=[b"key 7", b"other"])
+    async with client.worker("outage", group="patient", order="key") as worker:
+        message = await anext(worker)
+        await message.ack()
+        described = await client.admin.describe_queue("outage", "patient")
+    assert (message.key, described.waiting) == (b"other", count + 1)
 
 
 async def test_a_broker_has_all_that_earlier_ones_stored(tmp_path: Path) -> None:
