@@ -8,6 +8,7 @@ from collections import Counter
 import pytest
 
 from millpond._core.worker import lane, prefetcher
+from millpond._transport.worker import streams
 from millpond.errors import InvalidConfig
 from millpond_broker.core.queues.rate_shares import SHARE_SECONDS, WHOLE, AskShare, RateShares
 from tests.sim.cluster.script import leaders, play, within
@@ -149,7 +150,10 @@ def test_a_new_tenant_overtakes_a_backlog_that_a_quick_worker_is_in_the_middle_o
     play(story, *(3, 3) if is_setting else (1, 1))
 
 
-def test_fair_turns_and_an_order_exclude_each_other_but_stop_no_job():
+def test_fair_turns_and_an_order_exclude_each_other_but_stop_no_job(monkeypatch):
+    warnings = []
+    monkeypatch.setattr(streams._log, "warning", lambda *parts: warnings.append(parts[-1]))
+
     async def story(_world, client):
         await fill_priorities(client, normal=1)
         await client.admin.alter_queue("jobs", "g", order="key")
@@ -160,7 +164,8 @@ def test_fair_turns_and_an_order_exclude_each_other_but_stop_no_job():
                 client.worker("jobs", group="g", fair=fair, order="key")
         async with client.worker("jobs", group="g", fair="key") as worker:
             await taken(worker, 1)
-            await within(5, worker.troubles)
-            assert worker.troubles() == ["there are no fair turns, because the queue has an order"]
+            await within(5, lambda: warnings)
+            assert not worker.troubles()
+            assert warnings == ["there are no fair turns, because the queue has an order"]
 
     play(story, 1, 1)

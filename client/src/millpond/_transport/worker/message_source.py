@@ -120,7 +120,7 @@ class MessageSource:
     @property
     def has_ready(self) -> bool:
         """Whether a prefetched message is ready to start."""
-        return self._prefetcher.ready > 0 or self._prefetcher.may_follow
+        return self._prefetcher.ready > 0
 
     @property
     def ahead_max(self) -> int:
@@ -287,7 +287,6 @@ class MessageSource:
         """Describe what blocks the worker. May be called in any thread."""
         found = [each for handlers in list(self._running) for each in handlers.troubles]
         found += [f"topic {name!r} was deleted" for name in self._working.missing]
-        found += [unfair] if (unfair := self._working.unfair) else []
         if self._pulse is not None and (blocked_s := self._pulse.blocked_s):
             found.append(f"the event loop has been blocked for {blocked_s:.0f} s")
         elif (apart_s := self._loop.time() - self._working.heard_at) >= APART_SECONDS:

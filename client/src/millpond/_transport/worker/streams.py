@@ -145,7 +145,7 @@ class WorkerStreams:
         """When an outcome last became durable, or none was waiting for that."""
         self.missing: list[str] = []
         """The worker's topics that no longer exist."""
-        self.unfair = ""
+        self._unfair = ""
         """Why the worker does not get the fair turns that it asks for."""
         self._told_at = -TELL_AGAIN_SECONDS
         self._looking: asyncio.TimerHandle | None = None
@@ -246,9 +246,9 @@ class WorkerStreams:
         for name in set(missing).difference(self.missing):
             _log.warning("topic %r was deleted; a worker of group %r waits for it", name, self._group)
         self.missing = missing
-        if (unfair := self._why_unfair()) and unfair != self.unfair:
+        if (unfair := self._why_unfair()) and unfair != self._unfair:
             _log.warning("a worker of group %r goes on, but %s", self._group, unfair)
-        self.unfair = unfair
+        self._unfair = unfair
         if self._prefetcher.is_settled:
             self.settled_at = now
         if self._prefetcher.is_connected:
