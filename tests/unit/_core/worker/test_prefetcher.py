@@ -395,18 +395,14 @@ async def test_a_message_is_fresh_only_while_its_lease_cannot_have_ended(arrives
     assert message.may_have_run == may_have_run
 
 
-@pytest.mark.parametrize(("deaths", "follows"), [(0, True), (1, False)])
-async def test_a_key_goes_on_before_its_acknowledgement_is_sent_unless_a_worker_has_died(deaths, follows):
-    """Rule Q6: after a death, the next one has to count against the right message."""
+async def test_a_key_goes_on_only_once_its_acknowledgement_is_sent():
+    """Otherwise a death would count against a message that is done (rule Q6), and repeat several."""
     worker = Worker(order="key")
-    worker.leases(1, [b"0"], keys=[b"a"], deaths=deaths)
-    worker.leases(2, [b"1", b"2"], keys=[b"a"] * 2, start=1)
+    worker.leases(1, [b"0", b"1"], keys=[b"a"] * 2)
     worker.desk.take(float).ack()
-    worker.answer()
-    second = worker.desk.take(float)
     assert worker.desk.take(float) is None
-    second.ack()
-    assert (worker.desk.take(float) is not None) == follows
+    worker.answer()
+    assert worker.desk.take(float).value == b"1"
 
 
 @pytest.mark.parametrize(("order", "is_stopped"), [("none", True), ("key", False)])

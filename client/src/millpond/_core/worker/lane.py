@@ -101,8 +101,6 @@ class Partition:
     message_bytes: int = 0
     """The mean memory of a record in `batches`."""
     is_fair: bool = False
-    has_deaths: bool = False
-    """Whether a message has come with which a worker had died."""
     keys: dict[int, bytes | None] = field(default_factory=dict)
     """The raw keys of `batches` by offset, for order by key: deserialized keys may not be hashable."""
     order: KeyOrder[Message[Any, Any]] | None = None
@@ -469,9 +467,6 @@ class Lane:
         lease = Lease(partition, self._inbox, leased.ticket, (start, end), leased.failures)
         lease.is_suspect, lease.is_last = leased.deaths >= SUSPECT_DEATHS, leased.is_last
         lease.slot, lease.message_bytes = leased.slot, partition.message_bytes
-        # After a death, the broker has to know which message was running if there is another (rule Q6).
-        partition.has_deaths = partition.has_deaths or leased.deaths > 0
-        lease.is_quick = leased.is_fresh or not partition.has_deaths
         if leased.is_fresh:
             lease.fresh_until = min(now.s + HELD_SECONDS, stream.confirmed_at + HELD_AFTER_PING_SECONDS)
         partition.leases[leased.ticket] = lease

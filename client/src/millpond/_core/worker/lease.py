@@ -94,7 +94,6 @@ class Lease:
         "fresh_until",
         "is_last",
         "is_named",
-        "is_quick",
         "is_suspect",
         "left",
         "message_bytes",
@@ -120,8 +119,6 @@ class Lease:
         """The offset in `partition` minus the message's. A redriven dead letter has its original offset."""
         self.is_suspect = False
         """Whether several workers have died with these messages."""
-        self.is_quick = False
-        """With an order: whether a key's next message may start before an acknowledgement is sent."""
         self.message_bytes = 0
         """About the memory that one of the messages takes."""
         self.fresh_until = -math.inf

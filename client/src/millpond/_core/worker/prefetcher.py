@@ -12,7 +12,7 @@ from math import ceil
 from typing import Any, Final
 
 from millpond._core.consumer.record_batch import Reading
-from millpond._core.worker.lane import HUNGRY_SECONDS, REFILL, Lane, Leased, Partition, Request, Stream
+from millpond._core.worker.lane import HUNGRY_SECONDS, REFILL, Lane, Leased, Request, Stream
 from millpond._core.worker.lease import Inbox, Lease, Loop, Outcome
 from millpond._core.worker.messages import REASON_CHARACTERS_MAX, Message, Verdict
 from millpond._core.worker.ready import Now, lease_of
@@ -109,7 +109,7 @@ class Prefetcher:
             if lane is None or not lane.ready.count:
                 lane = self._next_lane()
                 if lane is None:
-                    return self.take(clock) if self.may_follow and self._follow_keys(clock()) else None
+                    return None
             ready = lane.ready
             if not ready.made:
                 ready.fill()
@@ -121,27 +121,6 @@ class Prefetcher:
             if not ready.may_expire or message.expires_at is None or clock() < message.expires_at:
                 return message
             message.expire()
-
-    @property
-    def may_follow(self) -> bool:
-        """Whether `take` may find a message whose key an acknowledgement has just freed. For any thread."""
-        return bool(self.inbox.leases) and self.is_ordered
-
-    def _follow_keys(self, now: float) -> bool:
-        """Let the next messages of keys start before the next request. Return whether any may."""
-        leases, partitions = self.inbox.leases, dict[Partition, None]()
-        for _ in range(len(leases)):
-            if not leases[0].is_quick:
-                break
-            partitions[leases[0].partition] = None
-            self._collect_acknowledged(leases.popleft())
-        for lane in self.lanes:
-            for partition in partitions if lane.is_ordered else ():
-                if partition.order and (partition.topic_id, partition.key.partition) in lane.partitions:
-                    lane.begin(partition, now)
-                    self.has_suspects = self.has_suspects or bool(lane.suspects)
-        self._only = None
-        return self.ready > 0
 
     def _take_with_suspects(self, clock: Callable[[], float]) -> Message[Any, Any] | None:
         """Take a message while there are suspects. A suspect is handled alone, so that no other message is

@@ -160,7 +160,7 @@ class InOrder(Shelving):
         return self._open.room(ORDER, offset, size_bytes) if self.source == ONE_KEY else OFFSET_MAX
 
     def _room_of(self, key: int, offset: int, size_bytes: int, now_ms: int) -> int:
-        offsets = self._open.offsets.get(key, ())
+        offsets = self._open.offsets.get(key, [])
         if (earlier := bisect_left(offsets, offset)) and self._is_far(offsets[0], now_ms):
             return 0
         return max(0, min(self._open.room(key, offset, size_bytes), self._paces.open_max(key) - earlier))
