@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from millpond._core.consumer.record_batch import Reading
+from millpond._core.worker.key_order import KeyOrder
 from millpond._core.worker.lane import Request, Stream
 from millpond._core.worker.prefetcher import Prefetcher
 from millpond._transport.worker.streams import WorkerOptions, WorkerStreams
@@ -51,3 +52,15 @@ async def test_only_outcomes_on_which_nothing_waits_gather_longer(credit, is_ord
         working.hurry()
     assert bool(woken) == is_hurried
     assert next(pause) == pause_s
+
+
+@pytest.mark.parametrize(("keys", "pauses"), [("ab", True), ("aa", False)])
+async def test_requests_do_not_pause_while_a_message_waits_behind_its_key(keys, pauses):
+    prefetcher, order = Prefetcher(1, Reading(), loop=None, wake=lambda: None), KeyOrder()
+    for offset, key in enumerate(keys):
+        order.add(offset, key, None)
+    stream = Stream(prefetcher.lanes[0], 1, 0.0, {1: SimpleNamespace(order=order)})
+    stream.lane.is_ordered = True
+    connection = SimpleNamespace(loop=SimpleNamespace(create_future=lambda: None, time=lambda: 0.0))
+    working = WorkerStreams(connection, prefetcher, ["t"], WorkerOptions("g", "w"), lambda: None)
+    assert (next(working._pause_between_requests(stream), None) is not None) == pauses

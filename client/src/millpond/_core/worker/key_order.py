@@ -40,6 +40,11 @@ class KeyOrder(Generic[T]):
         self._later: list[tuple[float, int]] = []
         """A heap of times and offsets of messages that wait for their next attempt."""
 
+    @property
+    def has_followers(self) -> bool:
+        """Whether some key has several messages."""
+        return len(self._keys) > len(self._rows)
+
     def add(self, offset: int, key: Hashable, message: T, begin_at: float = 0.0) -> None:
         """Add a delivered or redelivered message. It must not start before `begin_at`."""
         row = self._rows.get(key)

@@ -216,6 +216,11 @@ class Stream:
         """Whether the worker has messages from this broker whose outcomes are not durable."""
         return any(partition.leases for partition in self.partitions.values())
 
+    @property
+    def has_followers(self) -> bool:
+        """Whether messages from this broker wait behind others of their key."""
+        return any(each.order is not None and each.order.has_followers for each in self.partitions.values())
+
     def is_deserted(self, view: ClusterView) -> bool:
         """Whether the cluster has given the broker up, and another one leads in its place."""
         broker = view.brokers.get(self.broker)

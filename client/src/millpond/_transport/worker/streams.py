@@ -323,6 +323,8 @@ class WorkerStreams:
 
     def _pause_between_requests(self, stream: Stream) -> Generator[float, None, None]:
         """Pause after a request, so that the next one carries more."""
+        if stream.lane.is_ordered and stream.has_followers:
+            return  # they begin only with the next request
         now, pace = self._loop.time, self._prefetcher.pace
         _, short_s, long_s = next(row for row in GATHER_SECONDS if pace >= row[0])
         if stream.lane.is_fair:
