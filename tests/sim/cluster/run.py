@@ -28,10 +28,12 @@ from tests.sim.cluster.nemesis import (
 from tests.sim.cluster.queue import WorkQueue
 from tests.sim.cluster.queue_judge import QueueJudge
 from tests.sim.cluster.sdk import installed
+from tests.sim.cluster.shelves import watching_shelves
 from tests.sim.cluster.topics import CHANGES
 from tests.sim.cluster.workload import ModelWorkload, SdkWorkload, Workload
 from tests.sim.cluster.world import Anomaly, World, running
 from tests.sim.loop import Failed, Idle, Livelock, SimLoop
+from tests.support.small_bounds import small_bounds
 
 RUN_SECONDS: Final = 20.0
 """Of faults."""
@@ -229,6 +231,7 @@ class Run:
             raise Anomaly(name, told)
 
 
+@small_bounds()
 def run(plan: Plan) -> Report:
     """Simulate a cluster under faults from one seed, and judge it."""
     began = time.process_time()
@@ -240,7 +243,7 @@ def run(plan: Plan) -> Report:
         voters = 3 if plan.seed % (2 * MANY_EVERY) == MANY_EVERY - 1 else None
         return World(loop, plan.seed, 5 if many else 3, lag_seconds=lag, voters=voters if many else None)
 
-    with small_coordinators(plan.seed), running(make) as world, installed(world):
+    with small_coordinators(plan.seed), running(make) as world, installed(world), watching_shelves(world):
         simulated = Run(plan, world)
         world.on_round.append(simulated.invariants.look)
         started_at = world.loop.time()

@@ -18,7 +18,7 @@ from itertools import combinations
 from random import Random
 from typing import Final, NamedTuple
 
-from tests.sim.mixed import keepers, ledger
+from tests.sim.mixed import backlogs, keepers, ledger
 from tests.sim.mixed.cron import Ticker
 from tests.sim.mixed.jobs import Canceller, LimitedHand, Starts
 from tests.sim.mixed.model import Model, Team
@@ -32,6 +32,8 @@ from tests.sim.mixed.writers import Scheduler, Writer
 TOPICS: Final = ("a", "b")
 """So few that features meet. The second one is compacted, if any is."""
 SEGMENT_BYTES: Final = 4096
+SHARES: Final = {"transactions": 0.85, "backlogs": 1.0}
+"""Of the runs, those that have these features."""
 
 
 def _nothing(_stage: Stage) -> None:
@@ -92,7 +94,7 @@ def _queues(stage: Stage) -> None:
     if _is_alone_too(stage) or is_operated:
         team = stage.team("work", is_queue=True, is_transactional=False)
         pauses = Pauses(stage, team)
-        _cast(stage, "hand", partial(PickyHand, team=team, pauses=pauses), 1)
+        _cast(stage, "hand", partial(PickyHand, team=team, pauses=pauses, refused=set()), 1)
         if is_operated:
             Operator(stage, team, pauses)
 
@@ -106,6 +108,12 @@ def _slots(stage: Stage) -> None:
     shared = {"team": stage.team("limited", is_queue=True, is_transactional=False), "starts": Starts(stage)}
     _cast(stage, "limiter", partial(LimitedHand, **shared), 2)
     _cast(stage, "canceller", partial(Canceller, **shared), 1)
+
+
+def _backlogs(stage: Stage) -> None:
+    backlog = backlogs.Backlog(stage)
+    backlogs.Flooder(stage, backlog)
+    _cast(stage, "patient", partial(backlogs.PatientHand, backlog=backlog), 1, 2)
 
 
 def _ledger(stage: Stage) -> None:
@@ -164,15 +172,18 @@ FEATURES: Final = (
     Feature("priorities", _priorities),
     Feature("cron", Ticker),
     Feature("ledger", _ledger, lambda stage: stage.own_topics.update(ledger.TOPICS)),
+    Feature(
+        "backlogs", _backlogs, lambda stage: stage.own_topics.update({backlogs.TOPIC: {"partitions": 1}})
+    ),
 )
 NAMES: Final = tuple(feature.name for feature in FEATURES)
 
 
 def drawn(seed: int) -> frozenset[str]:
-    """Few in some runs, nearly all in others, and transactions in most."""
+    """Few in some runs, nearly all in others, transactions in most, and backlogs in all."""
     random = Random(f"features {seed}")
     share = random.choice((0.25, 0.5, 0.8))
-    return whole(name for name in NAMES if random.random() < (0.85 if name == "transactions" else share))
+    return whole(name for name in NAMES if random.random() < SHARES.get(name, share))
 
 
 def whole(names: Iterable[str]) -> frozenset[str]:

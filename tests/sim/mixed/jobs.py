@@ -54,6 +54,7 @@ class LimitedHand(Hand):
     def __init__(self, stage: Stage, name: str, team: Team, starts: Starts) -> None:
         self._starts = starts
         super().__init__(stage, name, team)
+        self.options |= stage.placing(team.name, "fair")
 
     async def _handle(self, message: Message[Any, Any]) -> None:
         key = (None, 0, 0, 1)[message.offset % 4]

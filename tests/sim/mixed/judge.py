@@ -37,7 +37,7 @@ Readers, tables, backups and replicas:
 
 Single keys are linearizable registers: see `registers`. Slots and cancellations are judged in `jobs`,
 dead letters, priorities and pauses in `queues`, and schedules that recur in `cron`. Sums of
-balances, and restores to a new cluster, are in `ledger`.
+balances, and restores to a new cluster, are in `ledger`; order, turns, rates and long waits in `backlogs`.
 
 Programs name what they see themselves: see `transactors`, `readers` and `inspection`.
 """

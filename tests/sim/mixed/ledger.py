@@ -71,7 +71,9 @@ class Teller(Program):
             client.consumer(
                 ORDERS, group="tellers", producer=producer, session_timeout=SESSION_SECONDS
             ) as orders,
-            client.worker(JOBS, group="clerks", retries=RETRIES) as jobs,
+            client.worker(
+                JOBS, group="clerks", retries=RETRIES, **self.stage.placing("clerks", "fair")
+            ) as jobs,
         ):
             while self.goes_on:
                 records, messages = await orders.poll(1, 0), await jobs.poll(1, 0)

@@ -18,12 +18,14 @@ from millpond.wire.companions import DEAD_LETTERS, companion
 from millpond.wire.errors import MillpondError
 from millpond.worker import Message
 from tests.sim.cluster.world import Anomaly
+from tests.sim.mixed.backlogs import judge_order
 from tests.sim.mixed.model import Entry, Model, Team, Told, Topic, name_of
 from tests.sim.mixed.readers import Hand
 from tests.sim.mixed.stage import Phase, Program, Stage
 from tests.sim.mixed.writers import Writing
 
 REFUSES_EVERY: Final = 4
+STUMBLE_SECONDS: Final = 2.0
 
 
 class Prioritizer(Writing):
@@ -77,11 +79,12 @@ class Pauses:
 
 
 class PickyHand(Hand):
-    """A worker that refuses some messages until they are redriven, and now and then once more."""
+    """A worker that fails some messages once, and refuses others until they are redriven, or longer."""
 
-    def __init__(self, stage: Stage, name: str, team: Team, pauses: Pauses) -> None:
-        self._pauses = pauses
+    def __init__(self, stage: Stage, name: str, team: Team, pauses: Pauses, refused: set[Entry]) -> None:
+        self._pauses, self._refused = pauses, refused
         super().__init__(stage, name, team)
+        self.options |= stage.placing(team.name, "order", "fair")
 
     async def _handle(self, message: Message[Any, Any]) -> None:
         if message.is_redriven and message.value is None:
@@ -89,6 +92,8 @@ class PickyHand(Hand):
         try:
             entry = self.model.entry(self.name, None, message) if message.is_redriven else self.given(message)
             self._pauses.begin(entry)
+            if "order" in self.options and not message.is_redriven:
+                judge_order(self.team, entry, self._refused)
         except Anomaly as found:  # the worker would take it for a failure of the message
             self.world.client_failed(self.owner, found)
             return
@@ -99,7 +104,10 @@ class PickyHand(Hand):
         else:
             refuses = "letters" in self.stage.features and message.offset % REFUSES_EVERY == 0
         if refuses and self.stage.phase is Phase.BUSY:
+            self._refused.add(entry)
             message.reject("not now")
+        elif self.stage.phase is Phase.BUSY and message.attempt == 1 and self.chance("stumbles", 0.2):
+            message.nack(STUMBLE_SECONDS)
         else:
             await self.do(entry)
 

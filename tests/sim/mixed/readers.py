@@ -116,12 +116,16 @@ class Member(Teammate):
 class Hand(Teammate):
     """A worker whose handler acknowledges by returning."""
 
+    def __init__(self, stage: Stage, name: str, team: Team) -> None:
+        super().__init__(stage, name, team)
+        self.options: dict[str, Any] = {"concurrency": 5, "retries": RETRIES}
+
     async def once(self, client: Client) -> None:
         team = self.team
         if not self.may_work(team):
             await self.rest(POLL_SECONDS)
             return
-        async with client.worker(*team.topics, group=team.name, concurrency=5, retries=RETRIES) as worker:
+        async with client.worker(*team.topics, group=team.name, **self.options) as worker:
             running = asyncio.create_task(worker.run(self._handle))
             while self.may_work(team) and not running.done():
                 await asyncio.wait((running,), timeout=POLL_SECONDS)

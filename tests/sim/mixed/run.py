@@ -22,6 +22,7 @@ from tests.sim.cluster.group import small_coordinators
 from tests.sim.cluster.nemesis import Mix, Nemesis
 from tests.sim.cluster.run import ALL_FAULTS, HEAL_SECONDS, MANY_EVERY, START_SECONDS, Report
 from tests.sim.cluster.sdk import installed
+from tests.sim.cluster.shelves import watching_shelves
 from tests.sim.cluster.world import Anomaly, World, running
 from tests.sim.loop import Failed, Idle, Livelock, SimLoop
 from tests.sim.mixed import features, judge, ledger
@@ -31,6 +32,7 @@ from tests.sim.mixed.keepers import Founder
 from tests.sim.mixed.model import Told
 from tests.sim.mixed.registers import wrong_with_keys
 from tests.sim.mixed.stage import Phase, Stage
+from tests.support.small_bounds import small_bounds
 
 RUN_SECONDS: Final = 8.0
 """Of faults."""
@@ -77,6 +79,7 @@ class Run:
         chosen = features.drawn(plan.seed) if plan.features is None else features.whole(plan.features)
         self.stage = Stage(world, chosen, dict(plan.habits))
         self._nemesis = Nemesis(world, plan.mix or _mix_of(plan.seed))
+        self.stage.faults = self._nemesis.mix.kinds
         self._nemesis.on_client_crash = self._crash_one
         world.may_be_logged = self._is_table_of_deleted
 
@@ -118,6 +121,8 @@ class Run:
         inspector = Inspector(stage)
         self._until(HEAL_SECONDS, lambda: inspector.has_ended, "the inspection does not end")
         self._judge()
+        if "backlogs" in stage.features and not world.counts.get("messages woken"):
+            raise Anomaly("within-bounds", "no message was shelved and woken")
 
     def _enter(self, phase: Phase) -> None:
         self._world.note(f"phase {phase.name}")
@@ -133,7 +138,8 @@ class Run:
         loop, fewest, since = self._world.loop, None, 0.0
         while True:
             self._judge()
-            left = list(judge.outstanding(self.stage.model))
+            left = [each for awaited in self.stage.awaited for each in awaited()]
+            left += judge.outstanding(self.stage.model)
             if not left:
                 return
             if fewest is None or len(left) < fewest:
@@ -178,6 +184,7 @@ def _mix_of(seed: int) -> Mix:
     return Mix(tuple(random.sample(ALL_FAULTS, count)), random.choice((0.5, 1.0, 2.0)))
 
 
+@small_bounds()
 def run(plan: Plan) -> MixedReport:
     """Simulate all features under faults from one seed, and judge the outcome."""
     began = time.process_time()
@@ -194,7 +201,7 @@ def run(plan: Plan) -> MixedReport:
         simulated, started_at = Run(plan, world), world.loop.time()
         model = simulated.stage.model
         try:
-            with simulated.stage.watch.installed():
+            with simulated.stage.watch.installed(), watching_shelves(world):
                 simulated.play()
         except Anomaly as found:
             anomaly = found

@@ -6,7 +6,7 @@ import asyncio
 import enum
 import itertools
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from math import inf
 from random import Random
 from typing import Any, Final, TypeVar
@@ -20,7 +20,7 @@ from millpond.worker import Message
 from tests.sim.cluster.crowd import Crowd
 from tests.sim.cluster.invariants import Invariants
 from tests.sim.cluster.sdk import SdkProcess
-from tests.sim.cluster.world import World
+from tests.sim.cluster.world import Anomaly, World
 from tests.sim.mixed.model import Entry, Model, Team, Told, Topic
 from tests.sim.mixed.watch import Watch
 
@@ -67,6 +67,10 @@ class Stage:
         """Those of them which teams leave, as the manual asks."""
         self.takers: Counter[str] = Counter()
         """How many producers have asked for each transactional id."""
+        self.faults: tuple[str, ...] = ()
+        """The kinds that may strike."""
+        self.awaited: list[Callable[[], Iterable[Anomaly]]] = []
+        """Each tells what has still to happen for one feature, as `judge.outstanding` does."""
         self.programs: list[Program] = []
         self.troupes: list[Troupe] = []
         self.next_host = itertools.count(FIRST_HOST).__next__
@@ -75,6 +79,11 @@ class Stage:
         """One of these, unless the story says which."""
         drawn = random.choice(choices)
         return self.habits.get(name, drawn)  # type: ignore[no-any-return]  # the story knows what it is
+
+    def placing(self, group: str, *options: str) -> dict[str, Any]:
+        """One of these options of workers, by key, or none. All workers of a group get the same."""
+        option = self.habit(Random(f"placing {group} {self.world.seed}"), "placing", None, *options)
+        return {} if option is None else {option: "key"}
 
     def team(self, name: str, *, is_queue: bool, is_transactional: bool, **traits: bool) -> Team:
         """Another one, on some of the topics that it can have."""

@@ -26,6 +26,8 @@ PLAIN: Final = {
     "apart": False,
     "partitions": 2,
     "offsets": "bound",
+    "placing": None,
+    "stumbles": 0,
     "style": "loop",
     "transactors": 1,
     "compacted at once": True,

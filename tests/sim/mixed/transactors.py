@@ -119,6 +119,7 @@ class Transactor(Writing):
             worker = client.worker(
                 *self._queue.topics,
                 group=self._queue.name,
+                **self.stage.placing(self._queue.name, "fair"),
                 concurrency=4 if self._style == "process" else 10,
                 retries=RETRIES,
             )

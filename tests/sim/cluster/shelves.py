@@ -1,0 +1,74 @@
+"""Watches the shelves of all work queues in a world, and counts their moves (rule Q17).
+
+unstored-wake   a woken message is leased only once its move is stored
+states-differ   a leader with nothing left to store has the state that its coordinator has
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+from unittest.mock import patch
+
+from millpond_broker.core.queues.lease_table import LeaseTable, Picked
+from millpond_broker.core.queues.pending_changes import PendingChanges
+from millpond_broker.core.queues.progress import Move, Progress
+from tests.sim.cluster.world import Anomaly, World
+
+COMPARE_SECONDS: Final = 0.5
+
+
+@contextmanager
+def watching_shelves(world: World) -> Iterator[None]:
+    """While it lasts, what is wrong with a shelf ends the run."""
+    move, lease = PendingChanges.move, LeaseTable._lease
+    compare_at = 0.0
+
+    def moving(changes: PendingChanges, each: Move) -> None:
+        for _ in range(each.start, each.end):
+            world.count("messages woken" if each.ticket else "messages shelved")
+        move(changes, each)
+
+    def leasing(table: LeaseTable, worker: str, picked: Picked, now: float) -> Any:
+        start, end = picked[0]
+        for each in (each for step in table.changes.unstored_steps() for each in step.moves):
+            if each.start < end and start < each.end:
+                world.failure = world.failure or Anomaly("unstored-wake", f"{picked} is leased before {each}")
+        return lease(table, worker, picked, now)
+
+    def look() -> None:
+        nonlocal compare_at
+        if world.loop.time() >= compare_at:
+            compare_at = world.loop.time() + COMPARE_SECONDS
+            _compare(world)
+
+    world.on_round.append(look)
+    with patch.object(PendingChanges, "move", moving), patch.object(LeaseTable, "_lease", leasing):
+        yield
+
+
+def _compare(world: World) -> None:
+    brokers = [host.broker for host in world.hosts.values() if host.broker is not None]
+    services = [broker._features.queues for broker in brokers if broker._features is not None]
+    stored = {
+        (key, each.load, each.step): each.progress
+        for service in services
+        for coordinator in service._coordinators._coordinators._hosted.values()
+        if coordinator.host._coordinator is not None
+        for key, each in coordinator._machine._stored.items()
+    }
+    for service in services:
+        for key, dispatcher in service._dispatchers._running.items():
+            table = dispatcher.table
+            if table is None or any(table.changes.unstored_steps()):
+                continue
+            if (theirs := stored.get((key, dispatcher._load, dispatcher._step))) is not None:
+                world.count("states compared")
+                if (ours := _essence(table.changes.progress)) != _essence(theirs):
+                    raise Anomaly("states-differ", f"{key} has {ours}, and stored is {_essence(theirs)}")
+
+
+def _essence(progress: Progress) -> tuple[object, ...]:
+    attempts = {offset: (entry.failures, entry.deaths) for offset, entry in progress.again.items()}
+    return progress.head, [*progress.passed], attempts, progress.slots, [*progress.shelf.rows()]

@@ -1,0 +1,206 @@
+"""A queue with more waiting jobs than may be open, and healthy ones behind them (rules Q17 to Q20).
+
+The jobs of one key are sick: they fail, or keep their slots, until all healthy ones are done. Each run has
+one of the `KINDS` of queues.
+
+held-up         the healthy jobs are done while the sick ones wait
+out-of-order    with an order, a job begins only after the earlier ones of its key
+attempt-lost    a failure that was confirmed counts in each later lease
+settled-again   a job whose acknowledgement was confirmed gets no later lease
+over-rate       a key's jobs begin no faster than its rate, while no clock jumps
+unfair          with turns, a small key does not wait for a large one, while nothing fails
+
+Slots are judged as in `jobs`, and a job that is never done is `job-lost`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from math import inf
+from random import Random
+from typing import Any, Final
+
+from millpond._core.worker.ready import lease_of
+from millpond.client import Client
+from millpond.wire.errors import MillpondError
+from millpond.worker import Message
+from millpond_broker.core.cluster.internal_topics import QUEUES
+from tests.sim.cluster.world import Anomaly
+from tests.sim.mixed.jobs import SLOTS, Starts
+from tests.sim.mixed.model import Entry, Team, Told
+from tests.sim.mixed.readers import Hand
+from tests.sim.mixed.stage import Program, Stage
+
+TOPIC: Final = "backlog"
+KINDS: Final[dict[str, dict[str, Any]]] = {
+    "outage": {},
+    "order": {"order": "key"},
+    "slots": {},
+    "rate": {},
+    "turns": {"fair": "key"},
+}
+"""Each with the options of its workers."""
+SICK: Final = b"sick"
+KEYS: Final = [SICK] * 46 + [b"well0", b"well1", SICK] * 3
+DELAY_SECONDS: Final = 3.0
+"""So long that a retry may be shelved."""
+RATE: Final = 12
+BURST: Final = 1 + RATE / 4
+
+
+def judge_order(team: Team, entry: Entry, excused: Collection[Entry] = ()) -> None:
+    """A worker of an ordered queue begins this message. Raises Anomaly."""
+    for earlier in entry.log.by_key[entry.key]:
+        is_owed = entry.log.start <= earlier.offset < entry.offset and earlier.is_visible
+        if is_owed and not any(each in team.done or each in excused for each in earlier.lineage()):
+            raise Anomaly("out-of-order", f"{entry} is begun before {earlier}")
+
+
+class Backlog:
+    """What the programs of the queue know together."""
+
+    def __init__(self, stage: Stage) -> None:
+        random = Random(f"backlog {stage.world.seed}")
+        self.kind = stage.habit(random, "backlog", *KINDS)
+        self.team = Team("patient", (TOPIC,), is_queue=True, is_transactional=False)
+        self.log = stage.model.living(TOPIC)[0].logs[0]
+        self.starts = Starts(stage)
+        self.starts.is_all_kept = True
+        self.failed: dict[Entry, tuple[int, int]] = {}
+        """The ticket and the attempt of a confirmed failure."""
+        self.acknowledged: dict[Entry, int] = {}
+        """The greatest ticket with which that was tried."""
+        self.settled: set[Entry] = set()
+        self.first_asked_at = inf
+        self._stage = stage
+        self._is_undisturbed = stage.habits.get("undisturbed", False)
+        self._sick_until = stage.model.now() + stage.habit(random, "sick for", 1.0, 3.0, 5.0)
+        stage.model.teams.append(self.team)
+        stage.awaited.append(self.held_up)
+        stage.world.count(f"backlogs: {self.kind}")
+
+    def held_up(self) -> Iterator[Anomaly]:
+        """The healthy jobs that are not done yet."""
+        for entry in self.log.entries.values():
+            if entry.key != SICK and entry not in self.team.done:
+                yield Anomaly("held-up", f"{entry} waits behind a backlog of the kind {self.kind}")
+
+    @property
+    def is_sick(self) -> bool:
+        return self._stage.model.now() < self._sick_until or any(self.held_up())
+
+    def begin(self, entry: Entry, message: Message[Any, Any]) -> None:
+        """A handler starts its work. Raises Anomaly."""
+        ticket = lease_of(message).ticket
+        failed_ticket, attempt = self.failed.get(entry, (0, 0))
+        if ticket > failed_ticket and message.attempt <= attempt:
+            raise Anomaly("attempt-lost", f"{entry} has attempt {message.attempt} after {attempt}")
+        if entry in self.settled and ticket > self.acknowledged[entry]:
+            raise Anomaly("settled-again", f"{entry}")
+        self.starts.begin(entry, 0 if self.kind == "slots" and entry.key == SICK else None, message)
+        sick = sum(each.key == SICK for each in self.starts.begun)
+        if self.kind == "order":
+            judge_order(self.team, entry)
+        elif self.kind == "rate" and sick and "clock" not in self._stage.faults:
+            self._judge_rate(sick)
+        elif (
+            self.kind == "turns" and self._is_undisturbed and sick == len(self.starts.begun) > len(KEYS) // 2
+        ):
+            raise Anomaly("unfair", f"{sick} jobs of one key are begun, and none of another")
+
+    def _judge_rate(self, begun: int) -> None:
+        """Each new coordinator begins with a full bucket."""
+        states = self._stage.world.image.topics[QUEUES.topic_id].partitions
+        seconds = self._stage.model.now() - self.first_asked_at
+        if begun > RATE * seconds + BURST * (1 + max(state.leader_epoch for state in states)):
+            raise Anomaly("over-rate", f"{begun} jobs are begun in {seconds:.3f} s")
+
+
+class Flooder(Program):
+    """It sends the backlog, and cancels the last of the jobs that wait."""
+
+    def __init__(self, stage: Stage, backlog: Backlog) -> None:
+        self._backlog = backlog
+        super().__init__(stage, "flooder")
+
+    async def once(self, client: Client) -> None:
+        floods = 0
+        while not self._backlog.log.entries:
+            floods += 1
+            await self._flood(client)
+        await self.rest(1.5)
+        self.stopping = True
+        if floods == 1 and self.chance("cancels a waiting job", 0.5):  # otherwise a later one may yet come
+            await self._cancel(client, self._backlog.log.by_key[SICK][-1])
+
+    async def _flood(self, client: Client) -> None:
+        act = self.model.act(self.name)
+        values = [self.model.write(act, TOPIC).name for _ in KEYS]
+        try:
+            async with client.producer() as producer:
+                await producer.send_many(TOPIC, values, keys=KEYS)
+        except MillpondError as error:
+            self.model.tell(act, Told.UNKNOWN)
+            self.heard(error)
+        else:
+            self.model.tell(act, Told.DONE)
+        await self.back_off()
+
+    async def _cancel(self, client: Client, entry: Entry) -> None:
+        team, starts, act = self._backlog.team, self._backlog.starts, self.model.act(self.name)
+        self.model.tell(act, Told.DONE)
+        self.model.did(team, entry, act)  # whatever the answer, it may be settled without being done
+        result = await client.admin.cancel_message(TOPIC, team.name, key=SICK, wait=0.5)
+        if result is not None and not result.may_have_run:
+            starts.never_to_begin.add(entry)
+            if entry in starts.begun:
+                raise Anomaly("cancelled-ran", f"{entry} was begun")
+
+
+class PatientHand(Hand):
+    """A worker of the backlog."""
+
+    def __init__(self, stage: Stage, name: str, backlog: Backlog) -> None:
+        self._backlog = backlog
+        super().__init__(stage, name, backlog.team)
+        self.options |= {"concurrency": 16, "retries": (DELAY_SECONDS,) * 100, **KINDS[backlog.kind]}
+
+    async def _handle(self, message: Message[Any, Any]) -> None:
+        if self.owner.is_dead or (message.key == SICK and not self._may_begin(message)):
+            return
+        try:
+            entry = self.given(message)
+            self._backlog.begin(entry, message)
+        except Anomaly as found:  # the worker would take it for a failure of the message
+            self.world.client_failed(self.owner, found)
+            return
+        is_sick = entry.key == SICK and self._backlog.is_sick
+        try:
+            if self._backlog.kind == "slots":
+                await asyncio.sleep(1.0 if is_sick else 0.01)
+        finally:
+            self._backlog.starts.running.pop(id(message), None)
+        with suppress(MillpondError):
+            await self._settle(entry, message, is_sick=is_sick)
+
+    def _may_begin(self, message: Message[Any, Any]) -> bool:
+        backlog = self._backlog
+        backlog.first_asked_at = min(backlog.first_asked_at, self.model.now())
+        if backlog.kind == "rate":
+            return message.take_token(RATE, SICK)
+        return backlog.kind != "slots" or message.take_slot(SLOTS, SICK)
+
+    async def _settle(self, entry: Entry, message: Message[Any, Any], *, is_sick: bool) -> None:
+        backlog, ticket = self._backlog, lease_of(message).ticket
+        if is_sick and (backlog.kind != "rate" or any(backlog.held_up())):
+            await message.nack(reason=f"down {entry.offset % 3}")
+            if entry not in self.team.done:  # otherwise the answer may only mean that it is settled
+                backlog.failed[entry] = ticket, message.attempt
+            return
+        self.model.did(self.team, entry, self._act)
+        backlog.acknowledged[entry] = max(ticket, backlog.acknowledged.get(entry, 0))
+        if entry.offset % 4 == 0:  # each wait costs a step
+            await message.ack()
+            backlog.settled.add(entry)
