@@ -5,7 +5,7 @@ again. A worker is back when the leaders of all partitions list it. The command 
 jobs are done afterwards, and no broker is fenced once all are ready.
 
 The workers stand for other machines, so their processes have a lower priority than the brokers. They starve
-unless the machine is otherwise idle. On two cores, use `--partitions 1`: its leader still has all workers.
+unless the machine is otherwise idle. Two cores are enough for `--workers 1000 --partitions 1`.
 """
 
 from __future__ import annotations
