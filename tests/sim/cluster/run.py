@@ -243,21 +243,22 @@ def run(plan: Plan) -> Report:
         voters = 3 if plan.seed % (2 * MANY_EVERY) == MANY_EVERY - 1 else None
         return World(loop, plan.seed, 5 if many else 3, lag_seconds=lag, voters=voters if many else None)
 
-    with small_coordinators(plan.seed), running(make) as world, installed(world), watching_shelves(world):
+    with small_coordinators(plan.seed), running(make) as world, installed(world):
         simulated = Run(plan, world)
         world.on_round.append(simulated.invariants.look)
         started_at = world.loop.time()
         try:
-            simulated.start()
-            if plan.story is None:
-                simulated.workload.begin()
-                for crowd in simulated.crowds:
-                    crowd.begin()
-                simulated.nemesis.begin()
-                world.run(plan.seconds)
-            else:
-                plan.story(simulated)
-            simulated.settle()
+            with watching_shelves(world):
+                simulated.start()
+                if plan.story is None:
+                    simulated.workload.begin()
+                    for crowd in simulated.crowds:
+                        crowd.begin()
+                    simulated.nemesis.begin()
+                    world.run(plan.seconds)
+                else:
+                    plan.story(simulated)
+                simulated.settle()
         except Anomaly as found:
             anomaly = found
         except (Failed, Idle, Livelock, AssertionError, TimeoutError) as error:

@@ -21,9 +21,10 @@ COMPARE_SECONDS: Final = 0.5
 
 @contextmanager
 def watching_shelves(world: World) -> Iterator[None]:
-    """While it lasts, what is wrong with a shelf ends the run."""
+    """Raises Anomaly at its end, so that what clients can see of a fault is named first."""
     move, lease = PendingChanges.move, LeaseTable._lease
     compare_at = 0.0
+    found: list[Anomaly] = []
 
     def moving(changes: PendingChanges, each: Move) -> None:
         for _ in range(each.start, each.end):
@@ -32,23 +33,25 @@ def watching_shelves(world: World) -> Iterator[None]:
 
     def leasing(table: LeaseTable, worker: str, picked: Picked, now: float) -> Any:
         start, end = picked[0]
-        for each in (each for step in table.changes.unstored_steps() for each in step.moves):
-            if each.start < end and start < each.end:
-                world.failure = world.failure or Anomaly("unstored-wake", f"{picked} is leased before {each}")
+        moves = (each for step in table.changes.unstored_steps() for each in step.moves)
+        if unstored := [each for each in moves if each.start < end and start < each.end]:
+            found.append(Anomaly("unstored-wake", f"{picked} is leased before {unstored}"))
         return lease(table, worker, picked, now)
 
     def look() -> None:
         nonlocal compare_at
-        if world.loop.time() >= compare_at:
+        if world.loop.time() >= compare_at and not found:
             compare_at = world.loop.time() + COMPARE_SECONDS
-            _compare(world)
+            found.extend(_differences(world))
 
     world.on_round.append(look)
     with patch.object(PendingChanges, "move", moving), patch.object(LeaseTable, "_lease", leasing):
         yield
+    if found:
+        raise found[0]
 
 
-def _compare(world: World) -> None:
+def _differences(world: World) -> Iterator[Anomaly]:
     brokers = [host.broker for host in world.hosts.values() if host.broker is not None]
     services = [broker._features.queues for broker in brokers if broker._features is not None]
     stored = {
@@ -66,7 +69,8 @@ def _compare(world: World) -> None:
             if (theirs := stored.get((key, dispatcher._load, dispatcher._step))) is not None:
                 world.count("states compared")
                 if (ours := _essence(table.changes.progress)) != _essence(theirs):
-                    raise Anomaly("states-differ", f"{key} has {ours}, and stored is {_essence(theirs)}")
+                    told = f"at {world.loop.time():.3f}, {key} has {ours}, and stored is {_essence(theirs)}"
+                    yield Anomaly("states-differ", told)
 
 
 def _essence(progress: Progress) -> tuple[object, ...]:

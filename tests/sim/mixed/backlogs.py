@@ -84,7 +84,7 @@ class Backlog:
     def held_up(self) -> Iterator[Anomaly]:
         """The healthy jobs that are not done yet."""
         for entry in self.log.entries.values():
-            if entry.key != SICK and entry not in self.team.done:
+            if entry.key != SICK and entry not in self.team.done and entry.at <= self._stage.model.owed_until:
                 yield Anomaly("held-up", f"{entry} waits behind a backlog of the kind {self.kind}")
 
     @property
@@ -119,34 +119,35 @@ class Backlog:
 
 
 class Flooder(Program):
-    """It sends the backlog, and cancels the last of the jobs that wait."""
+    """It sends the backlog, and later some more jobs. It may cancel the last one."""
 
     def __init__(self, stage: Stage, backlog: Backlog) -> None:
         self._backlog = backlog
         super().__init__(stage, "flooder")
 
     async def once(self, client: Client) -> None:
-        floods = 0
+        outcomes = []
         while not self._backlog.log.entries:
-            floods += 1
-            await self._flood(client)
-        await self.rest(1.5)
+            outcomes.append(await self._send(client, KEYS))
+        await self.rest(2.5)
+        outcomes.append(await self._send(client, KEYS[-3:]))
         self.stopping = True
-        if floods == 1 and self.chance("cancels a waiting job", 0.5):  # otherwise a later one may yet come
+        if Told.UNKNOWN not in outcomes and self.chance("cancels a waiting job", 0.5):
             await self._cancel(client, self._backlog.log.by_key[SICK][-1])
 
-    async def _flood(self, client: Client) -> None:
+    async def _send(self, client: Client, keys: list[bytes]) -> Told:
         act = self.model.act(self.name)
-        values = [self.model.write(act, TOPIC).name for _ in KEYS]
+        values = [self.model.write(act, TOPIC).name for _ in keys]
         try:
             async with client.producer() as producer:
-                await producer.send_many(TOPIC, values, keys=KEYS)
+                await producer.send_many(TOPIC, values, keys=keys)
         except MillpondError as error:
             self.model.tell(act, Told.UNKNOWN)
             self.heard(error)
         else:
             self.model.tell(act, Told.DONE)
         await self.back_off()
+        return act.told
 
     async def _cancel(self, client: Client, entry: Entry) -> None:
         team, starts, act = self._backlog.team, self._backlog.starts, self.model.act(self.name)

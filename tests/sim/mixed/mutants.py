@@ -40,8 +40,15 @@ from millpond_broker.core.keys import index
 from millpond_broker.core.keys.ages import Ages
 from millpond_broker.core.keys.writes import Round
 from millpond_broker.core.metadata import topics
-from millpond_broker.core.queues import cancelling
+from millpond_broker.core.queues import cancelling, progress
+from millpond_broker.core.queues.events import PageStored
+from millpond_broker.core.queues.key_rates import KeyRates
 from millpond_broker.core.queues.lease_table import LeaseTable
+from millpond_broker.core.queues.machine import QueueMachine
+from millpond_broker.core.queues.pending_changes import Step
+from millpond_broker.core.queues.placement.in_order import InOrder
+from millpond_broker.core.queues.placement.in_turns import InTurns
+from millpond_broker.core.queues.placement.shelving import Shelving
 from millpond_broker.core.queues.slots import Line
 from millpond_broker.core.storage.compaction import Compaction
 from millpond_broker.core.transactions import machine, state
@@ -60,6 +67,7 @@ from tests.sim.mixed.stories import (
     Story,
     a_disk_is_slow,
     a_week_passes,
+    all_brokers_die,
     auditors_are_far_from_one_broker,
     connections_of_programs_break,
     coordinators_die_as_they_decide,
@@ -68,6 +76,7 @@ from tests.sim.mixed.stories import (
     story,
     the_backup_is_slow,
     the_leader_of_the_keys_is_cut_off,
+    the_members_are_replaced,
 )
 
 Change = tuple[Any, str, Any]
@@ -786,4 +795,95 @@ WHOLENESS: Final = (
     ),
 )
 
-MUTANTS: Final = (*WHOLENESS, *TRANSACTIONS, *GROUPS, *ENDS, *COMPACTION, *PROGRAMS, *KEYS, *SLOTS, *QUEUES)
+# --- backlogs -------------------------------------------------------------------------------------------
+
+
+def _wakes_at_once(sound: Any, self: Shelving, rows: Any) -> None:
+    sound(self, rows)
+    self.place(sorted(self._waking), 0.0, 1 << 60)
+
+
+def _without_pages(sound: Any, self: QueueMachine) -> Any:
+    return (each for each in sound(self) if not isinstance(each, PageStored))
+
+
+def _with_one_key(sound: Any, self: InTurns, records: Any, _key: int, *rest: Any) -> Any:
+    return sound(self, records, 2, *rest)
+
+
+def backlog_of(kind: str, **more: Any) -> Story:
+    """A story with nothing but a backlog of this kind."""
+    return story("backlogs", backlog=kind, writers=0, sick_for=1.0, undisturbed=not more, **more)
+
+
+RESTARTED_BACKLOG: Final = backlog_of("outage", then=all_brokers_die)
+BACKLOGS: Final = (
+    Mutant(
+        "retries stay open (rule Q17)",
+        ("held-up",),
+        ((Shelving, "_is_surplus", _nothing),),
+        backlog_of("outage"),
+    ),
+    Mutant(
+        "nothing is woken (rule Q17)",
+        ("job-lost",),
+        ((Shelving, "_wake", _nothing),),
+        backlog_of("slots"),
+    ),
+    Mutant(
+        "a woken message is leased before the move is stored (rule Q17)",
+        ("unstored-wake",),
+        (around(Shelving, "_wake", _wakes_at_once),),
+        backlog_of("outage"),
+    ),
+    Mutant(
+        "moves are not stored (rule Q17)",
+        ("states-differ",),
+        (around(Step, "change", lambda sound, self: sound(self)._replace(moves=())),),
+        backlog_of("outage"),
+    ),
+    Mutant(
+        "a snapshot has no pages (rule Q17)",
+        ("job-lost",),
+        (around(QueueMachine, "snapshot", _without_pages),),
+        RESTARTED_BACKLOG,
+        found_by=1,
+    ),
+    Mutant(
+        "the shelf forgets failures (rule Q17)",
+        ("attempt-lost",),
+        (around(progress, "redelivery_of", lambda sound, *row: sound(*row)._replace(failures=0)),),
+        backlog_of("outage"),
+    ),
+    Mutant(
+        "a new message passes the shelved ones of its key (rule Q18)",
+        ("out-of-order",),
+        ((InOrder, "_is_away", _nothing),),
+        backlog_of("order", cancels_a_waiting_job=0, then=the_members_are_replaced),
+    ),
+    Mutant(
+        "all keys share one turn (rule Q19)",
+        ("unfair",),
+        (around(InTurns, "sort", _with_one_key),),
+        backlog_of("turns"),
+    ),
+    Mutant(
+        "a grant takes no token (rule Q20)",
+        ("over-rate",),
+        ((KeyRates, "take", _nothing),),
+        backlog_of("rate"),
+    ),
+)
+
+MUTANTS: Final = (
+    *BACKLOGS,
+    *WHOLENESS,
+    *TRANSACTIONS,
+    *GROUPS,
+    *ENDS,
+    *COMPACTION,
+    *PROGRAMS,
+    *KEYS,
+    *SLOTS,
+    *QUEUES,
+)

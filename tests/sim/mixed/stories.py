@@ -153,6 +153,20 @@ def leaders_change_between_clocks(stage: Stage) -> None:
         stage.world.loop.call_later(1.2 * (turn + 1), host.stop)
 
 
+def all_brokers_die(stage: Stage) -> None:
+    """At once, so that every state is read from the logs."""
+    for host in stage.world.hosts.values():
+        stage.world.loop.call_later(1.5, host.kill)
+
+
+def the_members_are_replaced(stage: Stage) -> None:
+    """Early, so that they give back what they hold for later."""
+    troupe = stage.troupes[-1]
+    for member in troupe.members:
+        stage.world.loop.call_later(0.4, troupe.leave, member)
+    stage.world.loop.call_later(0.4, troupe.join)
+
+
 def auditors_are_far_from_one_broker(stage: Stage) -> None:
     """So whole transactions fit between the answers to one question."""
     for program in stage.programs:

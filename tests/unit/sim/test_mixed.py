@@ -11,9 +11,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from tests.sim.mixed.backlogs import KINDS
 from tests.sim.mixed.features import NAMES, Meeting, meetings_told
 from tests.sim.mixed.model import Entry, KeyCall, Log, Topic
-from tests.sim.mixed.mutants import MUTANTS, Mutant
+from tests.sim.mixed.mutants import MUTANTS, RESTARTED_BACKLOG, Mutant, backlog_of
 from tests.sim.mixed.registers import _wrong_writes
 from tests.sim.mixed.run import Plan, run
 from tests.sim.mixed.stories import story
@@ -34,6 +35,14 @@ def test_all_features_together_keep_their_promises() -> None:
     report = run(Plan(3, features=NAMES))
     assert report.anomaly is None, f"{report.anomaly}: {report.detail}"
     assert report.acknowledged > 20, "they did something"
+
+
+@pytest.mark.parametrize("backlog", [*map(backlog_of, KINDS), RESTARTED_BACKLOG], ids=[*KINDS, "restart"])
+def test_each_kind_of_backlog_is_shelved_and_woken(backlog) -> None:
+    report = run(backlog(1))
+    assert report.anomaly is None, f"{report.anomaly}: {report.detail}"
+    assert report.counts["messages shelved"] >= report.counts["messages woken"] > 30
+    assert report.counts["states compared"] > 0
 
 
 def test_features_meet_by_what_happens_and_not_by_being_drawn() -> None:
