@@ -87,11 +87,7 @@ async def receive(
     error = ""
     for leased in response.leased:
         if leased.batches:  # otherwise the last ones apply, and so does their error
-            error = ""
-            try:
-                records = _decode_records(place.partition, leased.batches)
-            except (CorruptBatch, UnsupportedFormat) as refused:
-                records, error = {}, str(refused)
+            records, error = _decode_records(place.partition, leased.batches)
         for offset in range(leased.start, leased.end):
             receipt = Receipt(place.group, place.topic_id, place.partition.partition, offset, leased.ticket)
             if offset in records:
@@ -107,20 +103,25 @@ async def receive(
     return taken
 
 
-def _decode_records(partition: TopicPartition, data: bytes) -> dict[int, Record[Any, Any]]:
+def _decode_records(partition: TopicPartition, data: bytes) -> tuple[dict[int, Record[Any, Any]], str]:
+    """Return the records of the batches that can be read, and the error of any that cannot."""
     found: dict[int, Record[Any, Any]] = {}
-    view, at = memoryview(data), 0
+    view, at, error = memoryview(data), 0, ""
     while at < len(view):
-        size = parse_header(view, at).size_bytes
-        batch = decode_batch(parse_batch(view[at : at + size]))
-        at += size
+        start, at = at, len(view)  # nothing can be found after a bad header
+        try:
+            at = start + parse_header(view, start).size_bytes
+            batch = decode_batch(parse_batch(view[start:at]))
+        except (CorruptBatch, UnsupportedFormat) as refused:
+            error = str(refused)
+            continue
         for index, offset in enumerate(batch.offsets):
             key = None if batch.keys is None else batch.keys[index]
             headers = NO_HEADERS if batch.headers is None else batch.headers[index]
             found[offset] = Record(
                 *partition, offset, batch.timestamps[index], key, batch.values[index], headers
             )
-    return found
+    return found, error
 
 
 async def look(connection: Connection, places: Sequence[QueuePartition], deadline: Deadline) -> None:
