@@ -8,9 +8,12 @@ from collections import Counter
 import pytest
 
 from millpond._core.worker import lane, prefetcher
+from millpond._transport import receiving
 from millpond._transport.worker import streams
-from millpond.errors import InvalidConfig
+from millpond.errors import CorruptBatch, InvalidConfig
+from millpond_broker.core.queues.placement import followers
 from millpond_broker.core.queues.rate_shares import SHARE_SECONDS, WHOLE, AskShare, RateShares
+from millpond_broker.queues.batches import Parcel
 from tests.sim.cluster.script import leaders, play, within
 
 
@@ -168,4 +171,56 @@ def test_fair_turns_and_an_order_exclude_each_other_but_stop_no_job(monkeypatch)
             assert not worker.troubles()
             assert warnings == ["there are no fair turns, because the queue has an order"]
 
+    play(story, 1, 1)
+
+
+def test_what_waits_behind_keys_in_a_worker_does_not_grow_with_the_partitions(monkeypatch, decoded):
+    monkeypatch.setattr(followers, "BYTES_MAX", 400_000)
+
+    async def story(_world, client):
+        await client.admin.create_topic("jobs", partitions=12)
+        async with client.producer(compression="zstd") as producer:
+            for number in range(12):
+                await producer.send_many(
+                    "jobs", [bytes(16_000)] * 20, keys=[b"a", b"b"] * 10, partition=number
+                )
+        async with client.worker("jobs", group="g", concurrency=100, order="key") as worker:
+            firsts = await taken(worker, 24)
+            await asyncio.sleep(2)
+            assert (sum(decoded) - 24) * 16_000 <= 3 * followers.BYTES_MAX
+            for message in firsts:
+                message.ack()
+            for _ in range(240 - 24):
+                (await taken(worker, 1))[0].ack()
+
+    play(story, 1, 1)
+
+
+@pytest.mark.parametrize("fair", [None, "key"], ids=["batches share a lease", "leases share a batch"])
+def test_receipts_make_dead_letters_of_an_unreadable_batch_and_of_no_other(monkeypatch, fair):
+    decode, pack, packed = receiving.decode_batch, Parcel.pack, [b""]
+
+    def pack_once(parcel):  # a lease may come without batches if the last ones apply
+        packed.append(pack(parcel))
+        return b"" if packed[-1] == packed[-2] else packed[-1]
+
+    def failing(batch):
+        if 3 <= batch.header.base_offset < 6:
+            raise CorruptBatch(reason="it cannot be decompressed")
+        return decode(batch)
+
+    async def story(_world, client):
+        await client.admin.create_topic("jobs", partitions=1)
+        await client.admin.alter_queue("jobs", "g", fair=fair)
+        async with client.producer() as producer:
+            for _ in range(3):
+                await producer.send_many("jobs", [b"job"] * 3, keys=[b"a", b"b", b"c"])
+        found = await client.receipts.receive("jobs", "g", 9, wait=5)
+        assert sorted(it.offset for it in found) == [0, 1, 2, 6, 7, 8]
+        await asyncio.sleep(5)
+        queue = await client.admin.describe_queue("jobs", "g")
+        assert (queue.ready, queue.leased, queue.dead) == (0, 6, 3)
+
+    monkeypatch.setattr(Parcel, "pack", pack_once)
+    monkeypatch.setattr(receiving, "decode_batch", failing)
     play(story, 1, 1)

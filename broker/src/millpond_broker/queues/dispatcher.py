@@ -146,6 +146,7 @@ class Dispatcher:
         """The queue's token bucket, if it has a rate limit."""
         self._has_room_at = 0.0
         """When the bucket has tokens again; 0 if nobody waits for that."""
+        self._count = count
         self._turns: Final = Turns(partition.name.partition, self._takers, count)
         self.counters: Final = counters
         self._died = died
@@ -400,6 +401,7 @@ class Dispatcher:
     def _tick(self, table: LeaseTable, now: float) -> None:
         if self._level() >= SHELF_LEVEL:
             table.allow_shelving()
+        table.partitions = self._count()
         now_ms = self._clock.now_ms()
         table.tick(now, now_ms)
         self.interrupt()

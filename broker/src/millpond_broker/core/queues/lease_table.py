@@ -102,6 +102,8 @@ class LeaseTable:
         self.settings: QueueSettings = DEFAULTS
         self.has_letters: Final = has_letters
         self._progress = progress
+        self.partitions = 1
+        """How many the topic has."""
         self.log_start = 0
         self.high_watermark = self._next = max(progress.head, min(progress.leased_to, epoch_start))
         self.doubtful = progress.possibly_leased(self._next)
@@ -413,6 +415,7 @@ class LeaseTable:
             if self.owner is not None:  # nobody knows the keys of what it holds
                 self._interrupt_ordered_workers()
         placement, self._tick_at = self.placement, None
+        placement.share_among(self.partitions)
         if not (self.is_in_order and self.doubtful):
             free = len(self.waiting) + len(placement.admitted) + len(self.places.waking)
             placement.tick(now_ms, held=self.unsettled - free, open_max=OPEN_MAX)

@@ -52,6 +52,9 @@ class Placement:
     def tick(self, now_ms: int, *, held: int, open_max: int) -> None:
         """Wake the records that are needed soon. `held`: how many open ones do not await a lease."""
 
+    def share_among(self, partitions: int) -> None:
+        """Note how many partitions the topic has."""
+
     def finish(self, records: Range) -> None:
         """Note that records which were held are done or dead."""
 

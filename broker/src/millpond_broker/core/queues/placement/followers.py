@@ -8,6 +8,8 @@ from typing import Final
 
 BYTES_MAX: Final = 16 << 20
 """The size of all followers of one partition, which a worker may have in memory."""
+FULL_PARTITIONS: Final = 3
+"""More partitions than these share what these would have, since one worker may have them all."""
 SIZE_BYTES_MIN: Final = 4 << 10
 """The least size that a record counts with, which bounds the number of followers."""
 OPEN_MIN: Final = 16
@@ -26,17 +28,24 @@ class Followers:
         """The key and size of each of them."""
         self.bytes_of: Final[dict[int, int]] = {}
         self.bytes = 0
+        self.share_among(1)
+
+    def share_among(self, partitions: int) -> None:
+        """Set the room for a topic with this many partitions. As many tiny records fit as before."""
+        parts = max(partitions, FULL_PARTITIONS)
+        self._bytes_max = BYTES_MAX * FULL_PARTITIONS // parts
+        self._size_min = max(1, SIZE_BYTES_MIN * FULL_PARTITIONS // parts)
 
     def room(self, key: int, offset: int, size_bytes: int) -> int:
         """Return how many more records of this size a key may open, from this offset on."""
         offsets = self.offsets.get(key)
-        free = BYTES_MAX - self.bytes - SHARES * self.bytes_of.get(key, 0)
-        count = max(0, -(-free // ((SHARES + 1) * max(size_bytes, SIZE_BYTES_MIN))))
+        free = self._bytes_max - self.bytes - SHARES * self.bytes_of.get(key, 0)
+        count = max(0, -(-free // ((SHARES + 1) * max(size_bytes, self._size_min))))
         return count + (offsets is None or offset < offsets[0])
 
     def add(self, offset: int, key: int, size_bytes: int) -> None:
         """Add a record that is not here."""
-        self.known[offset] = key, max(size_bytes, SIZE_BYTES_MIN)
+        self.known[offset] = key, max(size_bytes, self._size_min)
         if (offsets := self.offsets.get(key)) is None:
             self.offsets[key], self.bytes_of[key] = [offset], 0
             return
@@ -59,10 +68,9 @@ class Followers:
         self.bytes -= size_bytes
         return key
 
-    @staticmethod
-    def is_much(size_bytes: int) -> bool:
+    def is_much(self, size_bytes: int) -> bool:
         """Whether this is over half of the room."""
-        return 2 * size_bytes > BYTES_MAX
+        return 2 * size_bytes > self._bytes_max
 
 
 class Paces:

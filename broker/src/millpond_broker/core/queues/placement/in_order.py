@@ -52,6 +52,9 @@ class InOrder(Shelving):
         """The value of `Waiting.taken` from which on more keys are woken."""
         self._checked_ms = self._go_on_ms = 0
 
+    def share_among(self, partitions: int) -> None:
+        self._open.share_among(partitions)
+
     # --- records that come back -----------------------------------------------------------------------
 
     def place(self, offsets: Sequence[int], now: float, now_ms: int) -> None:
