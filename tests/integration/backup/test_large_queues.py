@@ -102,3 +102,22 @@ async def test_a_state_in_one_message_is_served_if_it_fits_and_bad_pages_are_ref
         await client.admin.delete_topic("jobs")
         await restore(client, store)
     assert await state(client) == before
+
+
+async def test_a_restored_queue_goes_on_taking_turns(client, tmp_path):
+    await client.admin.alter_queue("jobs", "g", fair="key")
+    async with client.producer() as producer:
+        await producer.send_many("jobs", [b"job"] * 80, keys=[b"big"] * 60 + [b"small"] * 20)
+    async with client.worker("jobs", group="g") as worker:
+        await (await anext(worker)).release()
+    async with opened(str(tmp_path / "backup"), is_new=True) as store:
+        await back_up(client, store)
+        await client.admin.delete_topic("jobs")
+        await restore(client, store)
+    jobs = []
+    async with client.worker("jobs", group="g") as worker:
+        for _ in range(80):
+            with await anext(worker) as job:
+                jobs.append(job)
+    assert sorted(job.offset for job in jobs) == list(range(120, 200))
+    assert [job.key for job in jobs[:60]].count(b"small") > 10

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+import millpond.sync
 from millpond.testing import LocalCluster
 from tests.support.cli import Cli
 from tests.support.waiting import block_until
@@ -248,3 +249,19 @@ def test_a_task_of_a_handler_that_exits_fails_its_message_and_ctrl_c_still_works
         assert working.stdout.readline() == b"good\n"
         working.send_signal(signal.SIGINT)
         assert working.wait(timeout=60) == 130
+
+
+@pytest.mark.parametrize("is_setting", [False, True])
+def test_keys_take_turns_by_a_flag_or_a_setting(cli: Cli, tmp_path: Path, is_setting: bool) -> None:
+    (tmp_path / "jobs.py").write_text(HANDLER)
+    topic, fair = cli.topic(), ("--fair", "key")
+    with millpond.sync.connect(cli.bootstrap) as client, client.producer() as producer:
+        tenants = [b"big"] * 200 + [b"small"]
+        producer.send_many(topic, tenants, keys=tenants)
+    if is_setting:
+        cli.run("queue", "alter", topic, "--group", topic, *fair)
+    words = ("work", topic, "jobs:handle", "--group", topic, "--no-follow", *(() if is_setting else fair))
+    with cli.start(*words, directory=tmp_path) as working:
+        lines = working.communicate(timeout=60)[0].splitlines()
+    assert len(lines) == 201
+    assert lines.index(b"small 1") < 100

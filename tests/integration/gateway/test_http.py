@@ -412,3 +412,18 @@ def test_a_message_is_followed_and_its_trace_is_recorded(cluster: LocalCluster, 
         assert gateway.ok("GET", f"/v1/traces/stats?topic={topic}")["traces"] == 1
         told = gateway.call("GET", "/metrics").body.decode()
         assert 'millpond_client_records_sent_total{client_id="millpond-gateway"} ' in told
+
+
+def test_tenants_take_turns_in_a_queue_that_is_set_up_and_worked_on_over_http(gateway: Gateway):
+    topic = gateway.topic()
+    gateway.ok("POST", "/v1/queues", {"topic": topic, "group": "g", "fair": "header:tenant"})
+    jobs = [{"value": tenant, "headers": {"tenant": tenant}} for tenant in ["big"] * 100 + ["small"]]
+    gateway.ok("POST", f"/v1/topics/{topic}/messages", jobs)
+    first = []
+    while len(first) < 10:
+        first += gateway.ok("POST", f"/v1/queues/{topic}/receive", {"group": "g", "max": 10, "wait": 30})[
+            "messages"
+        ]
+    assert "small" in [message["value"] for message in first]
+    assert gateway.call("PATCH", f"/v1/queues/{topic}", {"order": "key"}).status == 400
+    assert gateway.ok("PATCH", f"/v1/queues/{topic}", {"fair": None})["fair"] is None

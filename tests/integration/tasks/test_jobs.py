@@ -431,3 +431,31 @@ def test_tenants_take_turns_however_their_jobs_were_sent(real):
     real.start(concurrency=1)
     real.until(lambda: len(set(seen)) == 5)
     assert max(map(seen.index, set(seen))) < 100
+
+
+def test_jobs_that_come_again_or_by_a_schedule_do_not_wait_for_a_backlog(real):
+    seen = []
+
+    @real.app.task(fair="{tenant}", retries=[0.01])
+    async def export(tenant: str) -> None:
+        seen.append(tenant)
+        if tenant == "small" and seen.count("small") < 3:
+            raise ConnectionError
+
+    @real.app.task(fair="{tenant}", every=1)
+    async def tidy(tenant: str = "periodic") -> None:
+        seen.append(tenant)
+
+    @real.app.task
+    async def plain() -> None:
+        await asyncio.sleep(0.2)
+
+    plain.enqueue_many([()] * 1500)  # for minutes; a job that lost its key would wait behind these
+    failing, cancelled = export.enqueue("small"), export.enqueue("cancelled")
+    cancelled.cancel()
+    real.start(concurrency=1)
+    real.until_state(failing, "failed")
+    for job in failing, cancelled:
+        job.retry()
+        real.until_state(job, "done")
+    real.until(lambda: "periodic" in seen)
