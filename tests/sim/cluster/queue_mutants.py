@@ -116,6 +116,7 @@ MUTANTS: Final = (
         "__init__",
         _does_not_wait,
         ("two-workers", "repeated"),
+        found_by=7,
         story=leaders_die,
     ),
     _mutant(
@@ -124,6 +125,7 @@ MUTANTS: Final = (
         "settle",
         _takes_any_ticket,
         ("late-settlement",),
+        found_by=10,
         story=workers_are_cut_off,
     ),
     _mutant(
@@ -172,7 +174,7 @@ MUTANTS: Final = (
         "_post",
         _settles_before_it_posts,
         ("letter-lost",),
-        found_by=5,
+        found_by=8,
         story=leaders_die,
     ),
     _mutant(
