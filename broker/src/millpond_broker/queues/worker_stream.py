@@ -529,6 +529,8 @@ class WorkSession:
         partition, unpacked = work.dispatcher.partition, self._dispatchers.unpacked
         parcel = Parcel(partition, unpacked, work.dispatcher.note_lost, now, self._room_bytes)
         found: list[Leased] = []
+        # An older worker fails on a lease without a record, if it has the batches of other leases.
+        may_share = self.options.terms.follows_order
         while room > 0 and not parcel.is_full:
             if (due := table.first_due(now)) is None and not table.available(now):
                 break
@@ -543,10 +545,11 @@ class WorkSession:
                 break
             for lease in leases:
                 room -= lease.records.end - lease.records.start
-                found.append(self._charge(work, table, lease, b"", parcel.add(lease.records)))
+                sent_ms = parcel.add(lease.records)
+                found.append(self._charge(work, table, lease, b"" if may_share else parcel.pack(), sent_ms))
         table.look_ahead(now)
         if found:
-            found[0] = found[0]._replace(batches=parcel.pack())
+            found[0] = found[0]._replace(batches=parcel.pack()) if may_share else found[0]
             found[-1] = found[-1]._replace(is_spent=True)
             self._used_bytes += parcel.size_bytes
             work.sent.forget()
