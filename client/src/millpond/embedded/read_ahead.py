@@ -15,7 +15,7 @@ READ_BYTES: Final = 1 << 20
 BYTES_MAX: Final = 16 << 20
 CHUNKS_MAX: Final = 256
 SCATTERED_BYTES: Final = BYTES_MAX // CHUNKS_MAX
-"""How much of a read is kept for leases out of order, since many keys may take turns in different batches."""
+"""The least that is kept of a read for leases out of order, when many keys take turns in distant batches."""
 RECORD_BYTES: Final = 200
 """About what the objects of a record take besides their contents."""
 _OFFSET: Final = attrgetter("offset")
@@ -57,17 +57,18 @@ class ReadAhead:
     def chunk_at(self, place: int, offset: int, *, is_scattered: bool = False) -> Chunk | None:
         """Return the chunk with this offset; None at the end of the log. Raises as `Partition.read`."""
         chunks, read_bytes = self._chunks, 1
+        share = max(SCATTERED_BYTES, BYTES_MAX // (4 * len(chunks) + 4))
         for at, chunk in enumerate(chunks):
             if chunk.place == place and chunk.start <= offset <= chunk.end:
                 if offset < chunk.end:
                     chunks.insert(0, chunks.pop(at))
                     return chunk
-                read_bytes = min(SCATTERED_BYTES if is_scattered else READ_BYTES, 2 * chunk.size_bytes)
+                read_bytes = min(share if is_scattered else READ_BYTES, READ_BYTES, 2 * chunk.size_bytes)
         if not (records := self._log_at(place).read(offset, read_bytes)):
             return None
         if is_scattered:
             sizes = accumulate(size_of([record]) for record in records)
-            del records[1 + sum(1 for _ in takewhile(lambda size: size < SCATTERED_BYTES, sizes)) :]
+            del records[1 + sum(1 for _ in takewhile(lambda size: size < share, sizes)) :]
         chunks[:] = [
             chunk for chunk in chunks if (chunk.place, chunk.end) != (place, offset)
         ]  # it is used up
