@@ -217,7 +217,7 @@ class Parcel:
         first = batches[0]
         run, size = [first], decoded_bytes(first)
         self._read_bytes += size
-        may_change = partition.options.compaction is not None  # a kept part would not fit the new batch
+        may_change = partition.leading()[0].options.compaction is not None  # a kept part would not fit then
         if size > SMALL_BYTES and first.header.record_count > 1 and not may_change:
             with suppress(CorruptBatch, UnsupportedFormat):  # then it goes whole, and the client judges it
                 return self._keep(
