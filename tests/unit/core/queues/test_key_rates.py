@@ -6,6 +6,7 @@ from collections import Counter
 
 import pytest
 
+from millpond.wire.key_rates import slot_name
 from millpond_broker.core.queues import events, key_rates, slots
 from millpond_broker.core.queues.administration import State
 from millpond_broker.core.queues.cancelling import cancel
@@ -165,3 +166,32 @@ def test_a_step_looks_at_no_key_whose_slots_are_taken(monkeypatch):
     queue.keys += [b"x"] * 10
     queue.run(handle, steps=20)
     assert (len(queue.done), queue.table.parked.count, looks) == (10, 20, [])
+
+
+@pytest.mark.parametrize("rate", [0.5, 1 / HOUR])
+def test_expired_messages_use_no_token(rate):
+    queue = Queue("1" * 30)
+    expire, run = at_rate(queue, rate, {"verdict": Verdict.EXPIRE}), at_rate(queue, rate)
+    queue.run(lambda offset, lease: (expire if offset < 29 else run)(offset, lease))
+    assert queue.done == [29]
+
+
+@pytest.mark.parametrize(("before", "after", "done"), [(1 / HOUR, 100, 20), (0, 1 / HOUR, 1)])
+def test_a_new_rate_applies_to_the_parked_messages(before, after, done):
+    def handle(_offset, lease):
+        return ACK if lease.slot == slot_name(1, after) else UNSTARTED | {"limit": Limit(1, 1, after)}
+
+    queue = Queue("1" * 20)
+    queue.run(at_rate(queue, before, None, limit=1), steps=30)
+    queue.run(handle)
+    assert len(queue.done) == done
+
+
+def test_a_token_that_no_worker_takes_does_not_stop_other_priorities():
+    group, limit = Group(), Limit(7, 99, 2.0)
+    low, high = Leader(group, "a", weight=7, limit=limit), Leader(group, "b", weight=25, limit=limit)
+    for _ in range(40):
+        group.run(0.1, low, high)
+        for lease in high.take():
+            high.settle(lease)
+    assert high.table.changes.progress.head == 5

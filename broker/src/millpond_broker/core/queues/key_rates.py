@@ -48,6 +48,10 @@ class KeyRates:
         """Use one token."""
         self._set(group, limit, self._next(group, limit, now_ms) + 1000 / limit.rate, now_ms)
 
+    def refund(self, group: str, limit: Limit, now_ms: int) -> None:
+        """Take back a token that was not used."""
+        self._set(group, limit, self._next(group, limit, now_ms) - 1000 / limit.rate, now_ms)
+
     def hold(self, group: str, limit: Limit, now_ms: int) -> None:
         """Empty a bucket, since its last token is not used yet."""
         self._set(group, limit, _held_until(limit, now_ms), now_ms)

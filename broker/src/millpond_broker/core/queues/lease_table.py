@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import groupby
 from typing import Final
 
+from millpond.wire.key_rates import slot_name
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.holders import ANYBODY, Holders
 from millpond_broker.core.queues.leases import AttemptHistory, Held, Lease, Settlement, Terms, Verdict, Worker
@@ -547,7 +548,8 @@ class LeaseTable:
         (records, entry, wait_s), known = picked, self.workers[worker]
         terms, history = known.terms, (entry.failures, entry.deaths)
         is_last = self.outcomes.is_last(AttemptHistory(*history, terms.retries_s, terms.may_dead_letter))
-        order, slot = terms.order_with(self.settings.order), None if entry.limit is None else entry.limit.key
+        order = terms.order_with(self.settings.order)
+        slot = None if entry.limit is None else slot_name(entry.limit.key, entry.limit.rate)
         lease = Lease(
             self.changes.new_ticket(), records, *history, wait_s, is_last, order, entry.is_fresh, slot
         )
@@ -647,6 +649,12 @@ class LeaseTable:
         tried = AttemptHistory(held.lease.failures, held.lease.deaths, known.terms.retries_s)
         if settlement.is_unstarted and held.lease.is_fresh:
             tried = tried._replace(is_fresh=True)
+        if (
+            held.lease.slot is not None
+            and parts
+            and (settlement.limit or settlement.verdict is Verdict.EXPIRE)
+        ):
+            self.parked.refund(parts[0].start)
         if held.lease.slot is not None and self.parked.count:
             self.changes.pending.has_claims = True
         if self.is_in_order and settlement.verdict is Verdict.ACK:

@@ -194,12 +194,18 @@ class QueueMachine:
     def _within_rates(self, request: StoreProgress, progress: Progress) -> dict[int, Redelivery]:
         """Return the claims that need no token, or for which there is one."""
         group, found, used = request.key[0], {}, Counter[int]()
+        refunds, held = progress.losing_slots(request.change), _priority_of(request)
         for offset in request.change.claims:
             if (entry := progress.again.get(offset)) is None or (limit := entry.limit) is None:
                 continue
-            if limit.rate and entry.has_slot:
-                self._rates.hold(group, limit, self._now_ms)
-            elif not limit.rate or used[limit.key] < self._rates.room(group, limit, self._now_ms):
+            if limit.rate and offset in refunds:
+                self._rates.refund(group, limit, self._now_ms)
+                self._rates.refund(held, limit, self._now_ms)
+            elif limit.rate and entry.has_slot:
+                self._rates.hold(held, limit, self._now_ms)
+            elif not limit.rate or all(
+                used[limit.key] < self._rates.room(it, limit, self._now_ms) for it in (group, held)
+            ):
                 used[limit.key] += 1
                 found[offset] = entry
         return found
@@ -207,8 +213,9 @@ class QueueMachine:
     def _granted(self, request: StoreProgress, offsets: Sequence[int]) -> Granted:
         again = self._stored[request.key].progress.again
         limits = [again[at].limit if at in again else None for at in request.change.claims]
+        places = request.key, (_priority_of(request), *request.key[1:])
         waits: dict[Limit | None, int] = {
-            limit: self._rates.wait_ms(request.key, limit, request.weight, self._now_ms)
+            limit: max(self._rates.wait_ms(place, limit, request.weight, self._now_ms) for place in places)
             for limit in dict.fromkeys(limits)
             if limit is not None and limit.rate
         }
@@ -297,6 +304,11 @@ class QueueMachine:
             (key, replace(stored, progress=stored.progress.copy())) for key, stored in self._stored.items()
         ]
         return _snapshot_events(copies, self._load)
+
+
+def _priority_of(request: StoreProgress) -> str:
+    """Name the bucket that an unused token keeps empty. Other priorities may have idle workers."""
+    return f"{request.key[0]}\0{request.weight}"
 
 
 def _snapshot_events(copies: Sequence[tuple[Key, _StoredProgress]], load: int) -> Iterator[Event]:

@@ -94,7 +94,8 @@ class Move(NamedTuple):
     size_bytes: int = 0
     ticket: int = 0
     due_ms: int = 0
-    """A record with a `Redelivery` is shelved with at least this due time."""
+    """A record with a `Redelivery` is shelved with at least this due time, or woken with it unless it is 0.
+    """
 
 
 class Change(NamedTuple):
@@ -196,7 +197,9 @@ class Progress:
         if ticket:
             for row in self.shelf.rows(start, end):
                 if row.note.was_leased:
-                    self.again[row.offset] = redelivery_of(row, ticket)
+                    self.again[row.offset] = redelivery_of(
+                        row._replace(due_ms=least_ms) if least_ms else row, ticket
+                    )
             self.shelf.discard(start, end)
             self.passed.discard(start, end)
             return
@@ -257,10 +260,14 @@ class Progress:
 
     def freed_by(self, change: Change) -> Counter[int]:
         """Count by key the slots that a change would free."""
+        return Counter(self.slots[at] for at in self.losing_slots(change))
+
+    def losing_slots(self, change: Change) -> set[int]:
+        """Return the records whose slots a change would free."""
         if not self.slots:
-            return Counter()
+            return set()
         replaced = (at for at, entry in change.again if at in self.slots and not entry.has_slot)
-        return Counter(self.slots[at] for at in {*replaced, *among(self.slots, OffsetSet(change.settled))})
+        return {*replaced, *among(self.slots, OffsetSet(change.settled))}
 
     def _free_slot(self, offset: int) -> None:
         if (key := self.slots.pop(offset, None)) is not None:

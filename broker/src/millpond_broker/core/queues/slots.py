@@ -55,8 +55,8 @@ class Parked:
         self._asking: OrderedDict[int, None] = OrderedDict()
         self._refused: dict[int, None] = {}
         """The keys whose slots other partitions have."""
-        self._paused: set[int] = set()
-        """The keys that wait for a token."""
+        self._paused: dict[int, float] = {}
+        """The keys that wait for a token, and until when."""
         self._pause_ends: list[tuple[float, int]] = []
         self._resting: dict[int, int] = {}
         """The paused keys that are to be shelved, with the time of day of their next token."""
@@ -64,6 +64,10 @@ class Parked:
         """By key, the last record that has got a token, and when, until it is leased."""
         self._reports: list[int] = []
         """Those of them that the next step reports."""
+        self._refunds: dict[int, int] = {}
+        """The keys of the records that have not used their tokens, until the coordinator knows."""
+        self.resumed: Final[dict[int, None]] = {}
+        """The keys that have got a token back, until their shelved lines are woken."""
         self._freed = changes.progress.freed = dict[int, None]()
         self._shortened: dict[int, None] = {}
         self.count = 0
@@ -127,9 +131,16 @@ class Parked:
     def pause(self, key: int, wait_ms: int, now: float) -> None:
         """Claim nothing for a key for a while."""
         if key not in self._paused:
-            self._paused.add(key)
+            self._paused[key] = now + min(wait_ms, LONG_MS) / 1000
             self._asking.pop(key, None)
-            heapq.heappush(self._pause_ends, (now + min(wait_ms, LONG_MS) / 1000, key))
+            heapq.heappush(self._pause_ends, (self._paused[key], key))
+
+    def refund(self, offset: int) -> None:
+        """Return a record's token, if it has one, in the step that frees its slot."""
+        entry = self._changes.progress.again.get(offset)
+        if entry is not None and entry.limit is not None and entry.has_rate:
+            self._refunds[offset] = entry.limit.key
+            self._changes.pending.has_claims = True
 
     def take_back(self, offset: int, now: float) -> bool:
         """Return whether a record that was given back may keep its token. Only one of a key may, or they
@@ -174,10 +185,9 @@ class Parked:
         """Ask for slots if it is time. Without workers, give up those that other partitions could use."""
         changes = self._changes
         while self._pause_ends and self._pause_ends[0][0] <= now:
-            _, key = heapq.heappop(self._pause_ends)
-            self._paused.remove(key)
-            self._resting.pop(key, None)
-            self._ask(key)
+            at, key = heapq.heappop(self._pause_ends)
+            if self._paused.get(key) == at:
+                self._resume(key)
         if now >= self._repeat_at:
             self._repeat(now)
         while self._freed:
@@ -189,6 +199,11 @@ class Parked:
             self._waiting.discard(OffsetSet((offset, offset + 1) for offset in idle))
             for offset in idle:
                 self._give_up(offset)
+
+    def _resume(self, key: int) -> None:
+        self._paused.pop(key, None)
+        self._resting.pop(key, None)
+        self._ask(key)
 
     def _repeat(self, now: float) -> None:
         keys, self._refused = [*self._refused, *self._unused], {}
@@ -215,12 +230,16 @@ class Parked:
 
     def claims(self, change: Change) -> Sequence[int]:
         """Return the claims of the step with this change. `answered` has to follow if there are any."""
-        if not (self.count or self._reports):
+        if not (self.count or self._reports or self._refunds):
             return ()
         freed, room = self._changes.progress.freed_by(change), UNUSED_MAX - len(self._unused)
         for key in freed:
             self._ask(key)
         found, self._reports = [offset for offset in self._reports if offset in self._waiting], []
+        if self._refunds:
+            progress = self._changes.progress
+            self._refunds = {at: key for at, key in self._refunds.items() if at in progress.slots}
+            found += sorted(self._refunds.keys() & progress.losing_slots(change))
         while self._asking and len(found) < CLAIMS_MAX and room > 0:
             key, _ = self._asking.popitem(last=False)
             if first := self._first_of(key, freed[key], CLAIMS_MAX - len(found)):
@@ -253,6 +272,9 @@ class Parked:
             self._refused[key] = None
             self._asking.pop(key, None)
             self._freed.pop(key, None)
+        for key in [self._refunds.pop(offset) for offset in claims if offset in self._refunds]:
+            self._resume(key)
+            self.resumed[key] = None
 
 
 class _Waiter(NamedTuple):

@@ -13,7 +13,7 @@ from millpond._core.receipts import Receipt
 from millpond._core.timestamps import seconds
 from millpond._core.typed_json import Json, is_model
 from millpond.wire.errors import InvalidRequest, MillpondError
-from millpond.wire.key_rates import RATE_MAX, RATE_MIN
+from millpond.wire.key_rates import RATE_MAX, RATE_MIN, slot_name
 from millpond.wire.record import Record
 
 if TYPE_CHECKING:  # with defaults, a bare `Message` is a complete annotation
@@ -221,7 +221,7 @@ class Message(Record[K, V], Generic[K, V]):
     def _take(self, wanted: Limit) -> bool:
         if self._granted is not None and self._granted.rate != wanted.rate:
             raise InvalidRequest(reason="a message can ask only once: use take_token(rate, key, limit=...)")
-        if self.lease.slot_key(wanted.rate > 0) in (wanted.key, ANY_KEY):
+        if self.lease.slot_key(wanted.rate > 0) in (slot_name(wanted.key, wanted.rate), ANY_KEY):
             self._granted = wanted
             return True
         if self._granted is not None:

@@ -154,6 +154,7 @@ class Shelving(Placement):
             self._want(key_of_kind(SLOT, key))
         if not self._shelf.count:
             self._visit_ms, self._first_visit_ms = {}, OFFSET_MAX
+            self._parked.resumed.clear()
             for wanted in self._wanted.values():
                 wanted.clear()
         elif not self._waking:
@@ -163,6 +164,10 @@ class Shelving(Placement):
         self._is_late = self._first_visit_ms <= now_ms + min(EARLY_MS, self._soon_ms)
 
     def _wake_needed(self, now_ms: int, room: int) -> None:
+        while self._parked.resumed:
+            key = key_of_kind(SLOT, self._parked.resumed.popitem()[0])
+            self._wake([row for row in islice(self._shelf.rows_of(key), 1) if row.due_ms > now_ms], now_ms)
+            self._want(key)
         room = min(room, WAITING_MAX * 3 // 4 - len(self._waiting))
         self._visit_pages(now_ms, room if len(self._waiting) <= WAITING_MAX // 2 else 0)
         wanted, waking_max = self._wanted[SLOT], len(self._waking) + WAITING_MAX // 2
@@ -224,11 +229,11 @@ class Shelving(Placement):
         self._wake(rows)
         return rows
 
-    def _wake(self, rows: Iterable[Row]) -> None:
+    def _wake(self, rows: Iterable[Row], due_ms: int = 0) -> None:
         woken = {row.offset: row for row in rows}
         self._waking.update(woken)
         for start, end in ranges_of(woken):
-            self._changes.move(Move(start, end, ticket=self._changes.new_ticket()))
+            self._changes.move(Move(start, end, ticket=self._changes.new_ticket(), due_ms=due_ms))
 
     @property
     def tick_ms(self) -> int | None:
