@@ -45,7 +45,7 @@ OF_CLUSTERS = (
     (worker_stream, "KEPT_BYTES_MAX", 5000),
     (prefetcher, "READY_BYTES_MAX", 8000),
     (prefetcher, "CREDIT_BYTES", 12_000),
-    (restoring, "PART_LINES", 2),
+    (restoring, "PART_LINES", 4),  # the first part must have all lines that are no pages
     (idempotency_keys, "BLOCK_KEYS_MIN", 2),
     (idempotency_keys, "BLOCK_KEYS_MAX", 5),
 )

@@ -230,7 +230,7 @@ MUTANTS: Final = (
         "_answer",
         _serves_whatever,
         ("log-matching", "leader-completeness", "exception"),
-        found_by=12,
+        found_by=29,
     ),
     Mutant(
         "the high watermark moves below the minimum ISR",
