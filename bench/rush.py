@@ -20,7 +20,7 @@ import resource
 import sys
 import time
 from contextlib import AsyncExitStack, suppress
-from itertools import cycle, islice
+from itertools import cycle
 from typing import Any
 
 import millpond
@@ -41,22 +41,23 @@ FENCES = ("broker_silent", "broker_gone")
 """The events after which the controller fences a broker."""
 
 
-async def work(bootstrap: str, workers: int) -> None:
+async def work(bootstrap: str, workers: int, sharing: int) -> None:
     """Run workers until the input ends."""
     turns = asyncio.Semaphore(OPENING)
 
     async def handle(_message: Any) -> None:
         return
 
-    async def run(address: str) -> None:
+    async def run(address: str, count: int) -> None:
         async with turns:
             client = await millpond.connect(address, timeout=120)
-            worker = await client.worker(QUEUE, group=QUEUE, concurrency=1)
-        await worker.run(handle)
+            for _ in range(count):
+                tasks.create_task((await client.worker(QUEUE, group=QUEUE, concurrency=1)).run(handle))
 
     async with asyncio.TaskGroup() as tasks:
-        for address in islice(cycle(bootstrap.split(",")), workers):  # as a load balancer spreads them
-            tasks.create_task(run(address))
+        addresses = cycle(bootstrap.split(","))  # as a load balancer spreads them
+        for first in range(0, workers, sharing):
+            tasks.create_task(run(next(addresses), min(sharing, workers - first)))
         await asyncio.to_thread(sys.stdin.read)
         os._exit(0)
 
@@ -93,14 +94,21 @@ def fences(cluster: LocalCluster) -> int:
     return sum(json.loads(line).get("event") in FENCES for line in lines if line.startswith('{"'))
 
 
-async def measure(workers: int, partitions: int, processes: int, nice: int, seconds_max: float) -> bool:
+async def measure(
+    workers: int, partitions: int, processes: int, nice: int, seconds_max: float, *, sharing: int
+) -> bool:
     """Print the result, and return whether no broker was fenced."""
     async with LocalCluster(BROKERS) as cluster, cluster.client() as client, AsyncExitStack() as started:
         await client.admin.create_topic(QUEUE, partitions=partitions)
         pids = []
         for number in range(processes):
             share = len(range(number, workers, processes))
-            arguments = f"--work={cluster.bootstrap}", f"--workers={share}", f"--nice={nice}"
+            arguments = (
+                f"--work={cluster.bootstrap}",
+                f"--workers={share}",
+                f"--nice={nice}",
+                f"--sharing={sharing}",
+            )
             process = await asyncio.create_subprocess_exec(
                 sys.executable, "-m", "bench.rush", *arguments, stdin=asyncio.subprocess.PIPE
             )
@@ -126,7 +134,7 @@ async def measure(workers: int, partitions: int, processes: int, nice: int, seco
             await settled(client)
         fenced = at_first + fences(cluster) - before
         print_result(
-            f"rush {workers} workers, {partitions} partitions:"
+            f"rush {workers} workers, {sharing} a client, {partitions} partitions:"
             f" brokers ready after {ready:.1f} s, all workers back after {back:.1f} s,"
             f" jobs done after {time.perf_counter() - began:.1f} s, {fenced} fenced; processor time:"
             f" brokers {sum(brokers_cpu_seconds().values()):.0f} s, workers {cpu_seconds(pids) - used:.0f} s"
@@ -138,6 +146,7 @@ def main() -> None:
     """The command."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--workers", type=int, default=3000)
+    parser.add_argument("--sharing", type=int, default=1, help="how many workers share a client")
     parser.add_argument("--partitions", type=int, default=BROKERS)
     parser.add_argument("--processes", type=int, default=6)
     parser.add_argument("--nice", type=int, default=5, help="of the workers' processes")
@@ -147,7 +156,14 @@ def main() -> None:
     if given.work is None:
         sys.exit(
             not asyncio.run(
-                measure(given.workers, given.partitions, given.processes, given.nice, given.seconds)
+                measure(
+                    given.workers,
+                    given.partitions,
+                    given.processes,
+                    given.nice,
+                    given.seconds,
+                    sharing=given.sharing,
+                )
             )
         )
     os.nice(given.nice)
@@ -155,7 +171,7 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     logging.getLogger("millpond").setLevel(logging.ERROR)
     gc.set_threshold(100_000)  # a collection stops all the workers of a process
-    asyncio.run(work(given.work, given.workers))
+    asyncio.run(work(given.work, given.workers, given.sharing))
 
 
 if __name__ == "__main__":
