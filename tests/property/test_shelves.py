@@ -15,7 +15,7 @@ from millpond_broker.core.cluster import planner
 from millpond_broker.core.cluster.internal_topics import QUEUES
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, SHELF_LEVEL
 from millpond_broker.core.queues import lease_table
-from millpond_broker.queues import dispatcher, transfers
+from millpond_broker.queues import transfers
 from tests.property.test_giving_up import damage
 from tests.sim.cluster import script
 from tests.sim.cluster.group import COORDINATORS, small_coordinators
@@ -187,7 +187,7 @@ def test_a_full_queue_goes_on_when_the_feature_level_rises(options, monkeypatch)
             assert table_of(world).is_full
             assert {each.key for each in begun} == {b"x"}
             monkeypatch.setattr(planner, "FEATURE_LEVEL", FEATURE_LEVEL)
-            await within(dispatcher.IDLE_SECONDS + 5, lambda: {b"a", b"b"} <= {each.key for each in begun})
+            await within(15, lambda: {b"a", b"b"} <= {each.key for each in begun})
         assert_each_once(begun, [0, 50, 51] if options else [*range(52)], options)
 
     for module in (planner, script):

@@ -138,9 +138,7 @@ class Dispatcher:
         self._has_changes = asyncio.Event()
         self._is_superseded = False
         self.flush_timer: Final = FlushTimer(clock)
-        self._has_lease = has_lease
-        self._level = level
-        self._settings = settings
+        self._has_lease, self._level, self._settings = has_lease, level, settings
         self._find_bucket = bucket
         self._bucket: SharedBucket | None = None
         """The queue's token bucket, if it has a rate limit."""
@@ -387,8 +385,8 @@ class Dispatcher:
                 self.partition.watch(self)
                 has_offered = self._takers and table.available(now)
                 latest = now + (OFFER_SECONDS if has_offered else IDLE_SECONDS)
-                if settings.is_paused and self._takers:
-                    latest = now + OFFER_SECONDS  # to check whether the queue is still paused
+                if self._takers and (settings.is_paused or table.is_full):
+                    latest = now + OFFER_SECONDS  # to notice that it is resumed, or may shelve
                 latest = min(at for at in (latest, self._has_room_at, self._key_reader.retry_at) if at > now)
                 wait_s = max(0.001, min(table.wake_at(now) or latest, latest) - now)
                 await self._sleep(wait_s)
