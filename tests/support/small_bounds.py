@@ -8,16 +8,16 @@ from unittest.mock import patch
 
 from millpond._core.worker import prefetcher
 from millpond._transport.backup import restoring
-from millpond_broker.core.queues import key_rates, lease_table, pending_changes, slots
+from millpond_broker.core.queues import key_rates, pending_changes, slots, supply
 from millpond_broker.core.queues.placement import followers, in_order, in_turns, shelving
 from millpond_broker.core.queues.shelf import page, store
 from millpond_broker.core.storage import idempotency_keys
 from millpond_broker.queues import batches, key_reader, transfers, unpacked, worker_stream
 
 SMALL_BOUNDS = (
-    (lease_table, "OPEN_MAX", 40),
-    (lease_table, "TURN_RECORDS", 2),
-    (lease_table, "SORTED_MAX", 7),
+    (supply, "OPEN_MAX", 40),
+    (supply, "TURN_RECORDS", 2),
+    (supply, "SORTED_MAX", 7),
     (pending_changes, "STEP_RECORDS_MAX", 9),
     (shelving, "WAITING_MAX", 8),
     (shelving, "SPARE_PARKED", 0),

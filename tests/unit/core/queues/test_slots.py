@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from millpond_broker.core.coordination import load, slices
-from millpond_broker.core.queues import lease_table, messages
+from millpond_broker.core.queues import messages, supply
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Settlement, Verdict
 from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, StoreProgress
@@ -121,8 +121,8 @@ def test_a_partition_without_workers_and_a_deleted_topic_keep_no_slot():
 
 
 def test_parked_messages_have_a_bound(monkeypatch):
-    monkeypatch.setattr(lease_table, "PARKED_MAX", 3)
-    monkeypatch.setattr(lease_table, "OPEN_MAX", 4)
+    monkeypatch.setattr(supply, "PARKED_MAX", 3)
+    monkeypatch.setattr(supply, "OPEN_MAX", 4)
     leader, seen = Leader(Group(), "a", count=20), []
     while leases := leader.take():
         for lease in leases:

@@ -4,7 +4,7 @@ A queue is a group of workers on a topic. The messages stay in the topic's log; 
 state, by offset, for each partition. Two parties share the work:
 
 - The partition's leader has a `LeaseTable` (`lease_table`). It leases messages to workers and accepts their
-  outcomes (`outcomes`). Leases to workers are kept only in its memory.
+  outcomes (`outcomes`). `supply` decides what is next. Leases to workers are kept only in its memory.
 - The group's coordinator has a `QueueMachine` (`machine`). It stores the `Progress` (`progress`) that has to
   outlast a leader: which messages are settled, which are to be redelivered, and how far leasing may have got.
 
@@ -36,5 +36,5 @@ the `LeaseTable`:
 A message that is cancelled (`cancelling`) while it is leased, out or doubtful is settled where it would
 otherwise wait or die.
 
-The rules Q0 to Q19 are in docs/internals/protocol.md.
+The rules Q0 to Q20 are in docs/internals/protocol.md.
 """
