@@ -100,6 +100,8 @@ async def measure(
     """Print the result, and return whether no broker was fenced."""
     async with LocalCluster(BROKERS) as cluster, cluster.client() as client, AsyncExitStack() as started:
         await client.admin.create_topic(QUEUE, partitions=partitions)
+        async with client.worker(QUEUE, group=QUEUE):  # creates the queue and its coordinators
+            await connected(client, 1)
         pids = []
         for number in range(processes):
             share = len(range(number, workers, processes))
