@@ -300,6 +300,14 @@ def test_all_behind_a_failed_message_count_as_waiting_but_only_while_there_are_w
     assert (queue.counts(), queue.listed(State.WAITING)) == ((99, 0, 1), [0])
 
 
+def test_the_next_leader_knows_that_a_shelved_message_was_never_begun():
+    queue = Queue("x" * 20)
+    queue.run(lambda *_: {"verdict": Verdict.RELEASE, "is_unstarted": True, "delay_s": HOUR}, steps=20)
+    queue.take_over()
+    assert cancel(queue.table, 19, queue.now_ms)
+    assert 19 in queue.table.changes.never_ran
+
+
 @pytest.mark.search
 @pytest.mark.parametrize("seed", seeds(20, in_search=300))
 def test_all_is_done_once_and_in_order_whatever_changes(seed):

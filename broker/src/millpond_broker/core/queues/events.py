@@ -109,6 +109,7 @@ class ProgressMoved(NamedTuple):
     tickets: tuple[int, ...]
     due_ms: tuple[int, ...] = ()
     """Empty if all are 0."""
+    are_fresh: tuple[bool, ...]
 
 
 class PageStored(NamedTuple):

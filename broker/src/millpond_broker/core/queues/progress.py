@@ -193,7 +193,7 @@ class Progress:
 
     def move(self, move: Move) -> None:
         """Shelve open records, or wake shelved ones."""
-        start, end, key, size_bytes, ticket, least_ms = move
+        start, end, key, size_bytes, ticket, least_ms, is_fresh = move
         if ticket:
             for row in self.shelf.rows(start, end):
                 if row.note.was_leased:
@@ -205,7 +205,7 @@ class Progress:
             return
         due_ms, note = 0, Note(size_bytes)
         if (entry := self.again.pop(start, None)) is not None:
-            history = entry.failures, entry.deaths, entry.reason, entry.is_fresh
+            history = entry.failures, entry.deaths, entry.reason, is_fresh
             due_ms, note = max(entry.due_ms, least_ms), Note(size_bytes, True, *history, entry.limit or ())
             self._free_slot(start)
         self.shelf.add(start, end, due_ms, key, note)

@@ -109,8 +109,9 @@ class Shelving(Placement):
 
     def _shelve(self, records: Range, key: int, size_bytes: int = 0, least_ms: int = 0) -> None:
         """Shelve one record, or several that were never leased."""
-        due_ms = max(least_ms, self._again.get(records.start, NEVER_LEASED).due_ms)
-        self._changes.move(Move(*records, key, size_bytes, due_ms=least_ms))
+        entry = self._again.get(records.start, NEVER_LEASED)
+        due_ms = max(least_ms, entry.due_ms)
+        self._changes.move(Move(*records, key, size_bytes, due_ms=least_ms, is_fresh=entry.is_fresh))
         if due_ms or key & KIND in self._by_time:
             self._visit_at(records.start, due_ms)
 
