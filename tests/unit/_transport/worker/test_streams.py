@@ -64,3 +64,11 @@ async def test_requests_do_not_pause_while_a_message_waits_behind_its_key(keys, 
     connection = SimpleNamespace(loop=SimpleNamespace(create_future=lambda: None, time=lambda: 0.0))
     working = WorkerStreams(connection, prefetcher, ["t"], WorkerOptions("g", "w"), lambda: None)
     assert (next(working._pause_between_requests(stream), None) is not None) == pauses
+
+
+def test_a_worker_waits_longer_for_a_broker_that_has_not_reached_its_last_stream():
+    lane = Prefetcher(1, Reading(), loop=None, wake=lambda: None).lanes[0]
+    for is_answered, is_given_up in (False, True), (False, False), (True, True), (False, True):
+        stream = lane.streams[1] = Stream(lane, 1, 0.0, is_answered=is_answered)
+        assert (stream.is_silent(10.0), stream.is_silent(60.0)) == (is_given_up, True)
+        lane.lost(stream, 60.0)

@@ -35,6 +35,10 @@ its pings.
 """
 SILENT_SECONDS: Final = 8.0
 """A stream is given up after this time without an answer from its broker."""
+OVERRUN_SECONDS: Final = 40.0
+"""The time for a stream's first answer, if the stream before it got none. If thousands of workers kept
+starting over, a busy broker would only ever reach streams that were given up.
+"""
 HUNGRY_SECONDS: Final = 0.02
 """After this time without a message, all brokers are asked for messages."""
 REFILL: Final = 0.25
@@ -47,14 +51,16 @@ CREDIT_MAX: Final = 10_000
 """The most credit on one stream. A broker ignores more, and the worker would wait for it in vain."""
 RETRY_SECONDS: Final = 0.1
 """The pause before a partition is subscribed again after a refusal or a broken stream."""
-RETRY_SECONDS_MAX: Final = 1.0
+RETRY_SECONDS_MAX: Final = 2.0
 HOLDER_RETRY_SECONDS_MAX: Final = 0.25
 """The pause grows to half the time for which one leader has been failing, up to these, so that thousands of
 workers do not overrun a broker that starts. One that holds messages has to reclaim them in time (rule Q2).
 Jitter adds up to as much again.
 """
 SOUND_SECONDS: Final = 2.0
-"""A subscription that lasts this long, or brings a message, ends a series of failures."""
+"""A subscription ends a series of failures if it lasts this long at a broker that has
+answered. Under overload, attempts take long too.
+"""
 HELD_SECONDS: Final = 4.0
 """A lease lasts at least this long after it has arrived: a broken stream leaves five seconds (rule Q2)."""
 HELD_AFTER_PING_SECONDS: Final = 9.0
@@ -205,6 +211,8 @@ class Stream:
     pinged_at: float = 0.0
     ping: int = 0
     """The number of the latest ping."""
+    is_answered: bool = False
+    """Whether the broker has sent anything."""
     confirmed_at: float = field(init=False)
     """When the latest ping was sent that the broker has answered; before that, when the stream began."""
 
@@ -231,7 +239,8 @@ class Stream:
 
     def is_silent(self, now: float) -> bool:
         """Whether the broker has not answered in time."""
-        return now - self.heard_at >= SILENT_SECONDS
+        is_patient = not self.is_answered and self.broker in self.lane.overrun
+        return now - self.heard_at >= (OVERRUN_SECONDS if is_patient else SILENT_SECONDS)
 
 
 class Lane:
@@ -259,6 +268,8 @@ class Lane:
         """Messages that may start, but with which several workers have died."""
         self.streams: dict[int, Stream] = {}
         self.partitions: dict[tuple[bytes, int], Partition] = {}
+        self.overrun: set[int] = set()
+        """The brokers that have left a stream without any answer, and have answered none since."""
         self.asked: Stream | None = None
         """The stream that was last given credit while it had none."""
         self.hungry_since = 0.0
@@ -348,6 +359,10 @@ class Lane:
     def lost(self, stream: Stream, now: float, jitter: float = 0.0) -> None:
         """Handle the end of a stream. The next stream reclaims its leases and resends its outcomes."""
         del self.streams[stream.broker]
+        if stream.is_answered:
+            self.overrun.discard(stream.broker)
+        elif stream.is_silent(now):
+            self.overrun.add(stream.broker)
         if self.asked is stream:
             self.asked = None
         if not self.streams:  # other priorities must not wait for this lane's turn
@@ -362,7 +377,9 @@ class Lane:
             self._detach(stream, partition, now, jitter)
 
     def _detach(self, stream: Stream, partition: Partition, now: float, jitter: float) -> None:
-        if partition.failing_since is None or now - partition.subscribed_at >= SOUND_SECONDS:
+        if partition.failing_since is None or (
+            stream.is_answered and now - partition.subscribed_at >= SOUND_SECONDS
+        ):
             partition.failing_since = now
         longest_s = HOLDER_RETRY_SECONDS_MAX if partition.leases else RETRY_SECONDS_MAX
         pause_s = min(max(RETRY_SECONDS, (now - partition.failing_since) / 2), longest_s)

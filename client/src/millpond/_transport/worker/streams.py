@@ -338,7 +338,7 @@ class WorkerStreams:
 
     def _receive(self, stream: Stream, response: pb.WorkResponse) -> None:
         prefetcher, lane, now = self._prefetcher, stream.lane, Now(self._loop.time(), time.time() * 1000)
-        stream.heard_at = now.s
+        stream.heard_at, stream.is_answered = now.s, True
         if response.pong and response.pong == stream.ping:
             stream.confirmed_at = stream.pinged_at
         if response.settled:
