@@ -13,6 +13,7 @@ import grpc
 import pytest
 
 from millpond.v1 import admin_pb2, fetch_pb2
+from millpond_broker.serving.fetch import FetchSession
 from tests.integration.broker.conftest import NewTopic
 from tests.support.raw_client import Bidi, RawClient, batch, code_of, detail_of, drain, values_of
 from tests.support.served_broker import OPTIONS, Served, serving
@@ -280,10 +281,12 @@ async def test_a_reader_that_takes_nothing_loses_the_memory_that_another_needs(t
         stalled = narrow.fetch()
         await stalled.write(request)
         await until(lambda: memory.size_bytes)
+        (session,) = (each for each in served.broker._streams if isinstance(each, FetchSession))
         async with fetching(client) as stream:
             await stream.write(request)
             (fetched,) = await answers(stream, bool)
             assert values_of(fetched.batches) == [value]
+        assert not session._subscriptions
         with pytest.raises(grpc.aio.AioRpcError, match=r"limits\.fetch_bytes_max"):
             await answers(stalled, lambda _: False)
         assert memory.size_bytes == 0

@@ -57,3 +57,4 @@ def test_stalled_readers_are_ended_only_for_others():
 
 def test_stalled_readers_do_not_leave_the_others_a_trickle_for_ever():
     assert outcome([999] * 7 + [0.5] * 3, KEPT_SECONDS_MAX + 2)[1] == list(range(7))
+    assert outcome([999] * 5 + [0.5], KEPT_SECONDS_MAX + 2)[1] == list(range(5)), "also without a line"

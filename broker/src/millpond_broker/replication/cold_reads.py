@@ -77,11 +77,19 @@ class ReadAhead:
         self._chunks: dict[Watcher, _Chunk] = {}
 
     @property
-    def chunks_in_memory(self) -> int:
-        """How many chunks have come from the disk, and wait to be taken."""
+    def size_bytes(self) -> int:
+        """The size of the chunks that are being read, or wait to be taken."""
         if not self._chunks:
             return 0
-        return sum(bool(chunk.batches) for chunk in islice(self._chunks.values(), PER_STREAM))
+        return sum(
+            max(chunk.plan.bytes_max, chunk.batches[0].batch.header.size_bytes if chunk.batches else 0)
+            for chunk in islice(self._chunks.values(), PER_STREAM)
+        )
+
+    @property
+    def has_batches(self) -> bool:
+        """Whether a chunk waits for its reader, and no longer for the disk."""
+        return any(chunk.batches is not None for chunk in islice(self._chunks.values(), PER_STREAM))
 
     def start_over(self) -> None:
         """Drop all chunks, and wake their readers."""

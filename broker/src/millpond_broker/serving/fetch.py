@@ -241,7 +241,7 @@ class FetchSession:
         if not subscription.is_ready:
             subscription.is_ready = True
             self._ready.append(subscription)
-            if self._ahead.chunks_in_memory:
+            if self._ahead.size_bytes:
                 self._count_memory()
             self.wake()
 
@@ -295,16 +295,16 @@ class FetchSession:
         return FetchMessage(fetched, pong)
 
     def _count_memory(self) -> None:
-        ahead_bytes = self._ahead.chunks_in_memory * self._limits.chunk_bytes
-        self._memory.hold(self._share, self._unsent_bytes + ahead_bytes)
+        self._memory.hold(self._share, self._unsent_bytes + self._ahead.size_bytes)
 
     def _give_up_memory(self) -> None:
         if self._unsent_bytes:
-            self._unsent_bytes = 0
+            self.close()
             self.abort(
                 BrokerNotReady(reason="this reader took nothing while limits.fetch_bytes_max was reached")
             )
-        self._ahead.start_over()
+        if self._ahead.has_batches:  # a slow disk is not the reader's fault
+            self._ahead.start_over()
         self._count_memory()
 
     def _room_bytes(self) -> int:

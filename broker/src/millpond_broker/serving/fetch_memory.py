@@ -19,12 +19,12 @@ moves, the network is only busy.
 """
 POLL_SECONDS: Final = 0.125
 KEPT_SECONDS_MAX: Final = 30.0
-"""A share of this age is taken back even if the line moves."""
+"""A share of this age is taken back as soon as another stream gets less than it wants."""
 
 
 @dataclass(eq=False, slots=True)
 class Share:
-    """One stream's part. `wake` says that its turn has come, and `give_up` must make it hold nothing."""
+    """One stream's part. `wake` says that its turn has come, and `give_up` must drop what it has read."""
 
     wake: Callable[[], None]
     give_up: Callable[[], None]
@@ -53,15 +53,16 @@ class FetchMemory:
         if others_bytes < self._bytes_max and (has_turn or share.size_bytes or not self._line):
             if self._timer is not None:
                 self._moved_at = asyncio.get_running_loop().time()
-            return (
-                wanted_bytes if 2 * others_bytes <= self._bytes_max else min(wanted_bytes, SCARCE_CHUNK_BYTES)
-            )
+            if 2 * others_bytes <= self._bytes_max:
+                return wanted_bytes
+            self._watch_line()
+            return min(wanted_bytes, SCARCE_CHUNK_BYTES)
+        if not (self._line or has_turn):
+            self._moved_at = asyncio.get_running_loop().time()
         self._line[share] = None
         if has_turn:
             self._line.move_to_end(share, last=False)
-        if self._timer is None:
-            self._moved_at = asyncio.get_running_loop().time()
-            self._watch_line()
+        self._watch_line()
         return 0
 
     def hold(self, share: Share, size_bytes: int) -> None:
@@ -92,7 +93,8 @@ class FetchMemory:
             asyncio.get_running_loop().call_soon(self._call_next)
 
     def _watch_line(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._take_back)
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._take_back)
 
     def _take_back(self) -> None:
         self._timer = None
