@@ -1,6 +1,8 @@
 """Jobs that are cancelled in bulk, or acknowledged in transactions, on simulated brokers."""
 
 import asyncio
+import logging
+from unittest.mock import patch
 
 from millpond._core.tasks.call import NULL, Call
 from millpond._core.tasks.jobs import Jobs
@@ -87,8 +89,27 @@ def test_jobs_beyond_one_listing_are_counted_as_retrying_and_traced(monkeypatch)
                 await client.receipts.settle([Outcome(receipt=taken.receipt, outcome="nack", delay=3600)])
             counts, is_whole = await tasks.counts_within(1000)
             assert (counts["retrying"], counts["queued"], is_whole) == (5, 1, False)
+            with patch.object(logging.getLogger("millpond"), "warning") as warned:
+                await tasks.counts()
+                await tasks.jobs(limit=2)
+            assert ["scan reads all" in call.args[0] for call in warned.call_args_list] == [True] * 2
             for hours, name in enumerate("xyz", 1):
                 await send(tasks, [name], due_ms=tasks._port.now_ms() + hours * 3_600_000)
             assert (await client.admin.trace(TOPIC, id="z")).state == "scheduled"
+
+    play(story, 1, 1)
+
+
+def test_jobs_that_have_taken_the_offsets_of_scanned_ones_are_not_cancelled():
+    async def story(_world, client):
+        async with TaskAdmin(client, "shop") as tasks:
+            await send(tasks, [f"old-{number}" for number in range(20)])
+            found = await scanned(tasks, "queued")
+            partitions = len(client.connection.view.topics[TOPIC].partitions)
+            await client.admin.delete_topic(TOPIC)
+            await client.admin.create_topic(TOPIC, partitions=partitions)
+            await send(tasks, [f"new-{number}" for number in range(60)])
+            await tasks.change(found, "cancel")
+            assert (len(found), len(await scanned(tasks, "queued"))) == (20, 60)
 
     play(story, 1, 1)

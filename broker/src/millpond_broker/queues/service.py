@@ -207,13 +207,17 @@ class WorkQueues:
         partition = self._partitions.find(queue.topic_id, queue.number)
         return await self._single.cancel(queue.group, partition, offset, wait_s)
 
-    async def cancel_unheld(self, queue: Queue, offsets: Sequence[int]) -> dict[int, bool]:
+    async def cancel_unheld(
+        self, queue: Queue, offsets: Sequence[int], keys: Sequence[bytes]
+    ) -> dict[int, bool]:
         """Cancel the messages that nobody holds, durably. Return for each of those whether it never ran."""
         self._check_single_messages_level()
+        if len(keys) != len(offsets):
+            raise InvalidRequest(reason=f"{len(offsets)} offsets need as many keys, not {len(keys)}")
         if len(offsets) > RANGES_MAX:
             raise InvalidRequest(reason=f"{len(offsets)} offsets in one request exceed {RANGES_MAX}")
         partition = self._partitions.find(queue.topic_id, queue.number)
-        return await self._single.cancel_unheld(queue.group, partition, offsets)
+        return await self._single.cancel_unheld(queue.group, partition, dict(zip(offsets, keys, strict=True)))
 
     def has_letters(self, topic_id: bytes) -> bool:
         """Whether a topic has a topic of dead letters."""

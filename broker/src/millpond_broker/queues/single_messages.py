@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping
 from functools import partial
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from millpond.wire.batch import Batch, parse_batch
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, OffsetOutOfRange
+from millpond.wire.slices import Slices
 from millpond_broker.core.queues.administration import Located, State, locate
-from millpond_broker.core.queues.cancelling import cancel, is_held
+from millpond_broker.core.queues.cancelling import cancel, cancel_unheld, is_held
 from millpond_broker.core.queues.key_search import KeySearch, Log, Message
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed
@@ -122,23 +123,21 @@ class SingleMessages:
             return answer
 
     async def cancel_unheld(
-        self, group: str, partition: Partition, offsets: Sequence[int]
+        self, group: str, partition: Partition, keys: Mapping[int, bytes]
     ) -> dict[int, bool]:
         """Cancel the messages that nobody holds, durably. Return for each of those whether it never ran."""
         dispatcher = self._dispatchers.of(group, partition.topic_id, partition.name.partition)
         async with ReceiptCall(dispatcher) as call:
             table, bounds = await call.wait_for_table(), partition.stable_bounds()
             table.advance(bounds.log_start, bounds.high_watermark)
-            settled = {}
-            for count, offset in enumerate(offsets, 1):
-                is_free = offset < bounds.high_watermark and offset not in table.doubtful
-                if is_free and not is_held(table, offset) and cancel(table, offset, self._clock.now_ms()):
-                    settled[offset] = offset in table.changes.never_ran
-                    dispatcher.interrupt()
-                if count % TOGETHER == 0:
-                    await (asyncio.sleep(0) if count % STEP_MESSAGES else _wait_until_stored(call, table))
-                    if dispatcher.table is not table:
-                        break  # the wait raises why
+            offsets = await _with_keys(partition, keys, bounds.high_watermark)
+            settled: dict[int, bool] = {}
+            for end in range(TOGETHER, len(offsets) + TOGETHER, TOGETHER):
+                if dispatcher.table is not table:
+                    break  # the wait raises why
+                settled |= cancel_unheld(table, offsets[end - TOGETHER : end], self._clock.now_ms())
+                dispatcher.interrupt()
+                await (asyncio.sleep(0) if end % STEP_MESSAGES else _wait_until_stored(call, table))
             await _wait_until_stored(call, table)
             return settled
 
@@ -146,6 +145,30 @@ class SingleMessages:
         if offset in table.doubtful:
             return State.READY
         return State.LEASED if is_held(table, offset) else locate(table, offset, self._clock.now_ms()).state
+
+
+async def _with_keys(partition: Partition, keys: Mapping[int, bytes], end: int) -> list[int]:
+    """Return the offsets below `end` whose records have these keys. The caller may have seen another log."""
+    left, found = sorted((offset for offset in keys if offset < end), reverse=True), []
+    while left:
+        await asyncio.sleep(0)
+        offsets, warmed = [left.pop()], asyncio.Event()
+        try:
+            if not partition.is_warm(offsets[0], 1, warmed.set):
+                await warmed.wait()
+            batches = _read(partition, offsets[0], 1)
+        except OffsetOutOfRange:
+            continue
+        for batch in batches:
+            while left and left[-1] < batch.header.next_offset:
+                offsets.append(left.pop())
+            records = Slices(batch)
+            stored = records.keys()
+            for offset in offsets:
+                at = records.position_of(offset)
+                if at is not None and stored[at] == keys[offset]:
+                    found.append(offset)
+    return found
 
 
 def _read(partition: Partition, offset: int, bytes_max: int) -> list[Batch]:

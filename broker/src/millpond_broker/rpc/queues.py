@@ -186,7 +186,9 @@ class QueueService:
 
     async def _cancel(self, request: pb.CancelWorkRequest) -> pb.CancelWorkResponse:
         if request.offsets:
-            settled = await self._broker.queues().cancel_unheld(_queue_of(request), request.offsets)
+            settled = await self._broker.queues().cancel_unheld(
+                _queue_of(request), request.offsets, request.keys
+            )
             return pb.CancelWorkResponse(settled=settled)
         wait_s = min(request.wait_ms / 1000, GATED_WAIT_SECONDS_MAX)
         found = await self._broker.queues().cancel(_queue_of(request), request.offset, wait_s)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from types import TracebackType
@@ -61,12 +62,23 @@ class JobCalls:
     ) -> list[JobInfo]:
         """List jobs, as `App.jobs` does. `task` is a full name, or the part after its last dot."""
         return await list_jobs(
-            self._jobs, () if task is None else (task,), state, queue, limit=limit, before=before
+            self._jobs,
+            () if task is None else (task,),
+            state,
+            queue,
+            limit=limit,
+            before=before,
+            warn=logging.getLogger("millpond").warning,
         )
 
     async def counts(self, *, queue: str | None = None) -> dict[State, int]:
         """Count the jobs in each state. This reads all kept results, and is not of one instant."""
-        return (await count_jobs(self._jobs, queue, None))[0]
+        counts, is_whole = await count_jobs(self._jobs, queue, None)
+        if not is_whole:
+            logging.getLogger("millpond").warning(
+                "too many jobs wait for exact counts; TaskAdmin.scan reads all"
+            )
+        return counts
 
     async def counts_within(self, limit: int, *, queue: str | None = None) -> tuple[dict[State, int], bool]:
         """Count as `counts` does, but begin no further page after `limit` records. Also return whether all

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
@@ -220,7 +221,16 @@ class App:
         else:
             names = (task,) if isinstance(task, str) else ()
         return self.session.call(
-            lambda jobs: list_jobs(jobs, names, state, queue, limit=limit, before=before), repeats=True
+            lambda jobs: list_jobs(
+                jobs,
+                names,
+                state,
+                queue,
+                limit=limit,
+                before=before,
+                warn=logging.getLogger("millpond").warning,
+            ),
+            repeats=True,
         )
 
     async def call_admin(self, work: Callable[[JobCalls], Coroutine[Any, Any, R]]) -> R:

@@ -250,17 +250,23 @@ class JobScans:
         scheduled = [job.call for job in jobs if job.record is None]
         taken = compress(scheduled, await self._for_each(scheduled, self._jobs.unschedule))
         withdrawn = {call.id: False for call in taken}
-        queues: dict[str, dict[TopicPartition, dict[int, str]]] = {}
+        queues: dict[str, dict[TopicPartition, dict[int, Call]]] = {}
         for job in jobs:
             if (record := job.record) is not None:
                 place = TopicPartition(record.topic, record.partition)
-                queues.setdefault(job.topic, {}).setdefault(place, {})[record.offset] = job.info.id
+                queues.setdefault(job.topic, {}).setdefault(place, {})[record.offset] = job.call
         connection = self._client.connection
-        for group, ids in queues.items():
-            offsets = {place: sorted(of_it) for place, of_it in ids.items()}
-            answers = await cancel_unheld(connection, group, offsets, connection.deadline(None))
+        for group, calls in queues.items():
+            offsets = {
+                place: {at: call.message_key.encode() for at, call in of_it.items()}
+                for place, of_it in calls.items()
+            }
+            try:
+                answers = await cancel_unheld(connection, group, offsets, connection.deadline(None))
+            except InvalidRequest:  # an older broker: each is searched for by its key
+                continue
             for place, settled in answers.items():
-                withdrawn |= {ids[place][offset]: not never_ran for offset, never_ran in settled.items()}
+                withdrawn |= {calls[place][offset].id: not never_ran for offset, never_ran in settled.items()}
         return withdrawn
 
     async def _change_one(self, job: ScannedJob, action: Action) -> bool:

@@ -394,20 +394,22 @@ class FindWorkResponse(_message.Message):
     def __init__(self, state: _Optional[_Union[WorkState, str]] = ..., message: _Optional[_Union[ListedWork, _Mapping]] = ..., batches: _Optional[bytes] = ..., begun: bool = ..., has_letters: bool = ..., cancelled: bool = ...) -> None: ...
 
 class CancelWorkRequest(_message.Message):
-    __slots__ = ("group", "topic_id", "partition", "offset", "wait_ms", "offsets")
+    __slots__ = ("group", "topic_id", "partition", "offset", "wait_ms", "offsets", "keys")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
     group: str
     topic_id: bytes
     partition: int
     offset: int
     wait_ms: int
     offsets: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., wait_ms: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ...) -> None: ...
+    keys: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., wait_ms: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class CancelWorkResponse(_message.Message):
     __slots__ = ("state", "cancelled", "never_ran", "settled")

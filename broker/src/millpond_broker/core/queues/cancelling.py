@@ -6,7 +6,8 @@ A record that nobody can hold is settled at once. Any other is stored as cancell
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
 
 from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.administration import State, locate
@@ -14,13 +15,13 @@ from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.progress import NEVER_LEASED
 
 
-def cancel(table: LeaseTable, offset: int, now_ms: int) -> bool:
+def cancel(table: LeaseTable, offset: int, now_ms: int, *, may_be_held: bool = True) -> bool:
     """Cancel a record below the high watermark. Return False if it has ended in another way."""
     changes, records = table.changes, Range(offset, offset + 1)
     if locate(table, offset, now_ms).state in (State.SETTLED, State.DEAD):
         return offset in changes.never_ran
     entry = changes.latest_redelivery(offset)
-    if is_held(table, offset) or offset in table.doubtful:
+    if (may_be_held and is_held(table, offset)) or offset in table.doubtful:
         if offset not in changes.cancelled:
             changes.cancelled.add(*records)
             changes.pending.again[offset] = (entry or NEVER_LEASED)._replace(is_cancelled=True)
@@ -31,6 +32,23 @@ def cancel(table: LeaseTable, offset: int, now_ms: int) -> bool:
     changes.settle(records)
     table.drop(OffsetSet([records]))
     return True
+
+
+def cancel_unheld(table: LeaseTable, offsets: Sequence[int], now_ms: int) -> dict[int, bool]:
+    """Cancel those of these ascending offsets that nobody can hold. Return for each whether it never ran."""
+    leased = {
+        offset
+        for worker in table.workers.values()
+        for held in worker.held.values()
+        for start, end in held.left
+        for offset in offsets[bisect_left(offsets, start) : bisect_left(offsets, end)]
+    }
+    return {
+        offset: offset in table.changes.never_ran
+        for offset in offsets
+        if not (offset in leased or offset in table.receipts or offset in table.doubtful)
+        and cancel(table, offset, now_ms, may_be_held=False)
+    }
 
 
 def is_held(table: LeaseTable, offset: int) -> bool:

@@ -6,13 +6,13 @@ Memory is bounded by the size of a page, however many results are kept.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from typing import Final, NamedTuple
 
 from millpond._core.tasks.call import Call, queue_of
 from millpond._core.tasks.jobs import TOGETHER, Jobs, call_in, known_of
-from millpond._core.tasks.port import History, Place, Port
+from millpond._core.tasks.port import Found, History, Place, Port
 from millpond._core.tasks.status import (
     FINAL,
     JOB,
@@ -67,6 +67,7 @@ async def list_jobs(
     *,
     limit: int,
     before: str | None,
+    warn: Callable[[str], None],
 ) -> list[JobInfo]:
     """Return the newest jobs that match. Raises InvalidConfig, and UnknownJob for `before`."""
     if state is not None and state not in STATES:
@@ -78,7 +79,11 @@ async def list_jobs(
     views: list[View] = []
     for lane in await port.lanes():
         for place in _PLACES.get(state, ()) if queue in (None, queue_of(lane)) else ():
-            views = _newest([*views, *await _in_queue(port, lane, place, wanted, limit)], limit)
+            if len(found := await port.peek(lane, place, PEEK_MAX)) >= PEEK_MAX:
+                warn(
+                    f"only the first {PEEK_MAX} {place} jobs of {lane!r} are listed; TaskAdmin.scan reads all"
+                )
+            views = _newest([*views, *await _in_queue(port, found, wanted, limit)], limit)
     if state in (None, "scheduled", *FINAL):
         async for statuses, page in _without_messages(port, wanted):
             views = await _with_unpurged(port, views, statuses, limit)
@@ -132,9 +137,9 @@ async def _with_unpurged(port: Port, views: list[View], statuses: list[Status], 
     return views
 
 
-async def _in_queue(port: Port, lane: str, place: Place, wanted: Filter, limit: int) -> list[View]:
+async def _in_queue(port: Port, waiting: Sequence[Found], wanted: Filter, limit: int) -> list[View]:
     """Return the newest matching jobs whose messages are in one place."""
-    peeked = ((call_in(found), found) for found in await port.peek(lane, place, PEEK_MAX))
+    peeked = ((call_in(found), found) for found in waiting)
     messages = [(call, found) for call, found in peeked if call is not None and wanted.takes(call)]
     messages.sort(key=lambda message: _position(message[0]), reverse=True)
     views: list[View] = []

@@ -108,17 +108,23 @@ async def cancel(
 
 
 async def cancel_unheld(
-    connection: Connection, group: str, offsets: Mapping[TopicPartition, list[int]], deadline: Deadline
+    connection: Connection,
+    group: str,
+    offsets: Mapping[TopicPartition, Mapping[int, bytes]],
+    deadline: Deadline,
 ) -> dict[TopicPartition, Mapping[int, bool]]:
     """Cancel the messages that nobody holds. Return the offsets of those, each with whether it never ran.
 
-    Messages that are not returned may be cancelled too, by an older broker or an attempt without an answer.
+    Each offset comes with the key that its message must have. Messages that are not returned may be
+    cancelled too, by an attempt without an answer. Raises InvalidRequest if a broker is too old for this.
     """
     requests = {}
     for place, some in offsets.items():
         await connection.topic(place.topic, deadline)
         fields = queue_request_fields(connection, group, place)
-        requests[place] = pb.CancelWorkRequest(**fields, offset=some[0], offsets=some)
+        requests[place] = pb.CancelWorkRequest(
+            **fields, offset=1 << 62, offsets=list(some), keys=list(some.values())
+        )
     answers = await ask_leaders(connection, "Cancel", requests, deadline)
     return {place: answer.settled for place, answer in answers.items()}
 
