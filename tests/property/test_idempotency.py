@@ -15,16 +15,18 @@ from tests.sim.cluster.script import play, replica, state_of, values_of, within
 
 @pytest.fixture(autouse=True)
 def _tiny_bounds(monkeypatch):
-    for name, value in {"KEYS_MIN": 3, "BLOCK_KEYS_MIN": 2, "BLOCK_KEYS_MAX": 5}.items():
+    for name, value in {"KEYS_KEPT": 0, "KEYS_MIN": 3, "BLOCK_KEYS_MIN": 2, "BLOCK_KEYS_MAX": 5}.items():
         monkeypatch.setattr(idempotency_keys, name, value)
     setting = topic_config._FIELDS["idempotency_keys_max"]
     monkeypatch.setattr(setting, "metadata", setting.metadata | {"bounds": (1, 600_000, False)})
 
 
-async def send(client, numbers):
+async def send(client, numbers, **options):
     async with client.producer(delivery_timeout=60) as producer:
         for number in numbers:
-            await producer.send_many("orders", [b"%500d" % number], keys=[b"k"], idempotency_key=str(number))
+            await producer.send_many(
+                "orders", [b"%500d" % number], keys=[b"k"], **options, idempotency_key=str(number)
+            )
 
 
 def log_end(world):
@@ -72,7 +74,8 @@ def test_brokers_tell_when_the_window_shrinks_and_the_next_leader_keeps_it(bound
     async def story(world, client):
         config = {"idempotency_keys_max": 20} if bound == "topic" else {}
         await client.admin.create_topic("orders", partitions=1, config=config)
-        await send(client, range(20))
+        await asyncio.sleep(3)  # in virtual time, for an upkeep
+        await send(client, range(20), timestamps=[1])
         await asyncio.sleep(5)
         assert (windows(world), warned.call_count) == ([86_400] * 3, 0)
         await send(client, range(20, 30))

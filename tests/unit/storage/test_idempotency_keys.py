@@ -43,7 +43,7 @@ OPTIONS = replace(OLDER, postpones_files=True)
 
 @pytest.fixture(autouse=True)
 def _small_blocks(monkeypatch):
-    for name, value in {"KEYS_MIN": 3, "BLOCK_KEYS_MIN": 2, "BLOCK_KEYS_MAX": 5}.items():
+    for name, value in {"KEYS_KEPT": 0, "KEYS_MIN": 3, "BLOCK_KEYS_MIN": 2, "BLOCK_KEYS_MAX": 5}.items():
         monkeypatch.setattr(idempotency_keys, name, value)
     monkeypatch.setattr(appending, "REPLAYED_BATCHES", 3)
 
@@ -186,6 +186,7 @@ def test_an_older_version_finds_its_keys_and_hands_them_back(monkeypatch):
     assert read_document(files, segment_path(20, ".producers"), "producers")["producers"] == theirs
     write_document(files, segment_path(20, ".producers"), "producers", {"producers": theirs})
     assert offsets(open_log(files, OPTIONS), range(11, 20)) == list(range(11, 20))
+    assert open_log(files, OPTIONS).producers.keys.window_ms(1500) == 500
 
 
 def test_a_snapshot_of_many_producers_has_the_state_at_which_it_was_asked_for():
@@ -229,3 +230,43 @@ def test_a_key_takes_about_forty_bytes(monkeypatch):
     finally:
         tracemalloc.stop()
     assert KEY_BYTES <= sum(each.size for each in own.traces) / table.count < 42
+
+
+def test_the_latest_keys_do_not_expire(monkeypatch):
+    monkeypatch.setattr(idempotency_keys, "KEYS_KEPT", 4)
+    table = add(IdempotencyKeys(), range(9))
+    for day in range(30):
+        table.expire(day * WINDOW_MS)
+    assert (table.first_offset, table.count) == (5, 4)
+
+
+def test_the_clock_corrects_timestamps():
+    table = add(IdempotencyKeys(), [10**15, 10**15 + 1])
+    table.note_time(5000, is_current=True)
+    table.keep_latest(1)
+    assert (table.window_ms(7000), table.time_for(1), table.time_for(10**15)) == (2000, 5000, 5000)
+    assert IdempotencyKeys.restore(table.snapshot(), table.blocks).time_for(1) == 5000
+
+
+def test_a_log_that_begins_late_vouches_for_no_earlier_key():
+    log = open_log(files := disk(), OPTIONS)
+    log.restart_at(50)
+    log.close(1)
+    send(files, log := open_log(files, OPTIONS), [1])
+    log.close(2)
+    keys = open_log(files, OPTIONS).producers.keys
+    assert (keys.window_ms(1500), keys.window_ms(7 * WINDOW_MS)) == (500, WINDOW_MS)
+
+
+@pytest.mark.parametrize(("options", "left"), [(OPTIONS, (0, 500)), (OLDER, (20, WINDOW_MS))])
+def test_without_blocks_and_records_keys_come_from_the_snapshot_or_count_as_lost(options, left):
+    log = open_log(files := disk(), options)
+    send(files, log, range(20))
+    log.trim(20)
+    log.close(1)
+    assert bool(blocks(files)) == options.postpones_files, "only a thread writes them"
+    for name in blocks(files):
+        put(files, DIRECTORY / name, b"rot")
+    open_log(files, options).close(2)
+    keys = open_log(files, options).producers.keys
+    assert (keys.count, keys.window_ms(1500)) == left

@@ -5,7 +5,7 @@ day (rule 71).
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from millpond_broker.core.storage.idempotency_keys import WINDOW_MS, share_memory
@@ -17,6 +17,8 @@ _log: Final = logging.getLogger(__name__)
 
 IDEMPOTENCY_BYTES_MAX: Final = 256 << 20
 """The default for all replicas together: seven million keys."""
+RETRIES_MS: Final = 900_000
+"""A producer that wrote this recently may still be retrying."""
 WARNING_SECONDS: Final = 3600.0
 """How long a warning about a topic is not repeated."""
 
@@ -24,7 +26,8 @@ WARNING_SECONDS: Final = 3600.0
 class KeyWindows:
     """The part of the upkeep that concerns idempotency keys."""
 
-    def __init__(self, clock: ClusterClock, bytes_max: int) -> None:
+    def __init__(self, clock: ClusterClock, bytes_max: int, is_in_sync: Callable[[Partition], bool]) -> None:
+        self._is_in_sync = is_in_sync
         self._clock = clock
         self._bytes_max = bytes_max
         self._warned_at: dict[str, float] = {}  # by topic, within WARNING_SECONDS
@@ -36,9 +39,19 @@ class KeyWindows:
             if (log := partition.log) is None:
                 continue
             keys = log.producers.keys
-            takes_sends = partition.leader is not None and not partition.options.is_restoring
-            keys.clock_ms = now_ms if takes_sends else 0
-            if keys.count:
+            keys.note_time(
+                now_ms, is_current=self._is_in_sync(partition) and not partition.options.is_restoring
+            )
+            if (active_ms := log.producers.take_displaced_ms()) and now_ms - active_ms < RETRIES_MS:
+                silent_seconds = max(now_ms - active_ms, 0) // 1000
+                event(
+                    _log,
+                    logging.WARNING,
+                    "producers_forgotten",
+                    log=str(log.partition),
+                    silent_seconds=silent_seconds,
+                )
+            if not keys.is_blank:
                 logs.append(log)
                 if not is_in_doubt:
                     keys.expire(now_ms)

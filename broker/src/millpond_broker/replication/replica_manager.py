@@ -215,7 +215,11 @@ class ReplicaManager:
             self._held,
             self._work,
             self._clock,
-            KeyWindows(self._clock, self._options.idempotency_bytes_max),
+            KeyWindows(
+                self._clock,
+                self._options.idempotency_bytes_max,
+                lambda partition: self.broker_id in self._isr_of(partition),
+            ),
             corrupt=self.corrupt,
             log_failed=self._log_failed,
             place_again=self._place_again,

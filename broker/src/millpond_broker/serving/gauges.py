@@ -62,7 +62,7 @@ def of_partitions(partitions: Iterable[Partition], image: MetadataImage, now_ms:
         yield "log_segments", labels, log.segment_count
         if (keys := log.producers.keys).count:
             yield "idempotency_keys", labels, keys.count
-        if keys.count or leader is not None:
+        if not keys.is_blank or leader is not None:
             yield "idempotency_window_seconds", labels, keys.window_ms(now_ms) // 1000
         yield "is_leader", labels, int(leader is not None)
         if leader is not None and (known := _partition_image(image, partition)) is not None:

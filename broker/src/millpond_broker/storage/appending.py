@@ -319,7 +319,10 @@ class AppendingLog(Health):
     def _saving_producers(self) -> Write:
         self._unsaved_batches = 0
         return self._producer_files.saving(
-            self.producers, self.log_end, for_older=not self.options.postpones_files
+            self.producers,
+            self.log_end,
+            for_older=not self.options.postpones_files,
+            with_blocks=self.options.postpones_files,
         )
 
     def _catch_up(self) -> None:

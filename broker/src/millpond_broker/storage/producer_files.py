@@ -10,12 +10,15 @@ import re
 from collections.abc import Iterable
 from contextlib import closing, suppress
 from functools import partial
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any, Final
 
 from crc32c import crc32c
 
-from millpond_broker.core.storage.idempotency_keys import IdempotencyKeys, KeyBlock
+from millpond.wire.batch import TIMESTAMP_MAX_MS
+from millpond.wire.header import KEYED_ID_MIN
+from millpond_broker.core.storage.idempotency_keys import IdempotencyKeys, KeyBlock, KeyedBatch
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.storage.atomic_file import put_in_place, write_beside
 from millpond_broker.storage.document import DocumentDamaged, read_document, write_document
@@ -41,13 +44,24 @@ class ProducerFiles:
         # Listing the directory at every write would cost more with each segment.
         self._stored: dict[int, list[str]] | None = None
 
-    def saving(self, producers: Producers, log_end: int, *, for_older: bool) -> Write:
+    def saving(
+        self, producers: Producers, log_end: int, *, for_older: bool, with_blocks: bool = True
+    ) -> Write:
         """Return a write that durably stores the present state as that at `log_end`. It keeps the previous
         snapshot as well, and deletes older ones. `for_older`: a version without blocks may open the log.
+        Without `with_blocks`, new blocks are only named, and `load` reads their keys from the log.
         """
-        return partial(self._write, producers.frozen(), log_end, OLDER_KEYS_MAX if for_older else 0)
+        return partial(
+            self._write,
+            producers.frozen(),
+            log_end,
+            OLDER_KEYS_MAX if for_older else 0,
+            with_blocks=with_blocks,
+        )
 
-    def _write(self, producers: Producers, log_end: int, keys_among_producers: int) -> None:
+    def _write(
+        self, producers: Producers, log_end: int, keys_among_producers: int, *, with_blocks: bool
+    ) -> None:
         stored, self._stored = self._stored, None  # an error leaves it unknown
         if stored is None:
             stored, present = self._look_up()
@@ -58,9 +72,12 @@ class ProducerFiles:
             content["transactions"] = producers.transactions.snapshot()
         if sequences := producers.sequences_snapshot():
             content["sequences"] = sequences
-        stored[log_end] = [self._write_block(block) for block in producers.keys.blocks]
-        if stored[log_end]:
+        stored[log_end] = list(map(self._write_block if with_blocks else _name_of, producers.keys.blocks))
+        if producers.is_blank and log_end:
+            content["is_blank"] = True
+        if not producers.keys.is_blank:
             content["keys"] = {**producers.keys.snapshot(), "blocks": stored[log_end]}
+            content["keys"]["ends_ms"] = [block.times[-1] for block in producers.keys.blocks]
         write_document(self._files, self._path(log_end), _KIND, content)
         for offset in sorted(stored)[:-2]:
             self._remove(self._path(offset))
@@ -79,9 +96,7 @@ class ProducerFiles:
         return stored, present
 
     def _write_block(self, block: KeyBlock) -> str:
-        if block.checksum is None:
-            block.checksum = crc32c(block.to_bytes())
-        name = f"{segment_name(block.offsets[0])}-{segment_name(block.offsets[-1])}-{block.checksum:08x}.keys"
+        name = _name_of(block)
         if not self._files.exists(path := self._directory / name):
             write_beside(self._files, path, block.to_bytes())
             put_in_place(self._files, path)
@@ -100,19 +115,16 @@ class ProducerFiles:
                 self._files.unlink(self._path(candidate))
                 stale = True
             elif (content := self._read(candidate)) is not None:
-                keys = None
-                if "keys" in content:
-                    blocks = [
-                        each for name in content["keys"]["blocks"] for each in self._blocks(name, segments)
-                    ]
-                    keys = IdempotencyKeys.restore(content["keys"], blocks)
+                keys = self._keys(content, segments) if "keys" in content else None
                 producers = Producers.restore(
                     content["producers"],
                     content.get("transactions"),
                     content.get("sequences", ()),
-                    candidate,
+                    None if "is_blank" in content else candidate,
                     keys,
                 )
+                if keys is None and producers.keys.count >= OLDER_KEYS_MAX:  # all that its writer could keep
+                    producers.keys.note_lost(producers.keys.blocks[0].times[0])
                 offset = candidate
                 break
         if stale:  # otherwise a snapshot could reappear after a crash, when the log has grown past it
@@ -122,8 +134,27 @@ class ProducerFiles:
         producers.transactions.close_before(log_start)
         return producers
 
-    def _blocks(self, name: str, segments: list[Segment]) -> list[KeyBlock]:
-        """Return the block of a file. If that is missing or damaged, return what the log has of its keys."""
+    def _keys(self, content: dict[str, Any], segments: list[Segment]) -> IdempotencyKeys:
+        """Return the keys of a snapshot. Those that cannot be found shorten the window."""
+        stored, blocks, lost = content["keys"], list[KeyBlock](), []
+        listed = Producers.restore([each for each in content["producers"] if each[0] >= KEYED_ID_MIN]).keys
+        spare = sorted(listed.latest(listed.count), key=lambda pair: pair[1].base_offset)
+        for name, end_ms in zip_longest(
+            stored["blocks"], stored.get("ends_ms", ()), fillvalue=TIMESTAMP_MAX_MS
+        ):
+            found = self._blocks(str(name), segments, spare)
+            if not found or found[0].offsets[0] > max(int(str(name).partition("-")[0]), stored["start"]):
+                lost.append(end_ms)
+            blocks += found
+        keys = IdempotencyKeys.restore(stored, blocks)
+        if lost:
+            keys.note_lost(max(lost))
+        return keys
+
+    def _blocks(
+        self, name: str, segments: list[Segment], spare: list[tuple[int, KeyedBatch]]
+    ) -> list[KeyBlock]:
+        """Return the block of a file. If that is missing or damaged, use the log, and `spare` before it."""
         first, last, checksum = name.removesuffix(".keys").split("-")
         if self._files.exists(path := self._directory / name):
             with closing(self._files.open(path)) as file:
@@ -133,7 +164,10 @@ class ProducerFiles:
                 block.checksum = int(checksum, 16)
                 return [block]
             self._files.unlink(path)
-        rebuilt = Producers()
+        rebuilt, gone = Producers(), range(int(first), min(int(last) + 1, segments[0].base_offset))
+        for producer_id, batch in spare:
+            if batch.base_offset in gone:
+                rebuilt.keys.add(producer_id, batch)
         for header in headers_from(segments, int(first)):
             if header.base_offset > int(last):
                 break
@@ -160,6 +194,12 @@ class ProducerFiles:
     def _remove(self, path: Path) -> None:
         with suppress(FileNotFoundError):
             self._files.unlink(path)
+
+
+def _name_of(block: KeyBlock) -> str:
+    if block.checksum is None:
+        block.checksum = crc32c(block.to_bytes())
+    return f"{segment_name(block.offsets[0])}-{segment_name(block.offsets[-1])}-{block.checksum:08x}.keys"
 
 
 def _snapshots(names: Iterable[str]) -> list[int]:

@@ -310,3 +310,11 @@ def test_a_delegated_sequence_is_unknown_after_a_gap(removed, restart_at):
     if not removed:
         with pytest.raises(OutOfOrderSequence):
             producers.check(header(0, Producer(7, 2, 2)), first_epoch=0)
+
+
+def test_a_displaced_producer_is_reported_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(core_producers, "PRODUCERS_MAX", 1)
+    producers = Producers()
+    for offset in range(2):
+        producers.observe(header(offset, Producer(offset, 0, 0), timestamp=1000 + offset))
+    assert [producers.take_displaced_ms() for _ in range(2)] == [1000, 0]

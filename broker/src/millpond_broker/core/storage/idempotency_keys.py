@@ -17,6 +17,8 @@ WINDOW_MS: Final = 24 * 3600 * 1000
 """How long a key is promised to last."""
 KEYS_MIN: Final = 1000
 """No setting leaves a partition fewer keys, since a client's own retries depend on them as well."""
+KEYS_KEPT: Final = 20_000
+"""So many of the latest keys do not expire: an MQTT client may repeat a message after weeks."""
 KEYS_MAX: Final = 10_000_000
 """The most that a topic can ask for. It also bounds a log that is opened before its topic is known."""
 BLOCK_KEYS_MIN: Final = 1 << 10
@@ -95,7 +97,12 @@ class IdempotencyKeys:
         """Oldest first. Each has a key that is remembered, and only the last one changes."""
         self.count = 0
         self.clock_ms = 0
-        """A time before which no further batch was sent. It corrects records that carry old timestamps."""
+        """The time, while batches are added as they are sent. 0 while older ones are copied or replayed."""
+        self.begins_ms: int | None = None
+        """The time of the first batch seen, if the log had earlier ones. Those may have had keys."""
+        self._floor_ms = 0  # the latest `clock_ms`: no further batch is older
+        self._ceiling = (0, 0)  # an offset and a time, as in `_marks`, after all keys whose time is a guess
+        self._has_guessed = True  # since `_ceiling` was set
         self._forgotten = 0  # keys at the start of the first block
         self._displaced_ms: int | None = None  # the time of the latest key that made room for others
         # Pairs of an offset and a time at which all keys below it were here. They span a day at most.
@@ -119,6 +126,29 @@ class IdempotencyKeys:
             self.blocks.append(KeyBlock())
         self.blocks[-1].add(producer_id, batch)
         self.count += 1
+
+    def time_for(self, timestamp: int) -> int:
+        """Return when the next batch was sent. Its timestamp counts only if the clock cannot tell."""
+        self._has_guessed |= not self.clock_ms
+        return self.clock_ms or max(timestamp, self._floor_ms)
+
+    def note_time(self, now_ms: int, *, is_current: bool) -> None:
+        """Correct times that lie in the future. `is_current`: batches now come as they are sent."""
+        self.clock_ms = now_ms if is_current else 0
+        self._floor_ms = self.clock_ms or self._floor_ms
+        if self._has_guessed and self.blocks:
+            self._ceiling, self._has_guessed = (self.blocks[-1].offsets[-1] + 1, now_ms), False
+        self._displaced_ms = self._displaced_ms and min(self._displaced_ms, now_ms)
+        self.begins_ms = self.begins_ms and min(self.begins_ms, now_ms)
+
+    def note_lost(self, at_ms: int) -> None:
+        """Note that a key of this time is no longer known."""
+        self._displaced_ms = max(self._displaced_ms or 0, at_ms)
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether there is nothing to store."""
+        return not self.blocks and self._displaced_ms is None and self.begins_ms is None
 
     def find(self, producer_id: int) -> Iterator[KeyedBatch]:
         """Yield the batches of a key, the latest first."""
@@ -145,15 +175,15 @@ class IdempotencyKeys:
 
     def window_ms(self, now_ms: int) -> int:
         """Return how far back every key is remembered, up to a day."""
-        if self._displaced_ms is None:
-            return WINDOW_MS
-        return min(max(now_ms - self._displaced_ms, 0), WINDOW_MS)
+        lost = [at for at in (self._displaced_ms, self.begins_ms if self.count else None) if at is not None]
+        return min(max(now_ms - max(lost), 0), WINDOW_MS) if lost else WINDOW_MS
 
     def keep_latest(self, count: int) -> None:
         """Forget the oldest keys beyond this number."""
         if self.count > count:
             self._forget(self.count - count - 1)
-            self._displaced_ms = self.blocks[0].times[self._forgotten]
+            last, (below, ceiling_ms) = self.blocks[0].batch(self._forgotten), self._ceiling
+            self.note_lost(min(last.timestamp, ceiling_ms) if last.base_offset < below else last.timestamp)
             self._forget(1)
 
     def free_block(self) -> bool:
@@ -164,20 +194,20 @@ class IdempotencyKeys:
         return left >= KEYS_MIN
 
     def expire(self, now_ms: int) -> None:
-        """Forget the keys that were here at a call more than a day ago."""
+        """Forget the keys that were here at a call more than a day ago, down to KEYS_KEPT."""
         marks = self._marks
         while marks and marks[-1][1] > now_ms:  # the clock was put back
             marks.pop()
         while marks and now_ms - marks[0][1] > WINDOW_MS:
-            self._forget_before(marks.pop(0)[0])
+            self._forget_before(marks.pop(0)[0], KEYS_KEPT)
         if self.blocks:
             end = self.blocks[-1].offsets[-1] + 1
             if not marks or (end > marks[-1][0] and now_ms - marks[-1][1] >= MARK_MS):
                 marks.append((end, now_ms))
 
-    def _forget_before(self, offset: int) -> None:
+    def _forget_before(self, offset: int, keep: int = 0) -> None:
         below = sum(bisect_left(block.offsets, offset) for block in self.blocks)
-        self._forget(max(below - self._forgotten, 0))
+        self._forget(max(min(below - self._forgotten, self.count - keep), 0))
 
     def _forget(self, count: int) -> None:
         self.count -= count
@@ -194,7 +224,13 @@ class IdempotencyKeys:
 
     def snapshot(self) -> dict[str, Any]:
         """Return all but the blocks as plain values."""
-        return {"start": self.first_offset or 0, "displaced_ms": self._displaced_ms, "marks": self._marks}
+        return {
+            "start": self.first_offset or 0,
+            "displaced_ms": self._displaced_ms,
+            "marks": self._marks,
+            "begins_ms": self.begins_ms,
+            "floor_ms": self._floor_ms,
+        }
 
     @classmethod
     def restore(cls, snapshot: dict[str, Any], blocks: Sequence[KeyBlock]) -> IdempotencyKeys:
@@ -202,6 +238,7 @@ class IdempotencyKeys:
         keys = cls()
         keys.blocks, keys.count = list(filter(None, blocks)), sum(map(len, blocks))
         keys._displaced_ms, keys._marks = snapshot["displaced_ms"], list(map(tuple, snapshot["marks"]))
+        keys.begins_ms, keys._floor_ms = snapshot.get("begins_ms"), snapshot.get("floor_ms", 0)
         keys._forget_before(snapshot["start"])
         return keys
 

@@ -91,11 +91,17 @@ class Producers:
         # Where the latest batch ends, if that is known, and where the latest gap between batches ends.
         self._end: int | None = None
         self._gap_end = 0
+        self._displaced_ms = 0
         self.transactions = LogTransactions()
         """What the log says about transactions."""
 
     def __len__(self) -> int:
         return len(self._states) + self.keys.count
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether it knows of no batch."""
+        return self._end is None
 
     def get(self, producer_id: int) -> ProducerState | None:
         """Return the state of a producer, or None if there is none."""
@@ -166,7 +172,10 @@ class Producers:
 
     def observe(self, header: BatchHeader) -> None:
         """Record a batch that is in the log. Without a producer id, only empty batches matter."""
-        if self._end is not None and header.base_offset > self._end:
+        if self._end is None:
+            if header.base_offset:
+                self.keys.begins_ms = header.max_timestamp
+        elif header.base_offset > self._end:
             self._gap_end = header.base_offset
         self._end = header.next_offset
         if header.max_timestamp > self._latest:  # noqa: PLR1730 - `max` takes longer
@@ -184,7 +193,7 @@ class Producers:
         last = (header.base_sequence + header.last_offset_delta) % _SEQUENCE_MODULUS
         epoch = header.producer_epoch
         if header.producer_id >= KEYED_ID_MIN:
-            at_ms = max(self._latest, self.keys.clock_ms)
+            at_ms = self.keys.time_for(self._latest)
             self.keys.add(
                 header.producer_id, KeyedBatch(epoch, header.base_sequence, last, header.base_offset, at_ms)
             )
@@ -230,6 +239,13 @@ class Producers:
             state = self._states.pop(producer_id)
             if self._has_open_transaction(producer_id, state):
                 self._states[producer_id] = state  # move it to the end of the eviction order
+            else:
+                self._displaced_ms = state.batches[-1].timestamp
+
+    def take_displaced_ms(self) -> int:
+        """Return when the latest producer wrote that has made room for others since the last call, or 0."""
+        at_ms, self._displaced_ms = self._displaced_ms, 0
+        return at_ms
 
     def needs_marker(self, transaction: Transaction) -> bool:
         """Whether the transaction is still open in this log, or its producer epoch is not fenced yet."""
