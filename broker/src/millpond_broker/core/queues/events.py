@@ -109,7 +109,8 @@ class ProgressMoved(NamedTuple):
     tickets: tuple[int, ...]
     due_ms: tuple[int, ...] = ()
     """Empty if all are 0."""
-    are_fresh: tuple[bool, ...]
+    are_fresh: tuple[bool, ...] = ()
+    """Empty if none is."""
 
 
 class PageStored(NamedTuple):

@@ -371,12 +371,13 @@ def changed(key: Key, step: int, change: Change) -> list[Event]:
 
 def _moved(key: Key, moves: Sequence[Move]) -> e.ProgressMoved:
     event = e.ProgressMoved(*key, *zip(*moves, strict=True))
+    event = event if any(event.are_fresh) else event._replace(are_fresh=())
     return event if any(event.due_ms) else event._replace(due_ms=())
 
 
 def moves_of(event: e.ProgressMoved) -> list[Move]:
     """Decode the moves of a step."""
-    return [*map(Move, *event[3:-1], event.due_ms or repeat(0))]
+    return [*map(Move, *event[3:-2], event.due_ms or repeat(0), event.are_fresh or repeat(False))]
 
 
 def _marks(key: Key, again: Sequence[tuple[int, Redelivery]]) -> list[e.ProgressMarked]:

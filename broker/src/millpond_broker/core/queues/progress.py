@@ -94,8 +94,9 @@ class Move(NamedTuple):
     size_bytes: int = 0
     ticket: int = 0
     due_ms: int = 0
-    """A record with a `Redelivery` is shelved with at least this due time, or woken with it unless it is 0.
-    """
+    """Unless 0: a `Redelivery` is shelved with at least this due time, or woken with it."""
+    is_fresh: bool = False
+    """That of the shelved `Redelivery`, which the coordinator may not know."""
 
 
 class Change(NamedTuple):

@@ -111,7 +111,15 @@ class Shelving(Placement):
         """Shelve one record, or several that were never leased."""
         entry = self._again.get(records.start, NEVER_LEASED)
         due_ms = max(least_ms, entry.due_ms)
-        self._changes.move(Move(*records, key, size_bytes, due_ms=least_ms, is_fresh=entry.is_fresh))
+        self._changes.move(
+            Move(
+                *records,
+                key,
+                size_bytes,
+                due_ms=least_ms,
+                is_fresh=entry.is_fresh and entry is not NEVER_LEASED,
+            )
+        )
         if due_ms or key & KIND in self._by_time:
             self._visit_at(records.start, due_ms)
 
