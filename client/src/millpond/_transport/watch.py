@@ -44,6 +44,10 @@ LATE_SECONDS: Final = 2.0
 """How late one of these updates may be."""
 WATCH_FIRST_SECONDS: Final = 3.0
 """How long a broker may take to answer a search, and for the first message of a watch."""
+OVERLOAD_SECONDS: Final = 0.2
+CALL_TURNS: Final = 8
+EXTRA_SECONDS_MAX: Final = 20.0
+"""If a pause ends over OVERLOAD_SECONDS late, the next search gets CALL_TURNS times that more, up to this."""
 WATCH_BEHIND_SECONDS: Final = 3.0
 """How long a broker's metadata may be older than the client's before the client tries the next address."""
 WARN_AFTER_SECONDS: Final = 1.0
@@ -97,6 +101,7 @@ class Watch:
         self.search = Search(addresses, tasks, link, new_link, self._ask_cluster_id)
         self.address: str | None = None
         """The address of the current watch."""
+        self._extra_s = 0.0
         self._is_warned = False
         """Whether the current loss of all brokers was logged."""
 
@@ -142,6 +147,7 @@ class Watch:
                 if found is not None and await self._watch(found):
                     failures, self._is_warned, search.refusal = 0, False, None
                     search.tried.clear()
+                    self._extra_s = 0.0
                     if last != before and len(self.known_addresses()) > 1:
                         continue
                 elif search.refusal is None and (found is None or len(known) == 1):
@@ -154,11 +160,19 @@ class Watch:
                 ):  # while `open` waits; later, waiting calls log their own warning
                     self.warn_unreachable(self.tried(), began)
                 delay_s = RETRY.delay_s(failures, random.random())  # noqa: S311 - only jitter
-                await asyncio.sleep(delay_s if search.refusal is None else REFUSED_AGAIN_SECONDS)
+                await self._pause(delay_s if search.refusal is None else REFUSED_AGAIN_SECONDS)
+
+    async def _pause(self, seconds: float) -> None:
+        """Sleep, and note how late this process is. An overloaded one would otherwise never get an answer."""
+        due = self._loop.time() + seconds
+        await asyncio.sleep(seconds)
+        late_s = self._loop.time() - due
+        self._extra_s = min(CALL_TURNS * late_s, EXTRA_SECONDS_MAX) if late_s > OVERLOAD_SECONDS else 0.0
 
     async def _ask_cluster_id(self, link: Link) -> bytes:
         try:
-            return bytes((await link.call(METADATA, "Describe", NOTHING, WATCH_FIRST_SECONDS)).cluster_id)
+            seconds = WATCH_FIRST_SECONDS + self._extra_s
+            return bytes((await link.call(METADATA, "Describe", NOTHING, seconds)).cluster_id)
         except BrokerNotReady:
             await self._leave_broker(link)
             raise
@@ -171,7 +185,7 @@ class Watch:
     async def _watch(self, found: Found) -> bool:
         """Watch one broker until the stream ends. Returns whether it sent anything."""
         address, heard, is_useless = found.address, False, True
-        patience: float | None = WATCH_FIRST_SECONDS
+        patience: float | None = WATCH_FIRST_SECONDS + self._extra_s
         version, current_at = -1, self._loop.time()
         link = self._link(address)
         call = link.raw_watch(METADATA, "Watch", _WATCH)

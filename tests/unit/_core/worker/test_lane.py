@@ -13,7 +13,7 @@ def plan(lane, now, epoch=1):
     return lane.plan(view, {"jobs": False}, now)
 
 
-@pytest.mark.parametrize(("holds", "longest"), [(False, 1.5), (True, 0.375)])
+@pytest.mark.parametrize(("holds", "longest"), [(False, 4.5), (True, 0.375)])
 async def test_pauses_grow_but_a_new_leader_is_tried_at_once(holds, longest):
     worker, now, pauses = Worker(), 0.0, []
     lane, partition = worker.stream.lane, worker.stream.partitions[1]

@@ -51,7 +51,7 @@ CREDIT_MAX: Final = 10_000
 """The most credit on one stream. A broker ignores more, and the worker would wait for it in vain."""
 RETRY_SECONDS: Final = 0.1
 """The pause before a partition is subscribed again after a refusal or a broken stream."""
-RETRY_SECONDS_MAX: Final = 1.0
+RETRY_SECONDS_MAX: Final = 3.0
 HOLDER_RETRY_SECONDS_MAX: Final = 0.25
 """The pause grows to half the time for which one leader has been failing, up to these, so that thousands of
 workers do not overrun a broker that starts. One that holds messages has to reclaim them in time (rule Q2).

@@ -195,12 +195,15 @@ class WorkerStreams:
 
     async def _supervise(self) -> None:
         prefetcher = self._prefetcher
+        planned = None
         while not self._closing:
+            before, planned = planned, self._connection.view
+            may_subscribe = planned is not before or self._wake.is_set() or not prefetcher.is_connected
             self._wake.clear()
             now = self._loop.time()
             if self.pulse is not None:
                 self.pulse.beat()
-            for lane in prefetcher.lanes:
+            for lane in prefetcher.lanes if may_subscribe else ():
                 for stream in lane.plan(self._connection.view, self._topics_of_lane(lane), now, self.begin):
                     self._outboxes[stream] = Outbox(self._requests(stream))
                     running = self._tasks.start(self._run(stream), f"work-{stream.broker}")
