@@ -1,11 +1,11 @@
 """All three brokers restart under thousands of connected workers: `python -m bench.rush`.
 
-Each worker has a client of its own, and a stream to every leader. The brokers are killed together and started
+Each worker has a stream to every leader. The brokers are killed together and started
 again. A worker is back when the leaders of all partitions list it. The command fails unless all come back,
 jobs are done afterwards, and no broker is fenced once all are ready.
 
 The workers stand for other machines, so their processes have a lower priority than the brokers. They starve
-unless the machine is otherwise idle. Two cores are enough for `--workers 1000 --partitions 1`.
+unless the machine is otherwise idle. Two cores are enough for `--partitions 1 --sharing 10 --processes 3`.
 """
 
 from __future__ import annotations
