@@ -308,6 +308,14 @@ def test_the_next_leader_knows_that_a_shelved_message_was_never_begun():
     assert 19 in queue.table.changes.never_ran
 
 
+def test_messages_are_offered_after_cancellations_have_passed_what_may_be_leased():
+    queue = Queue("x" * 500)
+    queue.run(steps=3, credit=0)
+    assert all(cancel(queue.table, offset, queue.now_ms) for offset in range(499))
+    queue.run(steps=3, credit=0)
+    assert queue.table.available(queue.now) == 1
+
+
 @pytest.mark.search
 @pytest.mark.parametrize("seed", seeds(20, in_search=300))
 def test_all_is_done_once_and_in_order_whatever_changes(seed):

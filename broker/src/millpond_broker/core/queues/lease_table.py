@@ -422,7 +422,7 @@ class LeaseTable(Supply):
         if self._tick_placement(now, now_ms):
             self._interrupt_ordered_workers()
         self.parked.tick(now, has_workers=bool(self.workers))
-        if self._progress.reopened and self.workers:
+        if self.workers:  # cancellations and retention move `next_offset` too
             self.look_ahead(now)
 
     def _expire_workers(self, now: float, now_ms: int) -> None:
