@@ -14,6 +14,7 @@ from millpond_broker.core.queues.key_rates import KeyRates
 from millpond_broker.core.queues.leases import Verdict
 from millpond_broker.core.queues.machine import changed
 from millpond_broker.core.queues.progress import Change, Limit, Redelivery
+from millpond_broker.core.queues.settings import QueueSettings
 from tests.support.small_bounds import SMALL_BOUNDS
 from tests.unit.core.queues.test_placement import ACK, HOUR, KEY, Queue
 from tests.unit.core.queues.test_slots import Group, Leader
@@ -195,3 +196,28 @@ def test_a_token_that_no_worker_takes_does_not_stop_other_priorities():
         for lease in high.take():
             high.settle(lease)
     assert high.table.changes.progress.head == 5
+
+
+def test_old_tokens_do_not_fill_the_bucket_of_a_lowered_rate():
+    def handle(_offset, lease):
+        return (
+            ACK if lease.slot == slot_name(1, 1 / HOUR) else UNSTARTED | {"limit": Limit(1, 1000, 1 / HOUR)}
+        )
+
+    queue = Queue("1" * 40)
+    queue.run(at_rate(queue, 5, None), steps=15)
+    queue.run(handle)
+    assert len(queue.done) == 1
+
+
+def test_a_paused_queue_stores_no_steps_for_its_tokens():
+    queue = Queue("1" * 20)
+    queue.run(at_rate(queue, 5), steps=10)
+    queue.table.follow(QueueSettings(is_paused=True))
+    queue.run(at_rate(queue, 5), steps=20)
+    step = queue.step
+    queue.run(steps=100)
+    assert queue.step == step
+    queue.table.follow(QueueSettings())
+    queue.run(at_rate(queue, 5))
+    assert len(queue.done) == 20

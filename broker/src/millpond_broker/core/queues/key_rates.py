@@ -8,6 +8,7 @@ from hashlib import blake2b
 from typing import Final
 
 from millpond.wire.companions import WEIGHTS
+from millpond.wire.key_rates import slot_name
 from millpond_broker.core.queues.progress import Limit
 
 BURST_MS: Final = 250
@@ -26,7 +27,7 @@ def at_once(limit: Limit) -> int:
 
 
 class KeyRates:
-    """The time of the next token, by group and key. It is not stored: a key without one has a full bucket."""
+    """The time of the next token, by group, key and rate. It is not stored: the default is a full bucket."""
 
     def __init__(self) -> None:
         self._next_ms: OrderedDict[int, float] = OrderedDict()
@@ -35,8 +36,8 @@ class KeyRates:
         return len(self._next_ms)
 
     def _next(self, group: str, limit: Limit, now_ms: int) -> float:
-        name, latest_ms = hash(group) ^ limit.key, _held_until(limit, now_ms)
-        if self._next_ms.get(name, 0) > latest_ms:  # the rate was raised, or the clock set back
+        name, latest_ms = hash(group) ^ slot_name(limit.key, limit.rate), _held_until(limit, now_ms)
+        if self._next_ms.get(name, 0) > latest_ms:  # the clock was set back
             self._next_ms[name] = latest_ms
         return max(self._next_ms.get(name, -math.inf), now_ms - BURST_MS)
 
@@ -67,7 +68,7 @@ class KeyRates:
         return math.ceil(next_ms - now_ms + min(spread_ms, BURST_MS / 2))
 
     def _set(self, group: str, limit: Limit, next_ms: float, now_ms: int) -> None:
-        times, name = self._next_ms, hash(group) ^ limit.key
+        times, name = self._next_ms, hash(group) ^ slot_name(limit.key, limit.rate)
         for _ in range(0 if name in times else min(3, len(times))):  # each new key clears up a little
             other, at_ms = times.popitem(last=False)
             if at_ms > now_ms - BURST_MS:

@@ -421,7 +421,7 @@ class LeaseTable(Supply):
             self.holders.stop_waiting()
         if self._tick_placement(now, now_ms):
             self._interrupt_ordered_workers()
-        self.parked.tick(now, has_workers=bool(self.workers))
+        self.parked.tick(now, has_workers=self._may_claim)
         if self.workers:  # cancellations and retention move `next_offset` too
             self.look_ahead(now)
 
@@ -487,7 +487,7 @@ class LeaseTable(Supply):
             times.append(self._tick_at)
         if self.doubtful:
             times.append(self._doubtful_until)
-        if self.workers and (ask_at := self.parked.ask_at) is not None:
+        if self._may_claim and (ask_at := self.parked.ask_at) is not None:
             times.append(ask_at)
         if (deadline := self.receipts.next_deadline) is not None:
             times.append(deadline)
@@ -504,10 +504,14 @@ class LeaseTable(Supply):
             return True
         return self.changes.pending.leased_to > 0 and self._progress.leased_to <= self._next
 
+    @property
+    def _may_claim(self) -> bool:
+        return bool(self.workers) and not self.settings.is_paused
+
     def next_change(self) -> Change | None:
         """Return the next change to store at the coordinator, or None; see `PendingChanges.next_change`."""
         change = self.changes.next_change()
-        if change is None or not self.workers:
+        if change is None or not self._may_claim:
             return change
         self._claims = self.parked.claims(change)
         return change._replace(claims=self._claims) if self._claims else change

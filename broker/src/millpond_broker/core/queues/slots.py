@@ -225,6 +225,8 @@ class Parked:
             limit = self._limits[offset]
             if len(found) >= min(count, limit.slots - taken, at_once(limit)):
                 break
+            if found and limit.rate != self._limits[found[0]].rate:
+                break
             found.append(offset)
         return found
 

@@ -210,7 +210,7 @@ class Shelving(Placement):
         due = list(compress(range(len(page)), map(until_ms.__ge__, dues)))
         found = {keys[at]: None for at in due if dues[at] >= since_ms}
         for key in found:
-            if self._index.find(key)[0][0] == first:  # otherwise an earlier record decides
+            if key & KIND == SLOT or self._index.find(key)[0][0] == first:  # or an earlier record decides
                 self._want(key)
         due = sorted((at for at in due if keys[at] & KIND in self._by_time), key=dues.__getitem__)
         later = dues[due[room]] if len(due) > room else min(filter(until_ms.__lt__, dues), default=None)
