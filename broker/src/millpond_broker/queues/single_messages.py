@@ -9,7 +9,13 @@ from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from millpond.wire.batch import Batch, parse_batch
-from millpond.wire.errors import BrokerNotReady, InvalidRequest, OffsetOutOfRange
+from millpond.wire.errors import (
+    BrokerNotReady,
+    CorruptBatch,
+    InvalidRequest,
+    OffsetOutOfRange,
+    UnsupportedFormat,
+)
 from millpond.wire.slices import Slices
 from millpond_broker.core.queues.administration import Located, State, locate
 from millpond_broker.core.queues.cancelling import cancel, cancel_unheld, is_held
@@ -162,8 +168,11 @@ async def _with_keys(partition: Partition, keys: Mapping[int, bytes], end: int) 
         for batch in batches:
             while left and left[-1] < batch.header.next_offset:
                 offsets.append(left.pop())
-            records = Slices(batch)
-            stored = records.keys()
+            try:
+                records = Slices(batch)
+                stored = records.keys()
+            except (CorruptBatch, UnsupportedFormat):  # the caller tries these singly, and gets the error
+                continue
             for offset in offsets:
                 at = records.position_of(offset)
                 if at is not None and stored[at] == keys[offset]:
