@@ -6,11 +6,15 @@ from unittest.mock import patch
 
 import pytest
 
+from millpond.wire.errors import BrokerNotReady
 from millpond_broker.core.metadata import topic_config
 from millpond_broker.core.storage import idempotency_keys
+from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.replication import idempotency
+from millpond_broker.storage.directory import DataDirectory
 from tests.sim.cluster import process
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
+from tests.sim.disk import SimFiles
 
 
 @pytest.fixture(autouse=True)
@@ -94,3 +98,162 @@ def test_brokers_tell_when_the_window_shrinks_and_the_next_leader_keeps_it(bound
         monkeypatch.setattr(process, "config_of", small)
     with patch.object(idempotency, "event", wraps=idempotency.event) as warned:
         play(story)
+
+
+class Loans:
+    """Counts the requests for keys, and loses those beyond `allowed`."""
+
+    asked, allowed = 0, 1000
+
+
+@pytest.fixture
+def loans(monkeypatch):
+    async def ask(self, broker_id, question, usual=OtherBrokers.ask):
+        if getattr(question, "wants_keys", False):
+            if made.asked >= made.allowed:
+                raise BrokerNotReady(reason="the request was lost")
+            made.asked += 1
+        return await usual(self, broker_id, question)
+
+    made = Loans()
+    monkeypatch.setattr(OtherBrokers, "ask", ask)
+    return made
+
+
+async def trimmed(world, client, replicas, before="end", min_insync=None, **config):
+    """Leave 30 keys on these brokers, and delete records."""
+    config |= {"segment_bytes": 4096}
+    await client.admin.create_topic(
+        "orders", partitions=1, replicas=len(replicas), min_insync=min_insync, config=config
+    )
+    await client.admin.reassign("orders", {0: replicas}, wait=True)
+    await send(client, range(30))
+    await client.admin.trim_topic("orders", before=before)
+    await within(10, lambda: all(replica(world, at, "orders").log.first_offset for at in replicas))
+
+
+async def lose_power(world, broker_id):
+    world.hosts[broker_id].kill(power=True)
+    world.hosts[broker_id].start()
+    await within(30, lambda: world.hosts[broker_id].is_ready)
+
+
+@pytest.mark.parametrize(("before", "kept"), [("end", 30), (17, 30), (24, 19)])
+def test_the_keys_of_deleted_records_and_the_window_move_with_the_only_replica(before, kept):
+    async def story(world, client):
+        await trimmed(world, client, [1], before, idempotency_keys_max=kept)
+        await client.admin.reassign("orders", {0: [2]}, wait=False)
+        await within(5, lambda: state_of(world, "orders").replicas == (2,))
+        await lose_power(world, 2)
+        await send(client, range(30 - kept, 30))
+        assert log_end(world) == 30
+        assert [seconds == 86_400 for seconds in windows(world)] == [kept == 30]
+
+    play(story)
+
+
+@pytest.mark.parametrize("disk", ["empty", "outdated"])
+def test_a_broker_that_returns_gets_the_keys_that_it_has_missed(disk):
+    async def story(world, client):
+        await trimmed(world, client, [1, 2, 4])
+        (host := world.hosts[4]).kill()
+        await send(client, range(30, 40))
+        await client.admin.trim_topic("orders", before="end")
+        await asyncio.sleep(30)
+        if disk == "empty":
+            host.disk = SimFiles(host.random)  # with the old id: simulated brokers cannot ask for a new one
+            DataDirectory.open(
+                host.disk, process.DATA_DIR, role=process.ROLE, new_id=host.directory_id
+            ).close()
+        host.start()
+        await within(25, lambda: 4 in state_of(world, "orders").isr)
+        await client.admin.reassign("orders", {0: [4]}, wait=True)
+        await send(client, range(40))
+        assert log_end(world) == 40
+
+    play(story, brokers=4)
+
+
+@pytest.mark.parametrize("victim", ["borrower", "leader"])
+def test_a_replica_gets_the_rest_after_a_crash_and_joins_only_then(victim, loans):
+    async def story(world, client):
+        await trimmed(world, client, [1, 2], min_insync=1)
+        loans.allowed = 2
+        await client.admin.reassign("orders", {0: [1, 2, 3]}, wait=False)
+        await within(5, lambda: loans.asked == 2)
+        await send(client, [30])
+        if victim == "borrower":
+            await lose_power(world, 3)
+        else:
+            world.hosts[state_of(world, "orders").leader].kill(power=True)
+        await asyncio.sleep(10)
+        assert replica(world, 3, "orders").log.log_end == 31
+        assert 3 not in state_of(world, "orders").isr
+        loans.allowed = 1000
+        await within(5, lambda: 3 in state_of(world, "orders").isr)
+        await client.admin.reassign("orders", {0: [3]}, wait=True)
+        await send(client, range(31))
+        assert log_end(world) == 31
+
+    play(story)
+
+
+def test_a_replica_that_gets_no_keys_says_so_joins_late_and_asks_on_as_the_leader(loans):
+    async def story(world, client):
+        await trimmed(world, client, [1], min_insync=1)
+        loans.allowed = 0
+        await client.admin.reassign("orders", {0: [1, 2]}, wait=False)
+        await within(35, lambda: 2 in state_of(world, "orders").isr)
+        assert [call.kwargs["keys"] for call in warned.call_args_list] == [0]
+        world.hosts[1].kill()
+        await within(20, lambda: state_of(world, "orders").leader == 2)
+        await lose_power(world, 2)
+        assert replica(world, 2, "orders").log.producers.keys.is_incomplete
+        world.hosts[1].start()
+        await within(30, lambda: len(state_of(world, "orders").isr) == 2)
+        assert (state_of(world, "orders").leader, 30 <= windows(world)[1] < 120) == (2, True)
+        loans.allowed = 1000
+        await within(5, lambda: windows(world) == [86_400] * 2)
+        await send(client, range(30))
+        assert log_end(world) == 30
+
+    with patch.object(idempotency, "event", wraps=idempotency.event) as warned:
+        play(story, brokers=5, voters=5)
+
+
+def test_writes_do_not_wait_long_for_a_replica_that_lacks_keys(loans):
+    async def story(world, client):
+        await trimmed(world, client, [1, 2], min_insync=2)
+        loans.allowed = 0
+        await client.admin.reassign("orders", {0: [1, 2, 3]}, wait=False)
+        await asyncio.sleep(1)
+        world.hosts[3 - state_of(world, "orders").leader].kill()
+        async with asyncio.timeout(15):
+            await send(client, [30])
+
+    play(story)
+
+
+def test_the_keys_move_although_too_few_replicas_are_in_sync():
+    async def story(world, client):
+        await trimmed(world, client, [1, 2], min_insync=2)
+        await client.admin.reassign("orders", {0: [1]}, wait=True)
+        await client.admin.reassign("orders", {0: [3]}, wait=True)
+        await send(client, range(30))
+        assert log_end(world) == 30
+
+    play(story)
+
+
+def test_a_log_without_keys_asks_for_none(loans):
+    async def story(world, client):
+        await client.admin.create_topic("orders", partitions=1, replicas=1)
+        async with client.producer() as producer:
+            await producer.send_many("orders", [b"v"])
+        await client.admin.trim_topic("orders", before="end")
+        await client.admin.reassign("orders", {0: [1, 2, 3]}, wait=True)
+        await send(client, [1])
+        await asyncio.sleep(3)
+        assert (loans.asked, windows(world)) == (0, [86_400] * 3)
+
+    play(story)

@@ -270,3 +270,27 @@ def test_without_blocks_and_records_keys_come_from_the_snapshot_or_count_as_lost
     open_log(files, options).close(2)
     keys = open_log(files, options).producers.keys
     assert (keys.count, keys.window_ms(1500)) == left
+
+
+@pytest.mark.parametrize("below", range(1, 21))
+def test_borrowed_keys_continue_a_table_at_any_offset(below):
+    lender, table = add(IdempotencyKeys(), range(20)), add(Producers(below).keys, range(below, 20))
+    lender.keep_latest(17)
+    assert not table.borrow(table.lend(below))
+    for wrong in (b"", lender.lend(below)[:-1], add(IdempotencyKeys(), [below]).lend(99)):
+        with pytest.raises(ValueError, match="keys"):
+            table.borrow(wrong)
+    while table.lacks_below:
+        assert table.borrow(lender.lend(table.lacks_below))
+    found = [each.base_offset for key in range(20) for each in table.find(id_of(key))]
+    assert (found, table.window_ms(100)) == (list(range(min(below, 3), 20)), lender.window_ms(100))
+
+
+def test_a_log_whose_snapshots_were_dropped_by_mending_knows_that_it_lacks_keys():
+    log = open_log(files := disk(), OPTIONS)
+    send(files, log, range(20))
+    log.trim(20)
+    log.close(1)
+    producer_files.ProducerFiles(files, DIRECTORY).forget_from(0)
+    keys = open_log(files, OPTIONS).producers.keys
+    assert (keys.count, keys.lacks_below, keys.window_ms(WINDOW_MS)) == (0, 20, 0)

@@ -155,6 +155,8 @@ class Borrow:
     offset: int
     skips_damage: bool = False
     """Asks for the first undamaged batches after the offset, if that is damaged (rule 52)."""
+    wants_keys: bool = False
+    """Asks for idempotency keys below the offset instead (rule 71)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,7 @@ from millpond_broker.storage.replica import parse_push
 
 if TYPE_CHECKING:
     from millpond_broker.replication.bookkeeper import Bookkeeper
+    from millpond_broker.replication.key_loans import KeyLoans
     from millpond_broker.replication.partition import Partition
 
 FromLeader = TypeVar("FromLeader", Serving, Push)
@@ -41,6 +42,7 @@ class FollowerHost(Protocol):
     """What a follower needs from its broker. None of these methods block."""
 
     bookkeeper: Bookkeeper
+    key_loans: KeyLoans
 
     def request_sync(self, partition: Partition) -> None:
         """Schedule a sync, or the repair of a log that failed."""
@@ -150,6 +152,11 @@ class Following:
             turn = self._machine.answered(answer, log.epochs)
             if self.state is FollowerState.FOLLOWING:
                 self.known_in_epoch = self.leader_epoch
+                if isinstance(answer, Serving) and (answer.leader_epoch, answer.session) == (
+                    self.leader_epoch,
+                    self.session,
+                ):
+                    self._host.key_loans.served(self._partition, log, has_keys=answer.has_keys)
             self._apply_effects(turn)
 
     def pushed(self, push: Push, data: bytes) -> bool:
@@ -273,6 +280,11 @@ class Following:
             self._interrupt_and_retry()
         self._was_eligible = is_eligible
 
+    def keys_stored(self) -> None:
+        """Tell the leader that this replica no longer lacks idempotency keys (rule 71)."""
+        if self.state in (FollowerState.STATING, FollowerState.FOLLOWING):
+            self._interrupt_and_retry()
+
     # --- effects --------------------------------------------------------------------------------------
 
     def _send_position(self) -> None:
@@ -333,6 +345,8 @@ class Following:
         if turn.state is not None:
             cleaned_to = 0 if (log := self._partition.log) is None else log.copied_cleaned_to
             stated = replace(turn.state, write_error=self._write_error, cleaned_to=cleaned_to)
+            if log is not None and (below := log.producers.keys.lacks_below):
+                stated = replace(stated, lacks_keys_below=below)
             send(Stated(topic_id, number, self._with_stored_start(stated)))
         if turn.acknowledge is not None:
             send(Acknowledged(topic_id, number, self._with_stored_start(turn.acknowledge)))

@@ -26,7 +26,14 @@ WARNING_SECONDS: Final = 3600.0
 class KeyWindows:
     """The part of the upkeep that concerns idempotency keys."""
 
-    def __init__(self, clock: ClusterClock, bytes_max: int, is_in_sync: Callable[[Partition], bool]) -> None:
+    def __init__(
+        self,
+        clock: ClusterClock,
+        bytes_max: int,
+        is_in_sync: Callable[[Partition], bool],
+        borrow: Callable[[Partition], None],
+    ) -> None:
+        self._borrow = borrow
         self._is_in_sync = is_in_sync
         self._clock = clock
         self._bytes_max = bytes_max
@@ -51,6 +58,8 @@ class KeyWindows:
                     log=str(log.partition),
                     silent_seconds=silent_seconds,
                 )
+            if keys.is_incomplete:
+                self._borrow(partition)
             if not keys.is_blank:
                 logs.append(log)
                 if not is_in_doubt:

@@ -44,6 +44,7 @@ from millpond_broker.core.replication.messages import (
     FencedLeaderEpoch,
     OutOfRange,
     Push,
+    Serving,
     Statement,
     UnknownLeaderEpoch,
 )
@@ -579,9 +580,12 @@ class Partition:
         if self.leader is None or self.log is None:
             refusal = FencedLeaderEpoch if statement.leader_epoch < self.last_epoch else UnknownLeaderEpoch
             return refusal(statement.leader_epoch, statement.session, max(0, self.last_epoch))
+        has_keys = self.log.producers.keys.matter_below(statement.lacks_keys_below)
+        if statement.lacks_keys_below and not (has_keys and self.log.options.postpones_files):
+            statement = replace(statement, lacks_keys_below=0)  # there is nothing to wait for
         answer, step = self.leader.stated(statement, self.log.epochs, self._monotonic_ms())
         self._apply_effects(step)
-        return answer
+        return replace(answer, has_keys=True) if has_keys and isinstance(answer, Serving) else answer
 
     def acknowledged(self, sender: Member, acknowledgement: Acknowledgement) -> None:
         """Handle an acknowledgement of a follower."""

@@ -63,6 +63,7 @@ from millpond_broker.replication.full_disk import FullDisk
 from millpond_broker.replication.group_sync import Syncer
 from millpond_broker.replication.idempotency import IDEMPOTENCY_BYTES_MAX, KeyWindows
 from millpond_broker.replication.isr_requests import Requests
+from millpond_broker.replication.key_loans import KeyLoans
 from millpond_broker.replication.leader_stream import CatchUpThrottle, StreamsToFollowers
 from millpond_broker.replication.log_tasks import Clear, Delete, LogWork, Mend, Open, Truncate, Work
 from millpond_broker.replication.mender import Mender
@@ -167,8 +168,8 @@ class ReplicaManager:
         self._held: dict[Key, Partition] = {}
         # The partitions whose logs the controller wants to know, with their partition epochs.
         self._compared: dict[Partition, int] = {}
-        self._upkeep = self._make_upkeep()
-        self.mender, self.scrubber = self._make_mender(), self._make_scrubber()
+        self.mender, self.key_loans = self._make_borrowers()
+        self._upkeep, self.scrubber = self._make_upkeep(), self._make_scrubber()
         throttle = CatchUpThrottle(options.catch_up_bytes_per_second, clock)
         self._followers = StreamsToFollowers(
             self._held.get, throttle, lambda: any(broker.rack for broker in self._image.brokers.values())
@@ -219,6 +220,7 @@ class ReplicaManager:
                 self._clock,
                 self._options.idempotency_bytes_max,
                 lambda partition: self.broker_id in self._isr_of(partition),
+                self.key_loans.request,
             ),
             corrupt=self.corrupt,
             log_failed=self._log_failed,
@@ -226,10 +228,11 @@ class ReplicaManager:
             is_in_sync=lambda partition: self.broker_id in self._isr_of(partition),
         )
 
-    def _make_mender(self) -> Mender:
-        return Mender(
+    def _make_borrowers(self) -> tuple[Mender, KeyLoans]:
+        others = OtherBrokers(self._streams, self._peer_address)
+        mender = Mender(
             self._files,
-            OtherBrokers(self._streams, self._peer_address),
+            others,
             work=self._work,
             cleaner=self.cleaner,
             disk=self._disk,
@@ -238,6 +241,11 @@ class ReplicaManager:
             lenders=self._replicas_to_borrow_from,
             place_again=self._place_again,
         )
+        return mender, KeyLoans(others, self._disk, self._clock, self._lenders_of_keys)
+
+    def _lenders_of_keys(self, key: Key) -> list[int]:
+        leader = None if (found := self._state_of(key)) is None else found[1].leader
+        return sorted(self._replicas_to_borrow_from(key), key=lambda member: member != leader)
 
     def _make_scrubber(self) -> Scrubber:
         return Scrubber(
@@ -338,6 +346,7 @@ class ReplicaManager:
             tasks.create_task(self._tick(), name="ticks")
             tasks.create_task(chore(self._clock, lambda: self.cleaner.run(self._held.values)), name="cleaner")
             tasks.create_task(self.mender.run(), name="mender")
+            tasks.create_task(self.key_loans.run(), name="key loans")
             tasks.create_task(self.cold_reads.run(), name="cold reads")
             first = int.from_bytes(self._options.incarnation)
             tasks.create_task(self.scrubber.run(self._held.values, first), name="scrubber")
@@ -368,8 +377,9 @@ class ReplicaManager:
         await self._followers.serve(stream)
 
     async def lend(self, asked: Borrow) -> Coordinated:
-        """Return batches to another replica that needs them to repair its log."""
-        return await self.mender.lend(self._held.get((asked.topic_id, asked.partition)), asked)
+        """Return batches or idempotency keys to another replica that lacks them."""
+        lender = self.key_loans if asked.wants_keys else self.mender
+        return await lender.lend(self._held.get((asked.topic_id, asked.partition)), asked)
 
     async def reached(self, version: int) -> None:
         """Wait until all partitions have applied this metadata version. The caller sets the time-out."""

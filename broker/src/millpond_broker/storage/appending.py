@@ -253,12 +253,21 @@ class AppendingLog(Health):
             return
         if self.options.postpones_files:
             if self._unsaved_batches >= REPLAYED_BATCHES and self._sealing.interim is None:
-                self._sealing.interim = self.log_end, self._saving_producers()
+                self.snapshot_producers()
             self._sealing.note_committed(self.high_watermark)
         if self.high_watermark != self._checkpoint.current.high_watermark:
             with self.safely():
                 self._segments.last.check_not_removed()
                 self._save_checkpoint()
+
+    def snapshot_producers(self) -> None:
+        """Take a snapshot of the producer state, to be stored once the log is committed up to here."""
+        self._sealing.interim = self.log_end, self._saving_producers()
+
+    def store_snapshot(self) -> bool:
+        """Hand that snapshot to `postponed` if it is due. Return whether none is held back any more."""
+        self._sealing.note_committed(self.high_watermark)
+        return not self._sealing.holds_producers
 
     def _save_checkpoint(
         self, *, log_start: int | None = None, clean: CleanClose | None = None, last_base: int | None = None

@@ -233,7 +233,7 @@ class Log(CompactingLog):
             # Recorded corruption stays on record until the damaged bytes are deleted.
             self._checkpoint.save(durable_end=start, high_watermark=start, is_cut=True)
             self._segments.empty(start, asides)
-            self.producers, self.last_epoch = Producers(), None
+            self.producers, self.last_epoch = Producers(offset), None
             self._epochs.forget_all()
             self._producer_files.forget_from(0)
             self._checkpoint.begin_anew(offset)
@@ -257,6 +257,7 @@ class Log(CompactingLog):
         self._segments.may_have_gaps = False
         self.log_start = self.log_end = self.durable_end = self._noted_high_watermark = offset
         self._append_after = self.postponed.added
+        self.producers = Producers(offset)
 
     def drop_asides(self, *, is_in_sync: bool) -> None:
         """Delete the segments that were set aside after damage, once this log has grown past them. Raises

@@ -73,8 +73,6 @@ class ProducerFiles:
         if sequences := producers.sequences_snapshot():
             content["sequences"] = sequences
         stored[log_end] = list(map(self._write_block if with_blocks else _name_of, producers.keys.blocks))
-        if producers.is_blank and log_end:
-            content["is_blank"] = True
         if not producers.keys.is_blank:
             content["keys"] = {**producers.keys.snapshot(), "blocks": stored[log_end]}
             content["keys"]["ends_ms"] = [block.times[-1] for block in producers.keys.blocks]
@@ -108,9 +106,11 @@ class ProducerFiles:
         Snapshots beyond the log end are deleted durably.
         """
         self._stored = None
-        producers, offset = Producers(), segments[0].base_offset
+        offset, names = segments[0].base_offset, self._files.list(self._directory)
+        producers = Producers(offset)
+        producers.keys.is_owed = offset > 0 and any(map(_BLOCK.fullmatch, names))
         stale = False
-        for candidate in reversed(_snapshots(self._files.list(self._directory))):
+        for candidate in reversed(_snapshots(names)):
             if candidate > segments[-1].next_offset:
                 self._files.unlink(self._path(candidate))
                 stale = True
@@ -120,7 +120,7 @@ class ProducerFiles:
                     content["producers"],
                     content.get("transactions"),
                     content.get("sequences", ()),
-                    None if "is_blank" in content else candidate,
+                    candidate,
                     keys,
                 )
                 if keys is None and producers.keys.count >= OLDER_KEYS_MAX:  # all that its writer could keep

@@ -32,6 +32,11 @@ class Sealing:
         self.interim: tuple[int, Write] | None = None
         """Producer state from within the last segment, and the offset at which it was taken."""
 
+    @property
+    def holds_producers(self) -> bool:
+        """Whether producer state waits for its records to be durable or committed."""
+        return self.interim is not None or bool(self._producers)
+
     def roll(self, save_producers: Write) -> None:
         """Go on in a new segment. After an OSError, nothing has changed."""
         full = self._segments.last

@@ -52,7 +52,7 @@ class ReplicaSession(_message.Message):
     def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., session: _Optional[int] = ...) -> None: ...
 
 class ReplicaStatement(_message.Message):
-    __slots__ = ("session", "follower", "broker_epoch", "fetch_offset", "last_epoch", "durable_end", "stated_in", "log_start", "write_error", "cleaned_to")
+    __slots__ = ("session", "follower", "broker_epoch", "fetch_offset", "last_epoch", "durable_end", "stated_in", "log_start", "write_error", "cleaned_to", "lacks_keys_below")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     FOLLOWER_FIELD_NUMBER: _ClassVar[int]
     BROKER_EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -63,6 +63,7 @@ class ReplicaStatement(_message.Message):
     LOG_START_FIELD_NUMBER: _ClassVar[int]
     WRITE_ERROR_FIELD_NUMBER: _ClassVar[int]
     CLEANED_TO_FIELD_NUMBER: _ClassVar[int]
+    LACKS_KEYS_BELOW_FIELD_NUMBER: _ClassVar[int]
     session: ReplicaSession
     follower: int
     broker_epoch: int
@@ -73,7 +74,8 @@ class ReplicaStatement(_message.Message):
     log_start: int
     write_error: str
     cleaned_to: int
-    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., follower: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., fetch_offset: _Optional[int] = ..., last_epoch: _Optional[int] = ..., durable_end: _Optional[int] = ..., stated_in: _Optional[int] = ..., log_start: _Optional[int] = ..., write_error: _Optional[str] = ..., cleaned_to: _Optional[int] = ...) -> None: ...
+    lacks_keys_below: int
+    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., follower: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., fetch_offset: _Optional[int] = ..., last_epoch: _Optional[int] = ..., durable_end: _Optional[int] = ..., stated_in: _Optional[int] = ..., log_start: _Optional[int] = ..., write_error: _Optional[str] = ..., cleaned_to: _Optional[int] = ..., lacks_keys_below: _Optional[int] = ...) -> None: ...
 
 class ReplicaAcknowledgement(_message.Message):
     __slots__ = ("session", "log_end", "durable_end", "log_start", "leaves", "roll_call")
@@ -102,16 +104,18 @@ class ReplicaTaken(_message.Message):
     def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., size_bytes: _Optional[int] = ...) -> None: ...
 
 class ReplicaServing(_message.Message):
-    __slots__ = ("session", "from_offset", "high_watermark", "log_start")
+    __slots__ = ("session", "from_offset", "high_watermark", "log_start", "has_keys")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     FROM_OFFSET_FIELD_NUMBER: _ClassVar[int]
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     LOG_START_FIELD_NUMBER: _ClassVar[int]
+    HAS_KEYS_FIELD_NUMBER: _ClassVar[int]
     session: ReplicaSession
     from_offset: int
     high_watermark: int
     log_start: int
-    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., from_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_start: _Optional[int] = ...) -> None: ...
+    has_keys: bool
+    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., from_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_start: _Optional[int] = ..., has_keys: bool = ...) -> None: ...
 
 class ReplicaDiverging(_message.Message):
     __slots__ = ("session", "epoch", "end")

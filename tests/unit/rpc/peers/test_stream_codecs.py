@@ -32,13 +32,15 @@ ids = st.binary(min_size=16, max_size=16)
 texts = st.text(max_size=40)
 
 answers = st.one_of(
-    st.builds(core.Serving, u32, u64, u64, u64, u64),
+    st.builds(core.Serving, u32, u64, u64, u64, u64, st.booleans()),
     st.builds(core.Diverging, u32, u64, u32, u64),
     st.builds(core.OutOfRange, u32, u64, u64, u64, u64),
     st.builds(core.FencedLeaderEpoch, u32, u64, u32),
     st.builds(core.UnknownLeaderEpoch, u32, u64, u32),
 )
-statements = st.builds(core.Statement, u32, u64, u32, u64, u64, st.none() | u32, u64, u32)
+statements = st.builds(
+    core.Statement, u32, u64, u32, u64, u64, st.none() | u32, u64, u32, lacks_keys_below=u64
+)
 replications = st.one_of(
     st.builds(replication.Hello, u32, u64, u64),
     st.builds(replication.Stated, ids, u32, statements),

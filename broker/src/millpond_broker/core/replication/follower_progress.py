@@ -32,6 +32,11 @@ _MARKS_PER_LAG: Final = 16
 lagging follower more precisely, but each costs an entry in every busy partition.
 """
 
+KEYS_WAIT_MS: Final = 30_000
+"""How long a replica is kept out of the ISR because it lacks idempotency keys."""
+KEYS_WAIT_NEEDED_MS: Final = 2000
+"""The same while writes wait for it. It is not 0, since a reassignment may then delete the last lender."""
+
 
 @dataclass(slots=True)
 class Follower:
@@ -81,6 +86,17 @@ class Follower:
     answered_roll_call: int = 0
     # Since when it owes an answer and has given none; None if it owes none.
     silent_since_ms: int | None = None
+    # Whether it has yet to borrow idempotency keys, and since when only that keeps it out of the ISR.
+    lacks_keys: bool = False
+    held_since_ms: int | None = None
+
+    def hold_for_keys(self, now_ms: int, *, is_needed: bool) -> bool:
+        """Return whether a follower that has caught up must still wait for idempotency keys (rule 71)."""
+        if not self.lacks_keys:
+            return False
+        if self.held_since_ms is None:
+            self.held_since_ms = now_ms
+        return now_ms - self.held_since_ms < (KEYS_WAIT_NEEDED_MS if is_needed else KEYS_WAIT_MS)
 
     def close(self) -> None:
         """End the session. Its later messages are ignored."""
@@ -173,6 +189,9 @@ class Followers:
             # A refused statement also ends the earlier session. The known progress still counts until the
             # logs are known to agree (rule 3).
             follower.close()
+            follower.lacks_keys = statement.lacks_keys_below > 0
+            if not follower.lacks_keys or follower.broker_epoch != statement.broker_epoch:
+                follower.held_since_ms = None
             follower.broker_epoch, follower.session = statement.broker_epoch, statement.session
             follower.stated_in = statement.stated_in
             follower.write_error, follower.stuck_at = statement.write_error, statement.fetch_offset

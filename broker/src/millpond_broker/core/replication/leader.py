@@ -432,6 +432,8 @@ class Leader(Generic[W]):
             and not self._is_lagging(follower, now_ms)
         )
         follower.is_joining = may_join and (follower.is_joining or self._has_caught_up(follower))
+        if follower.is_joining and follower.hold_for_keys(now_ms, is_needed=not self.in_sync.has_enough):
+            follower.is_joining = may_join = False
         is_slow = broker_id in self.in_sync.committed.slow
         follower.is_awaited = may_join and is_slow and follower.end >= self.epoch_start
 

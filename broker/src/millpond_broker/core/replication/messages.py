@@ -48,6 +48,8 @@ class Statement:
     """
     cleaned_to: int = 0
     """All of its log was copied from leaders that had compacted this far (rule 43)."""
+    lacks_keys_below: int = 0
+    """It does not know the idempotency keys below this offset (rule 71)."""
 
 
 # --- messages of the leader, with the leader epoch and the session of the statement -----------------------
@@ -64,6 +66,8 @@ class Serving:
     from_offset: int
     high_watermark: int
     log_start: int
+    has_keys: bool = False
+    """There are or were idempotency keys below `lacks_keys_below` of the statement."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ Nothing is hashed, so no table is ever rebuilt: a stored block is ready as soon 
 from __future__ import annotations
 
 import heapq
+import struct
 import sys
 from array import array
 from bisect import bisect_left
@@ -29,6 +30,7 @@ KEY_BYTES: Final = 36
 """What a key takes in the columns of a block."""
 MARK_MS: Final = 600_000
 """How often the time is noted for new keys. They outlast the day by up to this much."""
+_LOAN: Final = struct.Struct("<qq")
 
 
 class KeyedBatch(NamedTuple):
@@ -67,6 +69,17 @@ class KeyBlock:
         """Return the batch that was added after `place` others."""
         return KeyedBatch._make([column[place] for column in self._fields])
 
+    def part(self, first: int, end: int) -> KeyBlock:
+        """Return a new block with the batches between two places. Later ones must not be added meanwhile."""
+        made = KeyBlock()
+        for producer_id, place in zip(self.ids, self.places, strict=True):
+            if first <= place < end:
+                made.ids.append(producer_id)
+                made.places.append(place - first)
+        for column, whole in zip(made._fields, self._fields, strict=True):
+            column.extend(whole[first:end])
+        return made
+
     def to_bytes(self) -> bytes:
         """Return the columns one after the other, little-endian."""
         return b"".join(map(_little_endian, (self.ids, self.places, *self._fields)))
@@ -98,8 +111,12 @@ class IdempotencyKeys:
         self.count = 0
         self.clock_ms = 0
         """The time, while batches are added as they are sent. 0 while older ones are copied or replayed."""
+        self.lacks_below = 0
+        """The batches below this offset were not seen. They may have had keys."""
+        self.is_owed = False
+        """Whether they are known to have had some."""
         self.begins_ms: int | None = None
-        """The time of the first batch seen, if the log had earlier ones. Those may have had keys."""
+        """While it lacks any: the time since which it has seen all batches."""
         self._floor_ms = 0  # the latest `clock_ms`: no further batch is older
         self._ceiling = (0, 0)  # an offset and a time, as in `_marks`, after all keys whose time is a guess
         self._has_guessed = True  # since `_ceiling` was set
@@ -139,7 +156,8 @@ class IdempotencyKeys:
         if self._has_guessed and self.blocks:
             self._ceiling, self._has_guessed = (self.blocks[-1].offsets[-1] + 1, now_ms), False
         self._displaced_ms = self._displaced_ms and min(self._displaced_ms, now_ms)
-        self.begins_ms = self.begins_ms and min(self.begins_ms, now_ms)
+        if self.is_owed or self.begins_ms:
+            self.begins_ms = min(self.begins_ms or now_ms, now_ms)
 
     def note_lost(self, at_ms: int) -> None:
         """Note that a key of this time is no longer known."""
@@ -148,7 +166,53 @@ class IdempotencyKeys:
     @property
     def is_blank(self) -> bool:
         """Whether there is nothing to store."""
-        return not self.blocks and self._displaced_ms is None and self.begins_ms is None
+        return not self.blocks and self._displaced_ms is None and not self.lacks_below
+
+    @property
+    def is_incomplete(self) -> bool:
+        """Whether the log uses keys, and those of its first batches are lacking."""
+        return self.lacks_below > 0 and (self.is_owed or self.count > 0)
+
+    def matter_below(self, offset: int) -> bool:
+        """Whether a replica that lacks the keys below an offset would miss any, or overrate its window."""
+        first = self.first_offset
+        has_some = first is not None and first < offset
+        return offset > 0 and (has_some or self.is_incomplete or self._displaced_ms is not None)
+
+    def lack_nothing(self) -> None:
+        """Note that there are no earlier keys to get."""
+        self.lacks_below, self.is_owed, self.begins_ms = 0, False, None
+
+    def lend(self, below: int) -> bytes:
+        """Return the latest block of keys below an offset, for `borrow`. It takes some milliseconds."""
+        part, rest, first = KeyBlock(), min(self.lacks_below, below), self.first_offset
+        if first is not None and first < below:
+            block = next(each for each in reversed(self.blocks) if each.offsets[0] < below)
+            part = block.part(bisect_left(block.offsets, first), bisect_left(block.offsets, below))
+            if block is not self.blocks[0]:
+                rest = part.offsets[0]
+        return _LOAN.pack(rest, -1 if self._displaced_ms is None else self._displaced_ms) + part.to_bytes()
+
+    def borrow(self, loan: bytes) -> bool:
+        """Take what another replica lends below `lacks_below`. Return whether less is lacking now. Raises
+        ValueError if it does not fit.
+        """
+        if len(loan) % KEY_BYTES != _LOAN.size:
+            raise ValueError(f"a loan of keys cannot have {len(loan)} bytes")
+        (rest, lost_ms), block = _LOAN.unpack_from(loan), KeyBlock.from_bytes(loan[_LOAN.size :])
+        if rest < 0 or (block and not rest <= block.offsets[0] <= block.offsets[-1] < self.lacks_below):
+            raise ValueError(f"the lent keys are not between {rest} and {self.lacks_below}")
+        if rest >= self.lacks_below:
+            return False
+        if block:
+            self.blocks.insert(0, block)
+            self.count += len(block)
+        if lost_ms >= 0:
+            self.note_lost(lost_ms)
+        self.lacks_below, self._has_guessed = rest, True
+        if not rest:
+            self.lack_nothing()
+        return True
 
     def find(self, producer_id: int) -> Iterator[KeyedBatch]:
         """Yield the batches of a key, the latest first."""
@@ -175,7 +239,8 @@ class IdempotencyKeys:
 
     def window_ms(self, now_ms: int) -> int:
         """Return how far back every key is remembered, up to a day."""
-        lost = [at for at in (self._displaced_ms, self.begins_ms if self.count else None) if at is not None]
+        begins_ms = (self.begins_ms or now_ms) if self.is_incomplete else None
+        lost = [at for at in (self._displaced_ms, begins_ms) if at is not None]
         return min(max(now_ms - max(lost), 0), WINDOW_MS) if lost else WINDOW_MS
 
     def keep_latest(self, count: int) -> None:
@@ -210,6 +275,8 @@ class IdempotencyKeys:
         self._forget(max(min(below - self._forgotten, self.count - keep), 0))
 
     def _forget(self, count: int) -> None:
+        if count and self.lacks_below:
+            self.lack_nothing()  # earlier keys would have gone first
         self.count -= count
         self._forgotten += count
         while self.blocks and self._forgotten >= len(self.blocks[0]):
@@ -229,6 +296,8 @@ class IdempotencyKeys:
             "displaced_ms": self._displaced_ms,
             "marks": self._marks,
             "begins_ms": self.begins_ms,
+            "lacks_below": self.lacks_below,
+            "is_owed": self.is_owed,
             "floor_ms": self._floor_ms,
         }
 
@@ -239,6 +308,7 @@ class IdempotencyKeys:
         keys.blocks, keys.count = list(filter(None, blocks)), sum(map(len, blocks))
         keys._displaced_ms, keys._marks = snapshot["displaced_ms"], list(map(tuple, snapshot["marks"]))
         keys.begins_ms, keys._floor_ms = snapshot.get("begins_ms"), snapshot.get("floor_ms", 0)
+        keys.lacks_below, keys.is_owed = snapshot.get("lacks_below", 0), snapshot.get("is_owed", False)
         keys._forget_before(snapshot["start"])
         return keys
 

@@ -81,15 +81,16 @@ class ProducerState:
 class Producers:
     """The state of all producers by id. Batches must be observed in the order of their offsets."""
 
-    def __init__(self) -> None:
+    def __init__(self, first_offset: int = 0) -> None:
         # In the order of their latest batches, the longest silent first; at most PRODUCERS_MAX.
         self._states: dict[int, ProducerState] = {}
         self.keys = IdempotencyKeys()
         """Each has a producer id of its own. They are apart, so that they displace no other producer."""
+        self.keys.lacks_below = first_offset
         # The latest timestamp of all batches so far.
         self._latest = 0
         # Where the latest batch ends, if that is known, and where the latest gap between batches ends.
-        self._end: int | None = None
+        self._end = first_offset or None
         self._gap_end = 0
         self._displaced_ms = 0
         self.transactions = LogTransactions()
@@ -97,11 +98,6 @@ class Producers:
 
     def __len__(self) -> int:
         return len(self._states) + self.keys.count
-
-    @property
-    def is_blank(self) -> bool:
-        """Whether it knows of no batch."""
-        return self._end is None
 
     def get(self, producer_id: int) -> ProducerState | None:
         """Return the state of a producer, or None if there is none."""
@@ -173,11 +169,12 @@ class Producers:
     def observe(self, header: BatchHeader) -> None:
         """Record a batch that is in the log. Without a producer id, only empty batches matter."""
         if self._end is None:
-            if header.base_offset:
-                self.keys.begins_ms = header.max_timestamp
+            self.keys.lacks_below = header.base_offset
         elif header.base_offset > self._end:
             self._gap_end = header.base_offset
         self._end = header.next_offset
+        if self.keys.lacks_below and self.keys.begins_ms is None and not self.keys.is_owed:
+            self.keys.begins_ms = header.max_timestamp
         if header.max_timestamp > self._latest:  # noqa: PLR1730 - `max` takes longer
             self._latest = header.max_timestamp
         if header.producer_id == NO_PRODUCER_ID:

@@ -72,6 +72,7 @@ def _encode_stated(m: Stated) -> pb.ReplicaStatement:
         stated_in=s.stated_in,
         write_error=s.write_error,
         cleaned_to=s.cleaned_to,
+        lacks_keys_below=s.lacks_keys_below,
         log_start=s.log_start,
     )
 
@@ -88,6 +89,7 @@ def _decode_stated(m: pb.ReplicaStatement) -> Stated:
         stated_in=m.stated_in,
         write_error=m.write_error,
         cleaned_to=m.cleaned_to,
+        lacks_keys_below=m.lacks_keys_below,
         log_start=m.log_start,
     )
     return Stated(_checked_topic_id(m.session.topic_id), m.session.partition, statement)
@@ -166,12 +168,20 @@ ROWS: Final[dict[type, Row]] = {
                 session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
                 from_offset=m.answer.from_offset,
                 high_watermark=m.answer.high_watermark,
+                has_keys=m.answer.has_keys,
                 log_start=m.answer.log_start,
             )
         ),
         lambda m: _wrap_answer(
             m.session,
-            Serving(m.session.leader_epoch, m.session.session, m.from_offset, m.high_watermark, m.log_start),
+            Serving(
+                m.session.leader_epoch,
+                m.session.session,
+                m.from_offset,
+                m.high_watermark,
+                m.log_start,
+                m.has_keys,
+            ),
         ),
     ),
     Diverging: Row(
