@@ -123,6 +123,22 @@ def test_keys_outlive_their_records_wherever_the_trimming_is_interrupted(operati
         log.producers.check(named(3, content=9).header)
 
 
+def test_records_that_went_without_a_snapshot_of_their_keys_shorten_the_window():
+    log = open_log(files := disk(), OPTIONS)
+    send(files, log, range(8))
+    with (
+        patch.object(producer_files, "write_document"),
+        patch.object(producer_files.ProducerFiles, "_remove"),
+    ):
+        send(files, log, range(8, 30))
+        log.trim(29)
+        log.postponed.catch_up()
+    files.crash()
+    log = open_log(files, OPTIONS)
+    assert offsets(log, [3, 15]) == [3, None]
+    assert log.producers.keys.window_ms(10 * WINDOW_MS) == 0
+
+
 def test_a_log_that_is_opened_before_its_settings_are_known_forgets_nothing():
     send(files := disk(), open_log(files, OPTIONS), range(20))
     files.crash()

@@ -125,6 +125,8 @@ class ProducerFiles:
                 )
                 if keys is None and producers.keys.count >= OLDER_KEYS_MAX:  # all that its writer could keep
                     producers.keys.note_lost(producers.keys.blocks[0].times[0])
+                if candidate < offset and producers.keys.count:  # the batches between them are gone
+                    producers.keys.note_lost(TIMESTAMP_MAX_MS)
                 offset = candidate
                 break
         if stale:  # otherwise a snapshot could reappear after a crash, when the log has grown past it
