@@ -29,7 +29,7 @@ VERSIONS: Final = {
     8: "2c31163e",
     9: "20a5b580",
     10: "7646ad98",
-    11: "975856ad",
+    11: "49ae3d25",
 }
 """A commit with each feature level: the last one, where there is a later level."""
 KINDS: Final = ("broker", "queue")
