@@ -227,6 +227,8 @@ def test_writes_do_not_wait_long_for_a_replica_that_lacks_keys(loans):
         loans.allowed = 0
         await client.admin.reassign("orders", {0: [1, 2, 3]}, wait=False)
         await asyncio.sleep(1)
+        leader = replica(world, state_of(world, "orders").leader, "orders").leader
+        assert not leader.is_quiet, "only a tick ends the wait"
         world.hosts[3 - state_of(world, "orders").leader].kill()
         async with asyncio.timeout(15):
             await send(client, [30])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -21,7 +22,7 @@ from millpond_broker.system import Blocking, ClusterClock
 _log: Final = logging.getLogger(__name__)
 
 AT_ONCE: Final = 2
-"""How many blocks a broker asks for at a time. Each has up to 1.2 MB."""
+"""How many blocks a broker asks of each other one at a time. Each has up to 1.2 MB."""
 AGAIN_SECONDS_MIN: Final = 0.05
 AGAIN_SECONDS_MAX: Final = 2.0
 """The pause while a replica waits for a lender or for its disk. It doubles each time."""
@@ -45,7 +46,7 @@ class KeyLoans:
         self._tables: set[IdempotencyKeys] = set()
         self._due: list[tuple[Partition, Log, IdempotencyKeys]] = []
         self._wake = asyncio.Event()
-        self._turns = asyncio.Semaphore(AT_ONCE)
+        self._turns: dict[int, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(AT_ONCE))
 
     def served(self, partition: Partition, log: Log, *, has_keys: bool) -> None:
         """Take the leader's word on whether there are keys where this replica lacks them."""
@@ -100,7 +101,7 @@ class KeyLoans:
         below, have_all_answered = keys.lacks_below, True
         for lender in self._lenders(partition.key):
             try:
-                async with self._turns:
+                async with self._turns[lender]:
                     loan = await self._others.ask(lender, Borrow(*partition.key, below, wants_keys=True))
                 if partition.log is None or not _is_in_use(partition, keys) or keys.lacks_below != below:
                     return True

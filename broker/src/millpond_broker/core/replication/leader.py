@@ -167,6 +167,8 @@ class Leader(Generic[W]):
             is_behind = follower.end < log_end or follower.silent_since_ms is not None
             if follower.is_joining or follower.is_awaited or (is_behind and follower.broker_id in isr):
                 return False
+            if follower.held_since_ms is not None and follower.has_session and follower.broker_id not in isr:
+                return False
         return True
 
     # --- producers ------------------------------------------------------------------------------------
