@@ -125,14 +125,14 @@ class ProducerFiles:
                 )
                 if keys is None and producers.keys.count >= OLDER_KEYS_MAX:  # all that its writer could keep
                     producers.keys.note_lost(producers.keys.blocks[0].times[0])
-                if candidate < offset and producers.keys.count:  # the batches between them are gone
-                    producers.keys.note_lost(TIMESTAMP_MAX_MS)
                 offset = candidate
                 break
         if stale:  # otherwise a snapshot could reappear after a crash, when the log has grown past it
             self._files.sync_directory(self._directory)
         for header in headers_from(segments, offset):
             producers.observe(header)
+        if offset < segments[0].base_offset and producers.keys.count:  # the batches between them are gone
+            producers.keys.note_lost(TIMESTAMP_MAX_MS)
         producers.transactions.close_before(log_start)
         return producers
 
