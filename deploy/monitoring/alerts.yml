@@ -282,4 +282,4 @@ groups:
         annotations:
           runbook_url: docs/operate/runbook.md#idempotency-keys-last-less-than-a-day
           summary: "{{ $labels.topic }} remembers idempotency keys for only {{ $value }} s"
-          description: A send that is repeated later is stored twice. Raise the topic's `idempotency_keys_max`, or the brokers' `limits.idempotency_bytes_max`.
+          description: A send that is repeated later is stored twice. Usually the topic's `idempotency_keys_max` is too low; the runbook has other causes.

@@ -41,7 +41,8 @@ next one. What each level adds:
   replicas compare their logs after an unclean stop; a leader that nobody reaches hands over;
   a change of `min_insync` keeps the ELR; damaged batches can be given up; a backup holds commits;
   queues store their workers, and groups their patterns; brokers check ordered queues before a topic grows;
-  queues shelve the messages that only wait.
+  queues shelve the messages that only wait, take turns, and have rates by key; replicas lend each other
+  idempotency keys.
 """
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""

@@ -421,7 +421,7 @@ class LeaseTable(Supply):
             self.holders.stop_waiting()
         if self._tick_placement(now, now_ms):
             self._interrupt_ordered_workers()
-        self.parked.tick(now, has_workers=self._may_claim)
+        self.parked.tick(now, may_claim=self._may_claim)
         if self.workers:  # cancellations and retention move `next_offset` too
             self.look_ahead(now)
 

@@ -181,8 +181,8 @@ class Parked:
         if self._changes.progress.shelf.count:
             self._shortened[key] = None
 
-    def tick(self, now: float, *, has_workers: bool) -> None:
-        """Ask for slots if it is time. Without workers, give up those that other partitions could use."""
+    def tick(self, now: float, *, may_claim: bool) -> None:
+        """Ask for slots if it is time. If nothing can be leased, give up those that others could use."""
         changes = self._changes
         while self._pause_ends and self._pause_ends[0][0] <= now:
             at, key = heapq.heappop(self._pause_ends)
@@ -192,7 +192,7 @@ class Parked:
             self._repeat(now)
         while self._freed:
             self._ask(self._freed.popitem()[0])
-        if has_workers:
+        if may_claim:
             if changes.storing is None and (self._reports or (self._asking and self._has_claims())):
                 changes.pending.has_claims = True
         elif idle := [at for at in changes.progress.slots if at in self._waiting]:
