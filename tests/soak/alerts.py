@@ -75,14 +75,14 @@ async def clients_fail(client: Client, watch: Watch) -> None:
         client.producer(transactional_id="slow", transaction_timeout=900) as slow,
         client.consumer("stuck", group="readers", commit="manual") as consumer,
         client.worker("dead", group="workers") as rejecting,
-        client.worker("full", group="workers", retries=[3600], concurrency=500) as failing,
+        client.worker("full", group="workers", concurrency=500) as hoarding,
         slow.transaction() as transaction,
         asyncio.TaskGroup() as tasks,
     ):
 
-        async def fail() -> None:
-            async for message in failing:
-                message.nack(reason="on purpose")
+        async def hoard() -> None:
+            async for message in hoarding:
+                message.defer()
 
         async def read() -> None:
             while True:
@@ -96,7 +96,7 @@ async def clients_fail(client: Client, watch: Watch) -> None:
         await client.admin.alter_topic("aside", config={"record_bytes_max": 2048})
         await slow.send("open", b"x")
         await (await anext(rejecting)).reject("on purpose")
-        running = [tasks.create_task(fail()), tasks.create_task(read())]
+        running = [tasks.create_task(hoard()), tasks.create_task(read())]
         await watch.until(OF_CLIENTS)
         for task in running:
             task.cancel()
