@@ -11,6 +11,7 @@ from millpond_broker.core.metadata import topic_config
 from millpond_broker.core.storage import idempotency_keys
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.replication import idempotency
+from millpond_broker.replication.key_loans import KeyLoans
 from millpond_broker.storage.directory import DataDirectory
 from tests.sim.cluster import process
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
@@ -259,3 +260,19 @@ def test_a_log_without_keys_asks_for_none(loans):
         assert (loans.asked, windows(world)) == (0, [86_400] * 3)
 
     play(story)
+
+
+def test_a_leader_asks_for_the_keys_that_an_older_leader_did_not_mention():
+    async def story(world, client):
+        await trimmed(world, client, [1], min_insync=1)
+        await client.admin.reassign("orders", {0: [1, 2]}, wait=False)
+        await within(35, lambda: 2 in state_of(world, "orders").isr)
+        world.hosts[1].kill()
+        await within(20, lambda: state_of(world, "orders").leader == 2)
+        world.hosts[1].start()
+        await within(30, lambda: replica(world, 2, "orders").log.producers.keys.count == 30)
+        await send(client, range(30))
+        assert log_end(world) == 30
+
+    with patch.object(KeyLoans, "served"):
+        play(story)

@@ -112,7 +112,8 @@ class KeyLoans:
                 event(_log, logging.DEBUG, "keys_not_lent", log=str(partition.name), error=str(error))
                 have_all_answered = False
         if have_all_answered:
-            keys.note_lost(keys.begins_ms or self._clock.now_ms())
+            if keys.is_incomplete:
+                keys.note_lost(keys.begins_ms or self._clock.now_ms())
             keys.lack_nothing()
         return have_all_answered
 
