@@ -32,6 +32,7 @@ KILLS = 5
 ROUNDS = 7
 ROUND_JOBS = 20_000
 SINGLE_JOBS = 20
+FAILURES_A_SECOND_MIN = 4000
 SECONDS_MAX = 1800.0
 
 
@@ -61,6 +62,8 @@ class Queue:
             size,
         )
         self.is_back = asyncio.Event()
+        self.due_at = 0.0
+        """When all retries come due."""
         self.times_done = bytearray(size)
         self.begun = self.done = self.out_of_order = self._healthy_left = 0
         self._healthy_done: asyncio.Future[tuple[float, int]]
@@ -74,7 +77,7 @@ class Queue:
             return
         self.begun += 1
         if self.kind == "retries" and not self.is_back.is_set():
-            message.nack(reason="ConnectionError: the service does not answer")
+            message.nack(max(1.0, self.due_at - time.monotonic()), reason="ConnectionError: the service does not answer")
         elif self.kind == "fair":
             await asyncio.sleep(0.01)
         elif self.kind != "limit" or message.take_slot(SLOTS, "big"):
@@ -85,6 +88,7 @@ class Queue:
 
     async def fill(self) -> None:
         """Send the backlog."""
+        self.due_at = time.monotonic() + 60 + self.size / FAILURES_A_SECOND_MIN
         for first in range(0, self.size, TOGETHER):
             values = [b"%0*d" % (JOB_BYTES, it) for it in range(first, min(self.size, first + TOGETHER))]
             await self.producer.send_many(
@@ -115,7 +119,7 @@ async def open_queues(stack: AsyncExitStack, client: Client, kind: str, size: in
     topics = {each.name: each.partitions for each in await client.admin.list_topics(internal=True)}
     names, hosts = (f"group-{number}" for number in range(1000)), topics["__queues"]
     options: dict[str, dict[str, Any]] = {
-        "retries": {"concurrency": 20, "retries": [45 + size / 12_000] * 9},
+        "retries": {"concurrency": 20, "retries": 9},
         "key": {"concurrency": 20, "order": "key"},
         "limit": {"concurrency": SLOTS + 20},
         "fair": {"concurrency": 20, "fair": "key"},
@@ -190,6 +194,8 @@ async def measure(kind: str, size: int) -> None:
         print_result(f"{name} {await compare(queues)}")
         full_s = await kill(cluster, client, broker, full)
         print_result(f"{name} flows {full_s:.2f} s after a kill ({full_s / empty_s:.2f} x)")
+        if kind == "retries" and time.monotonic() > full.due_at:
+            raise SystemExit(f"{name} this machine is too slow: the retries were due, and did not only wait")
         full.is_back.set()
         await until(lambda: full.done)
         began = time.perf_counter()
