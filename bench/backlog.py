@@ -77,7 +77,10 @@ class Queue:
             return
         self.begun += 1
         if self.kind == "retries" and not self.is_back.is_set():
-            message.nack(max(1.0, self.due_at - time.monotonic()), reason="ConnectionError: the service does not answer")
+            message.nack(
+                max(1.0, self.due_at - time.monotonic()),
+                reason="ConnectionError: the service does not answer",
+            )
         elif self.kind == "fair":
             await asyncio.sleep(0.01)
         elif self.kind != "limit" or message.take_slot(SLOTS, "big"):
