@@ -14,6 +14,7 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, Final, Generic, TypeVar, overload
 
+from millpond._core.unknown_fields import unknown_field
 from millpond.wire.errors import InvalidRecord
 
 T = TypeVar("T")
@@ -86,6 +87,16 @@ class Json(Generic[T]):
         """Return the value of some JSON. Raises ValueError, which names the field, if it does not fit."""
         return self._load(data)
 
+    def _check_all_read(self, data: bytes, value: T) -> None:
+        import msgspec  # noqa: PLC0415 - as above
+
+        again = b"null"
+        with suppress(TypeError, ValueError):  # a validator may make a value that cannot be written
+            again = self._dump(value)
+        parse = msgspec.json.decode
+        if again != data and (path := unknown_field(parse(data), value, parse(again))):
+            raise ValueError(f"there is no such field - at `{path}`")
+
     def schema(self) -> dict[str, Any]:
         """Return the JSON Schema of the values."""
         import msgspec  # noqa: PLC0415 - as above
@@ -104,6 +115,14 @@ class Json(Generic[T]):
         else:
             schema = msgspec.json.schema(self._annotation, schema_hook=of_nested)
         return schema | {"$defs": schema.get("$defs", {}) | definitions} if definitions else schema
+
+
+def decode_strictly(converter: Json[T], data: bytes) -> T:
+    """As `converter.decode`, but also raise ValueError for a field that the annotation does not have."""
+    value = converter.decode(data)
+    if data.startswith((b"{", b"[")):
+        converter._check_all_read(data, value)  # noqa: SLF001 - not for the users of the class
+    return value
 
 
 def is_model(kind: object) -> bool:

@@ -145,6 +145,8 @@ class App:
         retries: the waits before further attempts, or their number. By default they span half a day.
         fail_on: the exceptions that fail the job without retries.
         keep: how long a job is known after its end; by default a day.
+        unknown_fields: "ignore" drops the fields of arguments that their models do not have. With "refuse",
+            the default, a worker leaves such a job for another release.
         unique: a template such as "{user}", or True for all arguments. While a job with the same values is
             unfinished, `enqueue` returns that one.
         limit: how many jobs may run at once in all workers: `2`, or `(2, "{tenant}")` for each tenant.

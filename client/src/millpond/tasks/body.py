@@ -48,7 +48,9 @@ def run_plain(task: Task[Any, Any], job: Current, arguments: Raw, loop: LoopUser
         if job.cancelled:
             return _CANCELLED
         running.set(job)
-        args, kwargs = task.signature.decode(arguments)
+        args, kwargs = task.signature.decode(
+            arguments, is_strict=job.call.is_strict and task.settings.is_strict
+        )
 
         def call(_job: object) -> Any:
             result = task.function(*args, **kwargs)
@@ -82,7 +84,9 @@ async def run_async(task: Task[Any, Any], job: Current, arguments: Raw) -> Endin
         if job.cancelled:
             return _CANCELLED
         running.set(job)
-        args, kwargs = task.signature.decode(arguments)
+        args, kwargs = task.signature.decode(
+            arguments, is_strict=job.call.is_strict and task.settings.is_strict
+        )
         started_ms = task.app.session.now_ms()
         hooks = [partial(manager_of, hook) for hook in task.app.arounds]
         call: Any = lambda _job: task.function(*args, **kwargs)  # noqa: E731 - one expression

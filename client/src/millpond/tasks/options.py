@@ -40,6 +40,7 @@ class TaskOptions(TypedDict, total=False):
     retries: Retries
     fail_on: type[BaseException] | tuple[type[BaseException], ...]
     keep: Duration
+    unknown_fields: Literal["refuse", "ignore"]
     unique: str | bool
     limit: int | tuple[int, str]
     rate: float | tuple[float, str]
@@ -67,6 +68,8 @@ class Settings(NamedTuple):
     waits: tuple[float, ...]
     fail_on: tuple[type[BaseException], ...]
     limit: KeyLimit | None
+    is_strict: bool
+    """Whether unknown fields in arguments are refused."""
 
 
 def settings_of(function: Callable[..., Any], default_name: str, options: TaskOptions) -> Settings:
@@ -84,6 +87,8 @@ def settings_of(function: Callable[..., Any], default_name: str, options: TaskOp
     kinds = tuple(fail_on) if isinstance(fail_on, tuple | list) else (fail_on,)
     if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
         raise InvalidConfig(key="fail_on", reason=f"must be classes of exceptions, not {fail_on!r}")
+    if (unknown := options.get("unknown_fields", "refuse")) not in ("refuse", "ignore"):
+        raise InvalidConfig(key="unknown_fields", reason=f"{unknown!r} is not 'refuse' or 'ignore'")
     return Settings(
         _info_of(signature, options.get("name", default_name), options),
         run_in == "process",
@@ -91,6 +96,7 @@ def settings_of(function: Callable[..., Any], default_name: str, options: TaskOp
         waits,
         kinds,
         _with_rate(signature, _limit_of(signature, options.get("limit")), options.get("rate")),
+        is_strict=unknown == "refuse",
     )
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 from msgspec import Raw, json
 
 from millpond._core.tasks.call import Parameter, encode
-from millpond._core.typed_json import Json
+from millpond._core.typed_json import Json, decode_strictly
 from millpond.wire.errors import InvalidArguments, InvalidRecord
 
 _BINARY: Final = (bytes, bytearray, memoryview)
@@ -102,15 +102,21 @@ class Signature:
             return encode(sorted(json.decode(data), key=encode))
         return data
 
-    def decode(self, arguments: bytes | Raw) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return the positional and the keyword arguments of a call. Raises InvalidArguments."""
+    def decode(
+        self, arguments: bytes | Raw, *, is_strict: bool = False
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return the positional and the keyword arguments of a call. Raises InvalidArguments.
+
+        is_strict: refuse an unknown field of a model, as an unknown parameter always is.
+        """
+        decode: Callable[[Json[Any], bytes], Any] = decode_strictly if is_strict else Json.decode
         values: dict[str, Any] = {}
         name = ""
         try:
             for name, raw in _decode_object(arguments).items():
                 if name not in self._converters:
                     raise ValueError("there is no such parameter")
-                values[name] = self._converters[name].decode(bytes(raw))
+                values[name] = decode(self._converters[name], bytes(raw))
         except Exception as error:  # the validators of the program's models may raise anything
             raise InvalidArguments(task=self._task, argument=name, reason=str(error)) from None
         for name in self._required.difference(values):

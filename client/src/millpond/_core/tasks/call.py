@@ -93,6 +93,8 @@ class Call(Struct, frozen=True, omit_defaults=True):
     """For a continuation: the number of jobs that it waits for."""
     notes: dict[str, Any] = {}
     """What an adapter, such as the one for `django.tasks`, has to know about the call."""
+    is_strict: bool = False
+    """Whether a worker has to know each field of the arguments. Earlier SDKs did not ask for that."""
     fair: str = ""
     """A digest of what the job takes turns by. Equal values give the same one in all tasks."""
 
@@ -242,6 +244,7 @@ def call_of(task: TaskInfo, arguments: bytes, options: Options, new_id: str, now
         priority=options.priority or task.priority,
         key=keys[0] if keys else "",
         former_keys=tuple(keys[1:]),
+        is_strict=arguments != b"{}",
         is_unique=task.unique is not None,
         is_debounced=is_debounced,
         fair="" if task.fair is None else key_of(task, task.fair, arguments, FAIR)[:16],
