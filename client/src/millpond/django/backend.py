@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -21,6 +22,7 @@ from msgspec.structs import replace
 from millpond._core.tasks.call import is_id
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.status import Status
+from millpond.django._arguments import DjangoSignature
 from millpond.django.bodies import body_of, stored_start
 from millpond.django.framework import (
     BaseTaskBackend,
@@ -28,7 +30,6 @@ from millpond.django.framework import (
     Task,
     TaskResult,
     TaskResultDoesNotExist,
-    normalize_json,
     signals,
 )
 from millpond.django.project import app
@@ -38,7 +39,7 @@ from millpond.django.transactions import AfterCommit, InOutbox
 from millpond.tasks.deferral import deferral_of
 from millpond.tasks.options import TaskOptions
 from millpond.wire.companions import Priority
-from millpond.wire.errors import InvalidArguments, InvalidConfig, UnknownJob
+from millpond.wire.errors import InvalidConfig, UnknownJob
 
 _TASK_OPTIONS: Final = tuple(
     each for each in TaskOptions.__annotations__ if each not in ("name", "queue", "priority")
@@ -92,16 +93,8 @@ class Backend(BaseTaskBackend):
     ) -> TaskResult[Any]:
         self.validate_task(task)
         own = app.tasks[task.module_path]
-        given = own.signature.bound(args, kwargs)
-        for name, value in given.arguments.items():
-            try:
-                given.arguments[name] = normalize_json(value)
-            except (TypeError, ValueError) as error:
-                raise InvalidArguments(task=own.name, argument=name, reason=str(error)) from None
         at, priority = _aware(task.run_after), _priority_of(task.priority)
-        prepared = own.using(at=at, priority=priority, queue=task.queue_name).prepare(
-            *given.args, **given.kwargs
-        )
+        prepared = own.using(at=at, priority=priority, queue=str(task.queue_name)).prepare(*args, **kwargs)
         call = replace(prepared.call, notes=notes_of(task, len(args)))
         job = own.using(**self._following).submit(call)
         if not job.is_new:  # `unique=` has found another
@@ -158,9 +151,10 @@ def _register(task: Task[Any, Any], defaults: Mapping[str, Any], sender: type) -
     options = {**defaults, **options}
     options = options if "retries" in options else options | _WITHOUT_RETRIES
     priority = _priority_of(task.priority)
-    app.task(name=task.module_path, queue=task.queue_name, priority=priority, **options)(
+    own = app.task(name=task.module_path, queue=str(task.queue_name), priority=priority, **options)(
         body_of(task, sender)
     )
+    own.signature, own.is_async = DjangoSignature(own, task), inspect.iscoroutinefunction(task.func)
     _tasks[task.module_path] = task
 
 

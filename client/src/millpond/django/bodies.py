@@ -17,17 +17,17 @@ from millpond._core.tasks.call import encode
 from millpond._core.tasks.jobs import UNKNOWN, Jobs
 from millpond._core.tasks.port import Put
 from millpond._core.tasks.status import Status
+from millpond.django._arguments import as_given, plain, signature_of
 from millpond.django.framework import (
     Task,
     TaskContext,
     TaskError,
     TaskResult,
     TaskResultStatus,
-    normalize_json,
     signals,
 )
 from millpond.django.project import app
-from millpond.django.results import Start, changed, result_of, signature_of
+from millpond.django.results import Start, changed, result_of
 from millpond.tasks import Fail, Snooze, current
 from millpond.tasks.session import worker_name
 from millpond.wire.errors import MillpondError
@@ -41,12 +41,12 @@ _START_MS: Final = 86_400_000
 def body_of(task: Task[Any, Any], sender: type) -> Callable[..., Any]:
     """Return the function that workers call. It has the task's name, and the parameters that callers give."""
 
-    def run(*args: Any, **kwargs: Any) -> Any:
+    def run(*_args: Any, **_kwargs: Any) -> Any:
         attempt = _Attempt(task)
         result = attempt.begin(app.session.call(attempt.note_start))
         signals.task_started.send_robust(sender, task_result=result)
         try:
-            value = normalize_json(attempt.function(*args, **kwargs))
+            value = plain(attempt.function())
         except BaseException as error:  # Django's logger wants the signal inside the handler; re-raised
             if attempt.fail(error):
                 signals.task_finished.send_robust(sender, task_result=result)
@@ -54,12 +54,12 @@ def body_of(task: Task[Any, Any], sender: type) -> Callable[..., Any]:
         signals.task_finished.send_robust(sender, task_result=attempt.succeed(value))
         return value
 
-    async def arun(*args: Any, **kwargs: Any) -> Any:
+    async def arun(*_args: Any, **_kwargs: Any) -> Any:
         attempt = _Attempt(task)
         result = attempt.begin(await app.session.acall(attempt.note_start))
         await signals.task_started.asend_robust(sender, task_result=result)
         try:
-            value = normalize_json(await attempt.function(*args, **kwargs))
+            value = plain(await attempt.function())
         except BaseException as error:  # as in `run`
             if attempt.fail(error):
                 await signals.task_finished.asend_robust(sender, task_result=result)
@@ -102,7 +102,8 @@ class _Attempt:
     def begin(self, status: Status) -> TaskResult[Any]:
         self._result = result_of(self._task, status, self._start)
         context = [TaskContext(task_result=self._result)] if self._task.takes_context else []
-        self.function: Callable[..., Any] = partial(self._task.func, *context)
+        args, kwargs = as_given(self._task, self._job.call)
+        self.function: Callable[[], Any] = partial(self._task.func, *context, *args, **kwargs)
         return self._result
 
     def succeed(self, value: object) -> Any:

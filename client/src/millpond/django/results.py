@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
@@ -13,6 +11,7 @@ from msgspec import json
 
 from millpond._core.tasks.call import Call
 from millpond._core.tasks.status import Status, View, failure_of, time_of
+from millpond.django._arguments import as_given
 from millpond.django.framework import Task, TaskError, TaskResult, TaskResultStatus
 from millpond.wire.errors import JobFailed
 
@@ -31,12 +30,6 @@ class Start(NamedTuple):
 def notes_of(task: Task[Any, Any], positional: int) -> dict[str, Any]:
     """Return what Django's result shows of a call, beyond what any job has."""
     return {"backend": task.backend, "priority": task.priority, "positional": positional}
-
-
-def signature_of(task: Task[Any, Any]) -> inspect.Signature:
-    """Return the parameters that callers give. Django passes plain JSON, whatever the annotations say."""
-    parameters = list(inspect.signature(task.func).parameters.values())[task.takes_context :]
-    return inspect.Signature([each.replace(annotation=each.empty) for each in parameters])
 
 
 def result_of(task: Task[Any, Any], status: Status, start: Start | None = None) -> TaskResult[Any]:
@@ -60,7 +53,7 @@ def result_of(task: Task[Any, Any], status: Status, start: Start | None = None) 
     else:
         state = TaskResultStatus.READY if start is None else TaskResultStatus.RUNNING
     task = _as_enqueued(task, call)
-    args, kwargs = _split(task, json.decode(call.arguments) or {}, call.notes.get("positional", 0))
+    args, kwargs = as_given(task, call, is_shown=True)
     result: TaskResult[Any] = TaskResult(
         task=task,
         id=call.id,
@@ -97,23 +90,6 @@ def _as_enqueued(task: Task[Any, Any], call: Call) -> Any:
     fields |= {name: call.notes[name] for name in call.notes.keys() & {"backend", "priority"}}
     run_after = None if call.due_ms is None else _time_of(call.due_ms)
     return changed(object.__new__(type(task)), **fields | {"queue_name": call.queue, "run_after": run_after})
-
-
-def _split(
-    task: Task[Any, Any], named: Mapping[str, Any], positional: int
-) -> tuple[list[Any], dict[str, Any]]:
-    """Return the arguments of a job as its caller gave them."""
-    args: list[Any] = []
-    kwargs = dict(named)
-    for name, parameter in signature_of(task).parameters.items():
-        if parameter.kind is parameter.VAR_KEYWORD:
-            more = kwargs.pop(name, {})
-            kwargs |= more
-        elif parameter.kind is parameter.VAR_POSITIONAL:
-            args += kwargs.pop(name, [])
-        elif name in kwargs and len(args) < positional:
-            args.append(kwargs.pop(name))
-    return args, kwargs
 
 
 def _time_of(time_ms: int) -> datetime:

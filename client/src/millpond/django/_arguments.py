@@ -1,0 +1,117 @@
+"""Carries the arguments of Django's tasks as their callers gave them.
+
+Like those of any job they are stored by name, and a note says how many were given by position. A decorator
+may take other arguments than its function. A call that only the decorator fits is stored as its keywords, and
+the others under UNNAMED. Earlier workers know no such parameter, and leave the job alone.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from msgspec import Raw
+
+from millpond import tasks
+from millpond._core.tasks.call import Call, encode, fields_of
+from millpond.django.framework import Task, normalize_json
+from millpond.tasks.signature import Signature
+from millpond.wire.errors import InvalidArguments
+
+UNNAMED: Final = "*"
+
+
+def plain(value: object) -> Any:
+    """Return what Django accepts as it comes back from JSON. Raises TypeError and ValueError."""
+    return json.loads(json.dumps(normalize_json(value), allow_nan=False), object_pairs_hook=_object_of)
+
+
+def _object_of(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    if len(found := dict(pairs)) < len(pairs):
+        raise ValueError("two keys of a dict are the same string in JSON")
+    return found
+
+
+def signature_of(task: Task[Any, Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return the parameters that callers give. Django passes plain JSON, whatever the annotations say."""
+    parameters = list(inspect.signature(task.func, follow_wrapped=follow_wrapped).parameters.values())
+    if task.takes_context and parameters and parameters[0].kind is not inspect.Parameter.VAR_POSITIONAL:
+        del parameters[0]
+    return inspect.Signature([each.replace(annotation=each.empty) for each in parameters])
+
+
+class DjangoSignature(Signature):
+    """The signature of `own`, which runs one of Django's tasks."""
+
+    def __init__(self, own: tasks.Task[Any, Any], task: Task[Any, Any]) -> None:
+        super().__init__(own.name, own.function)
+        self._outer = signature_of(task, follow_wrapped=False)
+        info, limit = own.settings.info, own.settings.limit
+        templates = info.unique, info.fair, None if limit is None else limit.key
+        self._keyed = {path[0] for each in templates for path in fields_of(each or "")}
+
+    def bound(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
+        try:
+            return super().bound(args, kwargs)
+        except InvalidArguments:
+            with suppress(TypeError):
+                return self._outer.bind(*args, **kwargs)
+            raise
+
+    def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+        bound = self.bound(args, kwargs)
+        named = bound.arguments
+        if bound.signature is self._outer:
+            for name in self._keyed - kwargs.keys():
+                reason = "a template names it, and a decorator changes the arguments; pass it by keyword"
+                raise InvalidArguments(task=self._task, argument=name, reason=reason)
+            if UNNAMED in kwargs:
+                raise InvalidArguments(task=self._task, argument=UNNAMED, reason="it is not a name")
+            named = {UNNAMED: args, **kwargs}
+        return encode({str(name): self._json_of(name, value) for name, value in named.items()})
+
+    def _json_of(self, name: str, value: object) -> Raw:
+        try:
+            return Raw(encode(plain(value)))
+        except (TypeError, ValueError, RecursionError) as error:
+            raise InvalidArguments(task=self._task, argument=name, reason=str(error)) from None
+
+    def decode(
+        self, arguments: bytes | Raw, *, is_strict: bool = False
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        if not bytes(arguments).startswith(b"{" + encode(UNNAMED)):
+            return super().decode(arguments, is_strict=is_strict)
+        kwargs = json.loads(bytes(arguments))
+        self.bound(args := tuple(kwargs.pop(UNNAMED)), kwargs)
+        return args, kwargs
+
+
+def as_given(task: Task[Any, Any], call: Call, *, is_shown: bool = False) -> tuple[list[Any], dict[str, Any]]:
+    """Return the arguments of a job as its caller gave them, as far as today's parameters allow that.
+
+    is_shown: they are for a result, which takes only JSON. So no default fills a gap between positions.
+    """
+    kwargs = json.loads(bytes(call.arguments)) or {}
+    if UNNAMED in kwargs:
+        return kwargs.pop(UNNAMED), kwargs
+    args: list[Any] = []
+    parameters = list(signature_of(task).parameters.values())
+    wanted = call.notes.get("positional", 0 if is_shown else len(parameters))
+    nameless = inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.VAR_POSITIONAL
+    last = max(
+        (at for at, it in enumerate(parameters) if it.kind in nameless and it.name in kwargs), default=-1
+    )
+    for index, each in enumerate(parameters):
+        if each.kind is each.VAR_KEYWORD:
+            more = kwargs.pop(each.name, {})
+            kwargs |= more
+        elif each.kind is each.VAR_POSITIONAL:
+            args += kwargs.pop(each.name, [])
+        elif index <= last:
+            args.append(kwargs.pop(each.name, None if is_shown else each.default))
+        elif each.kind is not each.KEYWORD_ONLY and each.name in kwargs and len(args) == index < wanted:
+            args.append(kwargs.pop(each.name))
+    return args, kwargs
