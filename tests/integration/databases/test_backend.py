@@ -92,6 +92,13 @@ class TestWithAWorker:
         assert (failed.status, [each.exception_class for each in failed.errors]) == ("FAILED", [KeyError] * 3)
         assert signals_of(failed)[1:] == ["task_finished FAILED", *["task_started RUNNING"] * 3]
 
+    @pytest.mark.parametrize("called", [divide, tasks.divide_elsewhere, tasks.divide_patiently])
+    def test_a_job_has_the_options_of_the_backend_that_it_was_sent_to(self, called):
+        for backend, attempts in (("patient", 3), ("default", 1)):
+            result = finished(called.using(backend=backend).enqueue(0))
+            assert (result.status, result.attempts, result.backend) == ("FAILED", attempts, backend)
+            assert signals_of(result).count("task_finished FAILED") == 1
+
     def test_a_running_task_says_since_when_and_where(self):
         result = tasks.wait_for_note.enqueue("go")
         block_until(lambda: result.refresh() or result.status == "RUNNING")
@@ -139,6 +146,19 @@ class TestInMemory:
         assert (second.id, second.args) == (first.id, [7, "first"])
         millpond_tasks.advance(hours=1)
         assert [job.result for job in millpond_tasks.drain().done] == ["first", "an hour has passed"]
+
+    def test_keys_limits_and_rates_hold_across_backends(self):
+        assert tasks.remind.using(backend="patient").enqueue(7, "a").id == tasks.remind.enqueue(7, "b").id
+
+        def lane_and_slot(backend):
+            job = tasks.divide_patiently.using(backend=backend).enqueue(1).id
+            call = app.session.call(lambda jobs: jobs.look(job)).status.call
+            return call.lane, app.tasks[call.task].slot_of(call)
+
+        assert lane_and_slot("patient") == lane_and_slot("default")
+
+    def test_a_task_stays_known_when_the_options_of_its_backend_no_longer_differ(self):
+        assert app.find_task(f"{divide.module_path}@outbox") is not None
 
     def test_a_cancelled_task_has_failed(self):
         result = echo.enqueue(1)

@@ -38,11 +38,11 @@ _START_MS: Final = 86_400_000
 """How long such a key is kept if the task has no time limit."""
 
 
-def body_of(task: Task[Any, Any], sender: type) -> Callable[..., Any]:
-    """Return the function that workers call. It has the task's name, and the parameters that callers give."""
+def body_of(task: Task[Any, Any], sender: type, name: str) -> Callable[..., Any]:
+    """Return the function of the app's task `name`. It has the parameters that callers give."""
 
     def run(*_args: Any, **_kwargs: Any) -> Any:
-        attempt = _Attempt(task)
+        attempt = _Attempt(task, name)
         result = attempt.begin(app.session.call(attempt.note_start))
         signals.task_started.send_robust(sender, task_result=result)
         try:
@@ -55,7 +55,7 @@ def body_of(task: Task[Any, Any], sender: type) -> Callable[..., Any]:
         return value
 
     async def arun(*_args: Any, **_kwargs: Any) -> Any:
-        attempt = _Attempt(task)
+        attempt = _Attempt(task, name)
         result = attempt.begin(await app.session.acall(attempt.note_start))
         await signals.task_started.asend_robust(sender, task_result=result)
         try:
@@ -84,10 +84,10 @@ async def stored_start(jobs: Jobs, job: str) -> Start | None:
 class _Attempt:
     """Keeps the `TaskResult` of the job that is running."""
 
-    def __init__(self, task: Task[Any, Any]) -> None:
+    def __init__(self, task: Task[Any, Any], name: str) -> None:
         self._task = task
         self._job = current()
-        self._settings = app.tasks[task.module_path].settings
+        self._settings = app.tasks[name].settings
         self._start = Start(self._job.attempt, app.session.now_ms(), worker_name())
 
     async def note_start(self, jobs: Jobs) -> Status:

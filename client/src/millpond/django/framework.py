@@ -5,14 +5,14 @@ from typing import TYPE_CHECKING
 import django
 
 if TYPE_CHECKING or django.VERSION < (6,):
-    from django_tasks import TaskContext, TaskResult, TaskResultStatus, signals
+    from django_tasks import TaskContext, TaskResult, TaskResultStatus, signals, task_backends
     from django_tasks.backends.base import BaseTaskBackend
     from django_tasks.base import Task, TaskError
     from django_tasks.exceptions import InvalidTaskError as InvalidTask
     from django_tasks.exceptions import TaskResultDoesNotExist
     from django_tasks.utils import normalize_json
 else:
-    from django.tasks import Task, TaskContext, TaskResult, TaskResultStatus, signals
+    from django.tasks import Task, TaskContext, TaskResult, TaskResultStatus, signals, task_backends
     from django.tasks.backends.base import BaseTaskBackend
     from django.tasks.base import TaskError
     from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
@@ -29,4 +29,5 @@ __all__ = [
     "TaskResultStatus",
     "normalize_json",
     "signals",
+    "task_backends",
 ]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from functools import partial
 from typing import Final
 from weakref import WeakSet
@@ -41,6 +42,8 @@ def discover() -> list[App]:
     autodiscover_modules("tasks")
     for backend in getattr(settings, "TASKS", {}).values():
         import_string(backend["BACKEND"])  # ours then finds the tasks in other modules
+    if registry := sys.modules.get("millpond.django._registry"):  # it needs Django's framework for tasks
+        registry.register_all()
     found = [attach(each) for each in apps if each.tasks or each.finders]
     return sorted(found, key=lambda each: each.name) or [app]
 

@@ -15,6 +15,7 @@ BACKEND = {"BACKEND": "millpond.django.Backend", "QUEUES": ["default", "mail"]}
 TASKS = {
     "default": BACKEND,
     "judge": BACKEND | {"BACKEND": f"{FRAMEWORK}.backends.immediate.ImmediateBackend"},
+    "patient": BACKEND | {"OPTIONS": {"retries": [0, 0]}},
     "after_commit": BACKEND | {"OPTIONS": {"after_commit": True}},
     "outbox": BACKEND | {"OPTIONS": {"outbox": "default"}},
 }

@@ -73,6 +73,16 @@ def divide(number):
     return 1 / number
 
 
+@task(backend="judge")
+def divide_elsewhere(number):
+    return 1 / number
+
+
+@task(backend="patient", limit=1, rate=1000)
+def divide_patiently(number):
+    return 1 / number
+
+
 @task
 def return_object():
     return object()
