@@ -181,6 +181,27 @@ class TestInMemory:
         with pytest.raises(TaskResultDoesNotExist):
             lost.refresh()
 
+    @pytest.mark.parametrize("backend", ["after_commit", "outbox"])
+    def test_a_result_is_ready_inside_its_transaction_until_a_rollback(self, backend):
+        with transaction.atomic():
+            kept = echo.using(backend=backend).enqueue(1)
+            with transaction.atomic():
+                (lost := echo.using(backend=backend).enqueue(2)).refresh()
+                transaction.set_rollback(True)
+            async_to_sync(kept.arefresh)()
+            assert (kept.status, lost.status) == ("READY", "READY")
+            with pytest.raises(TaskResultDoesNotExist):
+                lost.refresh()
+
+    @pytest.mark.parametrize("backend", ["after_commit", "outbox"])
+    def test_a_duplicate_that_is_found_after_the_commit_has_the_others_result(self, backend, millpond_tasks):
+        first = tasks.remind.enqueue(7, "first")
+        with transaction.atomic():
+            second = tasks.remind.using(backend=backend).enqueue(7, "second")
+        assert [job.id for job in millpond_tasks.drain().done] == [first.id]
+        second.refresh()
+        assert (second.return_value, tasks.remind.get_result(second.id).id) == ("first", first.id)
+
     @pytest.mark.parametrize("backend", ["default", "outbox"])
     def test_only_the_jobs_of_djangos_tasks_have_results(self, backend):
         for result_id in ("unknown", "", "\0", tasks.note.enqueue("a").id):

@@ -29,6 +29,7 @@ from millpond.django.framework import (
 from millpond.django.project import app
 from millpond.django.results import Start, notes_of, result_of, running_attempt
 from millpond.django.transactions import AfterCommit, InOutbox
+from millpond.tasks._duplicates import note_original, original_of
 from millpond.tasks.deferral import deferral_of
 from millpond.wire.errors import InvalidConfig, UnknownJob
 
@@ -76,7 +77,13 @@ class Backend(Registering):
         if not job.is_new:  # `unique=` has found another
             return self.get_result(job.id)
         result = result_of(task, Status(call))
-        announce = partial(signals.task_enqueued.send, type(self), task_result=result)
+
+        def announce() -> None:
+            if job.is_new:
+                signals.task_enqueued.send(type(self), task_result=result)
+            else:  # it has found another at the commit
+                app.session.call(partial(note_original, call, job.id))
+
         if (deferral := self._deferral()) is None:
             announce()
         else:
@@ -85,15 +92,19 @@ class Backend(Registering):
 
     def get_result(self, result_id: str) -> TaskResult[Any]:
         async def look(jobs: Jobs) -> tuple[Status, Start | None]:
-            view = await jobs.look(result_id)
-            start = await stored_start(jobs, result_id) if view.state == "running" else None
+            try:
+                view = await jobs.look(result_id)
+            except UnknownJob:
+                if (original := await original_of(result_id, jobs)) is None:
+                    raise
+                view = await jobs.look(original)
+            start = await stored_start(jobs, view.status.call.id) if view.state == "running" else None
             return view.status, running_attempt(view, start)
 
+        if not is_id(result_id):
+            raise TaskResultDoesNotExist(result_id)
         # A row leaves the outbox only after its job is known, so the outbox is asked first.
-        deferral = self._deferral()
-        stored = (
-            deferral.outbox.find(result_id) if isinstance(deferral, InOutbox) and is_id(result_id) else None
-        )
+        stored = None if (deferral := self._deferral()) is None else deferral.find(result_id)
         try:
             status, start = (Status(stored.call), None) if stored else app.session.call(look, repeats=True)
         except UnknownJob:

@@ -6,9 +6,27 @@ from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
-from millpond.tasks import App
+from millpond.tasks import App, Prepared
 from millpond.tasks.deferral import Deferred
 from millpond.wire.errors import InvalidConfig, MillpondError
+
+
+class _Sending:
+    """The hook that sends jobs at the commit."""
+
+    def __init__(self, jobs: Deferred) -> None:
+        self.jobs = jobs
+        self.has_run = False
+        """Tests run the hooks of a transaction that stays open."""
+
+    def __call__(self) -> None:
+        self.has_run = True
+        try:
+            self.jobs.send()
+        except MillpondError as error:
+            job = f"job {self.jobs.prepared[0].id} of {self.jobs.prepared[0].call.task}"
+            error.add_note(f"The transaction has committed without {job}; outbox= would have kept it.")
+            raise
 
 
 class AfterCommit:
@@ -20,15 +38,13 @@ class AfterCommit:
         self.alias = DEFAULT_DB_ALIAS if connection is True else _alias_of(connection, "after_commit")
 
     def add(self, jobs: Deferred) -> None:
-        def send_or_explain() -> None:
-            try:
-                jobs.send()
-            except MillpondError as error:
-                job = f"job {jobs.prepared[0].id} of {jobs.prepared[0].call.task}"
-                error.add_note(f"The transaction has committed without {job}; outbox= would have kept it.")
-                raise
+        transaction.on_commit(_Sending(jobs), self.alias)
 
-        transaction.on_commit(send_or_explain, self.alias)
+    def find(self, job_id: str) -> Prepared | None:
+        """Return the job with this id if it waits for this thread's commit. A rollback removes its hook."""
+        hooks = [entry[1] for entry in connections[self.alias].run_on_commit]
+        waiting = [hook.jobs for hook in hooks if isinstance(hook, _Sending) and not hook.has_run]
+        return next((job for jobs in waiting for job in jobs.prepared if job.id == job_id), None)
 
     async def aadd(self, jobs: Deferred) -> None:
         await sync_to_async(self.add)(jobs)
@@ -55,6 +71,10 @@ class InOutbox:
             raise InvalidConfig(key="outbox", reason='needs "millpond.django" in INSTALLED_APPS')
         self.outbox.app.session.expect([self.outbox])
         self.outbox.add(jobs.prepared)
+
+    def find(self, job_id: str) -> Prepared | None:
+        """Return the job with this id if it is still in the outbox."""
+        return self.outbox.find(job_id)
 
     async def aadd(self, jobs: Deferred) -> None:
         await sync_to_async(self.add)(jobs)

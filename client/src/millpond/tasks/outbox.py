@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.worker.messages import reason_of
 from millpond._transport.tasks import Tasks
+from millpond.tasks._duplicates import note_original
 from millpond.tasks.session import now_ms
 from millpond.tasks.task import Prepared
 from millpond.wire.errors import MillpondError
@@ -193,7 +194,8 @@ async def send_rows(app: App, rows: Sequence[Row], jobs: Jobs) -> dict[Row, Exce
     async def send(sequence: list[tuple[Row, Prepared]]) -> None:
         for index, (row, job) in enumerate(sequence):
             try:
-                await app.sending([job])(jobs)
+                (found,) = await app.sending([job])(jobs)
+                await note_original(job.call, found.id, jobs)
             except Exception as error:  # no row may hold up the others, whatever it has
                 failures[row] = error
                 if _may_pass(error):

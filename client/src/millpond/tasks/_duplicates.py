@@ -1,0 +1,29 @@
+"""Remembers which job a call has found by `unique=`, if that happened after its id was handed out.
+
+Only the calls of an adapter need it: Django looks a result up by that id, in any process.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from millpond._core.tasks.call import Call
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.port import Put
+
+_SAME: Final = "same:"
+_UNFINISHED_MS: Final = 86_400_000
+"""The time that the other job gets to end, after which its `keep` counts."""
+
+
+async def note_original(call: Call, found: str, jobs: Jobs) -> None:
+    """Store that enqueueing the call has returned the job `found`."""
+    if call.notes and found != call.id:
+        ttl_ms = max((call.due_ms or 0) - jobs.port.now_ms(), 0) + _UNFINISHED_MS + call.keep_ms
+        await jobs.port.put([Put(_SAME + call.id, found.encode(), None, ttl_ms)])
+
+
+async def original_of(job: str, jobs: Jobs) -> str | None:
+    """Return the id of the job that runs in place of this one, if any."""
+    (stored,) = await jobs.port.get([_SAME + job])
+    return None if stored.value is None else stored.value.decode()
