@@ -223,6 +223,15 @@ def test_a_job_cannot_make_a_worker_import_what_is_not_of_the_project():
     assert app.find_task(f"{__name__}.plain") is None
 
 
+@pytest.mark.parametrize(
+    ("package", "setting", "found"),
+    [("config", {}, ["millpond.W001"]), ("config", {"NAME": "config"}, []), ("bakery", {}, [])],
+)
+def test_a_name_that_other_projects_have_too_is_warned_of(package, setting, found):
+    with override_settings(SETTINGS_MODULE=f"{package}.settings", MILLPOND=setting):
+        assert [each.id for each in checks.run_checks()] == found
+
+
 def test_wrong_options_are_refused_where_they_are_given():
     backend = echo.get_backend()
     with pytest.raises(InvalidTask, match="run_in"):

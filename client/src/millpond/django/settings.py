@@ -6,10 +6,16 @@ import re
 from typing import Any, Final
 
 from django.conf import settings
+from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
 
 _KEYS: Final = ("NAME", "BOOTSTRAP", "DIRECTORY", "TIMEOUT", "OPTIONS", "OUTBOXES")
+_COMMON_NAME: Final = re.compile(
+    r"api|app|application|backend|base|conf|config|configuration|core|django|main|project|server|settings"
+    r"|src|web|website|django_project|my_?(app|project|site)"
+)
+"""What templates and tutorials call the package of the settings."""
 
 
 def _given() -> dict[str, Any]:
@@ -31,6 +37,18 @@ def app_arguments() -> dict[str, Any]:
     given = _given()
     found = {key.lower(): given[key] for key in given.keys() - {"OPTIONS", "OUTBOXES"}}
     return {"name": re.sub(r"[^A-Za-z0-9_-]", "-", project_package()), **given.get("OPTIONS", {}), **found}
+
+
+def check_name(**_options: Any) -> list[checks.CheckMessage]:
+    """Warn if the app's name is left to a package that many projects have."""
+    if _given().keys() & {"NAME", "DIRECTORY"} or not _COMMON_NAME.fullmatch(name := app_arguments()["name"]):
+        return []
+    text = (
+        f"The app for tasks is called {name!r}, after the package of the settings. Another project with that "
+        "name on the same cluster would take this one's jobs."
+    )
+    hint = f'Set MILLPOND = {{"NAME": "…"}} to a name of its own, or to "{name}" to keep the jobs that exist.'
+    return [checks.Warning(text, hint=hint, id="millpond.W001")]
 
 
 def outbox_aliases() -> list[str]:
