@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -53,7 +54,10 @@ PROGRESS_SECONDS: Final = 0.1
 PROGRESS_MS: Final = 86_400_000
 START_MS: Final = 400
 """The start of an attempt is stored once it has run this long, so that quick jobs cost no further write."""
+JITTER: Final = 0.2
+"""The wait before a retry is longer by up to this share, so that jobs that fail together return apart."""
 
+_random: Final = random.SystemRandom()  # a job may seed the module's own
 _log: Final = logging.getLogger("millpond")
 
 
@@ -146,6 +150,8 @@ class Dispatch:
             return
         if ended is None:
             return
+        if ended.wait_s and ended.ending.kind == "error":
+            ended = ended._replace(wait_s=ended.wait_s * _random.uniform(1, 1 + JITTER))
         if self._logs_jobs or ended.ending.error[0]:
             self._log_ending(ended)
         if message.is_cancelled:  # `cancel` waits for this handler, and then reads the status
