@@ -31,6 +31,9 @@ def working(app, **options):
     thread.start()
     try:
         assert started.wait(WAIT_SECONDS)
+        block_until(
+            lambda: not (thread.is_alive() and any("takes no jobs" in it for it in worker.troubles()))
+        )
         if errors:
             raise errors.pop()
         yield worker

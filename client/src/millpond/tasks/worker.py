@@ -38,6 +38,10 @@ from millpond.wire.fair import BY_HEADER, FAIR
 
 CONCURRENCY: Final = 16
 CONCURRENCY_MAX: Final = 1000
+CONNECT_SECONDS: Final = 2.0
+"""How long the start of an `async with` block waits for a connection to the cluster."""
+AGAIN_SECONDS: Final = 1.0
+"""The pause before a worker that could not start tries again."""
 SERVICE_SECONDS: Final = 5.0
 """The pause before a service that has failed is started again."""
 BURST_SECONDS: Final = 0.2
@@ -89,6 +93,10 @@ class Worker:
         self._stopping: Future[None] = Future()
         self._takers: dict[str, Taker] = {}
         self._dispatch: Dispatch | None = None
+        self._obstacle = "it has not started"
+        """Why the worker takes no jobs. Empty while it does."""
+        # A process that is only a worker fails instead, which shows a wrong address to whoever starts it.
+        self.waits_for_cluster = app.directory is None and not burst
 
     # --- on the program's event loop --------------------------------------------------------------------
 
@@ -99,6 +107,7 @@ class Worker:
             async with self:
                 await self.wait()
 
+        self.waits_for_cluster = False
         with suppress(KeyboardInterrupt):
             asyncio.run(run())
 
@@ -116,7 +125,7 @@ class Worker:
             stack.push_async_callback(tasks.stop)
             self._serving = tasks.start(self._serve_or_fail(loop), "tasks")
             stack.push_async_callback(self._end)
-            await _reached(self._started)
+            await self._wait_for_start()
             if self._serving.done() and (failure := self._serving.result()) is not None:
                 raise failure
             services = Tasks("worker")
@@ -134,19 +143,57 @@ class Worker:
         if kind is None:
             await self.wait()
 
+    async def _wait_for_start(self) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CONNECT_SECONDS):
+                await _reached(self._started)
+        if self._dispatch is not None or not self.waits_for_cluster:
+            await _reached(self._started)
+        _reach(self._started)
+
     async def _serve_or_fail(self, loop: asyncio.AbstractEventLoop) -> Exception | None:
         try:
             if isinstance(session := self._app.session, ThreadSession):
-                await session.acall(lambda jobs: self._serve(jobs, loop))
+                await self._serve_until_stopped(session, loop)
             else:
+                self._obstacle = ""
                 _reach(self._started)
                 await _reached(self._stopping)
         except Exception as error:  # `wait` raises it
+            self._obstacle = str(error) or repr(error)
             if self._started.done():
                 _log.error("the worker of app %s has stopped: %s", self._app.name, error)
             return error
         finally:
             loop.call_soon(_reach, self._started)  # when this task is done
+        return None
+
+    async def _serve_until_stopped(self, session: ThreadSession, loop: asyncio.AbstractEventLoop) -> None:
+        tasks = Tasks("worker")
+        serving = tasks.start(self._serve_when_possible(session, loop), "start")
+        try:
+            stopping = tasks.start(_reached(self._stopping), "stop")
+            await asyncio.wait([serving, stopping], return_when=asyncio.FIRST_COMPLETED)
+            if (serving.done() or self._dispatch is not None) and (failure := await serving) is not None:
+                raise failure
+        finally:  # a stop does not wait for a connection
+            await tasks.stop()
+
+    async def _serve_when_possible(
+        self, session: ThreadSession, loop: asyncio.AbstractEventLoop
+    ) -> Exception | None:
+        has_warned = False
+        while not self._stopping.done():
+            try:
+                await session.acall(lambda jobs: self._serve(jobs, loop))
+            except Exception as error:  # raised by the caller, unless it may pass
+                if not (self.waits_for_cluster and self._obstacle and _may_pass(error)):
+                    return error
+                if not has_warned:
+                    _log.warning("the worker of app %s cannot start; trying again: %s", self._app.name, error)
+                self._obstacle, self._dispatch, self._takers, has_warned = str(error), None, {}, True
+                _reach(self._started)
+                await asyncio.sleep(AGAIN_SECONDS)
         return None
 
     async def _end(self) -> None:
@@ -164,6 +211,8 @@ class Worker:
 
     def troubles(self) -> list[str]:
         """Return what blocks the worker, for health checks. It can be called in any thread."""
+        if obstacle := self._obstacle:
+            return [f"the worker of app {self._app.name} takes no jobs: {obstacle}"]
         found = [trouble for taker in list(self._takers.values()) for trouble in taker.troubles()]
         return [*dict.fromkeys(found), *([] if self._dispatch is None else self._dispatch.troubles())]
 
@@ -197,6 +246,7 @@ class Worker:
             release = _release_of(self._app, encode(self._infos))
             await declare(backend, release, self._infos, is_start=True)
             await open_new_lanes()
+            self._obstacle = ""
             _reach(self._started)
             upkeep = [lanes.start(self._beat(backend, release, open_new_lanes), "release")]
             upkeep += [lanes.start(self._stop_when_empty(backend), "burst")] if self._is_burst else []
@@ -252,6 +302,11 @@ class Worker:
 def _lanes_of(task: TaskInfo, queue: str) -> list[str]:
     """Return a task's lanes in a queue. Jobs from before its renaming wait in those of its aliases."""
     return [lane_of(replace(task, name=name), queue) for name in (task.name, *task.aliases)]
+
+
+def _may_pass(error: Exception) -> bool:
+    is_silence = isinstance(error, TimeoutError) and error.__cause__ is None
+    return isinstance(error, MillpondError) and (error.retriable or is_silence)
 
 
 def _reach(moment: Future[None]) -> None:

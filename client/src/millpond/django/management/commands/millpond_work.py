@@ -95,6 +95,7 @@ class Command(BaseCommand):
                 host, port = options["http"]
                 stack.enter_context(answering(host, port, lambda: [t for w in workers for t in w.troubles()]))
             for worker in workers:
+                worker.waits_for_cluster = False
                 await stack.enter_async_context(worker)
             for app, worker in zip(apps, workers, strict=True):
                 stack.callback(worker.stop)  # all stop at once, and share the time of grace
