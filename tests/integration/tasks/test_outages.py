@@ -23,7 +23,8 @@ def test_jobs_that_fail_together_return_apart_and_never_early(real):
     real.start()
     infos = [real.until_state(job, "retrying") for job in jobs]
     waits = sorted((each.due_at - each.errors[0].at).total_seconds() for each in infos)
-    assert 9999 < waits[0] < 10_900 < 11_100 < waits[-1] < 12_100
+    assert 9999 < waits[0] < 10_900
+    assert 11_100 < waits[-1] < 12_100
 
 
 async def test_a_host_starts_while_the_cluster_is_away_and_its_worker_joins_in_later():

@@ -106,6 +106,8 @@ class Taker:
         """How many of the worker's messages were cancelled so far."""
         self.is_ending = False
         """Whether the worker takes no more messages."""
+        self.is_paused = False
+        """Whether it takes none for the time being."""
         self.is_leaving = False
         """Whether the worker has settled all that it will. Its remaining messages are given back."""
         self.has_left = False
@@ -124,14 +126,16 @@ class Taker:
     @property
     def is_idle(self) -> bool:
         """Whether the worker could start a message, and has none ready."""
-        return not (self.ready or self.is_ending) and len(self.begun) < self.terms.concurrency
+        return (
+            not (self.ready or self.is_ending or self.is_paused) and len(self.begun) < self.terms.concurrency
+        )
 
     def room(self, now: float) -> int:
         """How many more messages to prefetch. The limit doubles while the worker takes them quickly."""
         taken = sum([count for count, _ in self._fills]) - len(self.ready)
         while self._fills and taken >= self._fills[0][0]:
             taken -= self._fills.popleft()[0]
-        if self.is_ending or sum([size for _, size in self._fills]) >= READY_BYTES_MAX:
+        if self.is_ending or self.is_paused or sum([size for _, size in self._fills]) >= READY_BYTES_MAX:
             return 0
         if not self.ready:
             is_fast = now - self._filled_at < READY_SECONDS
@@ -350,7 +354,7 @@ class Group:
         is_wanted = any(taker.is_idle for taker in self._takers)
         for taker in self._takers:
             taker.watch(now)
-            if taker.is_ending or (is_wanted and taker.is_stuck(now)):
+            if taker.is_ending or taker.is_paused or (is_wanted and taker.is_stuck(now)):
                 self._release_prefetched(taker)
         while self._outcomes:
             self._take_outcome(*self._outcomes.popleft(), now_ms)

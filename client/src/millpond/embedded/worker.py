@@ -129,6 +129,11 @@ class Worker(Generic[Key, Value]):
         found = [trouble for handling in self._handlings for trouble in handling.troubles]
         return found if failure is None else [*found, reason_of(failure)]
 
+    def _pause(self, is_paused: bool) -> None:
+        """Release the messages that have not started and take no more, or take them again."""
+        self._taker.is_paused = is_paused
+        self._group.look()
+
     def __iter__(self) -> Self:
         return self
 

@@ -26,6 +26,7 @@ from millpond._transport.runner.job import JOBS_LOG
 from millpond._transport.tasks import Tasks
 from millpond.runner import Runner
 from millpond.tasks import body
+from millpond.tasks._budgets import Gate
 from millpond.tasks.app import App
 from millpond.tasks.context import Current
 from millpond.tasks.handling import attempt
@@ -125,12 +126,13 @@ class Dispatch:
 
     # --- messages ---------------------------------------------------------------------------------------
 
-    async def handle(self, message: Message[Any, Any]) -> None:
+    async def handle(self, gate: Gate, message: Message[Any, Any]) -> None:
         try:
             call = decode_call(message.value or b"")
         except ValueError as error:
             message.reject(f"the message is not a job: {error}")
             return
+        ended = None
         try:
             if call.kind != "job":
                 await self._attempts.handle_other(call, message, int(message.headers.get(DUE) or 0))
@@ -143,11 +145,14 @@ class Dispatch:
                 run=self._run,
                 report=self._report,
                 now_ms=self._port.now_ms,
+                enter=partial(gate.enter, message, call),
             )
         except MillpondError as error:  # of the backend and before the body, so no attempt is counted
             self._note_trouble(error)
             message.release(AGAIN_SECONDS)
             return
+        finally:
+            gate.leave(message, has_run=ended is not None)
         if ended is None:
             return
         if ended.wait_s and ended.ending.kind == "error":

@@ -35,8 +35,12 @@ async def attempt(
     run: RunBody,
     report: Callable[[Current, Progress], None],
     now_ms: Callable[[], int],
+    enter: Callable[[bool], Awaitable[bool]] | None = None,
 ) -> Ended | None:
-    """Run a job if it is to run. Returns what is to be stored, or None if its message is settled."""
+    """Run a job if it is to run. Returns what is to be stored, or None if its message is settled.
+
+    `enter` is told whether the job needs a process. It returns False if it has given the message back.
+    """
     task, slot, ending = app.find_task(call.task), None, None
     try:
         if task is None:
@@ -45,6 +49,8 @@ async def attempt(
     except (UnknownTask, InvalidArguments) as error:
         ending = ending_of("unfit", error)
     if slot is not None and not _take(lease, slot):
+        return None
+    if enter is not None and task is not None and not await enter(task.settings.is_in_process):
         return None
     known = await attempts.admit(call, lease) if needs_status(call, lease) else UNKNOWN
     if known is None:

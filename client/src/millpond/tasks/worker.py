@@ -11,9 +11,10 @@ import hashlib
 import logging
 import os
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from concurrent.futures import Future, InvalidStateError
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from functools import cache, partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
@@ -28,6 +29,7 @@ from millpond._core.timestamps import seconds
 from millpond._transport.runner import running as runner
 from millpond._transport.runner.termination import on_sigterm
 from millpond._transport.tasks import Tasks, end
+from millpond.tasks._budgets import Budget, Gate
 from millpond.tasks.app import App
 from millpond.tasks.backends.base import Backend, Taker
 from millpond.tasks.backends.thread import ThreadSession
@@ -92,6 +94,7 @@ class Worker:
         self._started: Future[None] = Future()
         self._stopping: Future[None] = Future()
         self._takers: dict[str, Taker] = {}
+        self._gates: dict[str, Gate] = {}
         self._dispatch: Dispatch | None = None
         self._obstacle = "it has not started"
         """Why the worker takes no jobs. Empty while it does."""
@@ -228,11 +231,14 @@ class Worker:
             await stack.enter_async_context(dispatch.running(self._pool))
             lanes = Tasks("worker")
             stack.push_async_callback(lanes.stop)
+            stack.push_async_callback(self._close_gates)
             failures: list[Exception] = []
+            queues = cache(self._budget_of)
+            pool = Budget(self._pool.processes)
 
-            async def take(taker: Taker) -> None:
+            async def take(taker: Taker, gate: Gate) -> None:
                 try:
-                    await taker.run(dispatch.handle, self._grace)
+                    await taker.run(partial(dispatch.handle, gate), self._grace)
                 except Exception as error:  # raised when all lanes have ended
                     failures.append(error)
                 self.stop()
@@ -240,8 +246,8 @@ class Worker:
             async def open_new_lanes() -> None:
                 for lane in await self._lanes(backend):
                     if lane not in self._takers:
-                        self._takers[lane] = await leases.enter_async_context(self._taker(backend, lane))
-                        lanes.start(take(self._takers[lane]), "lane")
+                        opening = self._opened(backend, lane, queues(queue_of(lane)), pool)
+                        lanes.start(take(*await leases.enter_async_context(opening)), "lane")
 
             release = _release_of(self._app, encode(self._infos))
             await declare(backend, release, self._infos, is_start=True)
@@ -264,14 +270,31 @@ class Worker:
         lanes = dict.fromkeys([*(self._queues or ()), *known, *await backend.lanes()] or ["default"])
         return [lane for lane in lanes if self._takes(queue_of(lane))]
 
-    def _taker(self, backend: Backend, lane: str) -> AbstractAsyncContextManager[Taker]:
+    def _budget_of(self, queue: str) -> Budget:
+        """Without a `concurrency`, a queue that is only for the pool may use all processes."""
+        own = [task.settings.is_in_process for task in self._app.tasks.values() if task.info.queue == queue]
+        return Budget(max(self._concurrency, self._pool_concurrency if own and all(own) else 0))
+
+    async def _close_gates(self) -> None:
+        for lane, taker in list(self._takers.items()):
+            await self._gates[lane].close()
+            taker.pause(True)
+
+    @asynccontextmanager
+    async def _opened(
+        self, backend: Backend, lane: str, queue: Budget, pool: Budget
+    ) -> AsyncIterator[tuple[Taker, Gate]]:
         tasks = [task for task in self._app.tasks.values() if lane in _lanes_of(task.info, queue_of(lane))]
         rate = min((task.info.rate for task in tasks if task.info.rate is not None), default=None)
-        own = [task.settings.is_in_process for task in tasks if task.info.queue == queue_of(lane)]
-        concurrency = self._pool_concurrency if own and all(own) else self._concurrency
         # A queue that is no task's own gets its jobs by `using(queue=…)`, which may be those of any task.
-        is_fair = any(task.info.fair for task in tasks if not own or task.info.queue == queue_of(lane))
-        return backend.taker(lane, concurrency, rate, BY_HEADER + FAIR if is_fair else None)
+        own = [task for task in tasks if task.info.queue == queue_of(lane)] or tasks
+        is_mixed = not (own and all(task.settings.is_in_process for task in own))
+        concurrency = self._concurrency if is_mixed else self._pool_concurrency
+        fair = BY_HEADER + FAIR if any(task.info.fair for task in own) else None
+        async with backend.taker(lane, concurrency, rate, fair) as taker:
+            gate = Gate(queue, pool, taker.pause, is_mixed=is_mixed, has_rate=rate is not None)
+            self._takers[lane], self._gates[lane] = taker, gate
+            yield taker, gate
 
     async def _beat(self, backend: Backend, release: str, open_lanes: Callable[[], Awaitable[None]]) -> None:
         has_failed = False
@@ -294,7 +317,8 @@ class Worker:
             with suppress(MillpondError):
                 is_relaying = any(outbox.is_busy for outbox in self._app.outboxes)
                 counts = [await backend.count(lane) for lane in list(self._takers)]
-                is_busy = is_relaying or any(it["ready"] or it["leased"] for it in counts)
+                is_away = any(gate.has_jobs_away for gate in self._gates.values())
+                is_busy = is_relaying or is_away or any(it["ready"] or it["leased"] for it in counts)
                 empty_rounds = 0 if is_busy else empty_rounds + 1
         self.stop()
 

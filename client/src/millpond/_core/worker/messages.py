@@ -157,7 +157,7 @@ class Message(Record[K, V], Generic[K, V]):
     """Whether the message was released before a handler had begun it."""
     limit: Limit | None = None
     """The limit for whose slot the message was parked."""
-    _granted: Limit | None = None
+    granted: Limit | None = None  # the limit whose slot the handler has taken
 
     @property
     def error(self) -> MillpondError | None:
@@ -219,12 +219,12 @@ class Message(Record[K, V], Generic[K, V]):
         return self._take(Limit(hashed ^ (limit is None), slots, float(rate)))
 
     def _take(self, wanted: Limit) -> bool:
-        if self._granted is not None and self._granted.rate != wanted.rate:
+        if self.granted is not None and self.granted.rate != wanted.rate:
             raise InvalidRequest(reason="a message can ask only once: use take_token(rate, key, limit=...)")
         if self.lease.slot_key(wanted.rate > 0) in (slot_name(wanted.key, wanted.rate), ANY_KEY):
-            self._granted = wanted
+            self.granted = wanted
             return True
-        if self._granted is not None:
+        if self.granted is not None:
             raise InvalidRequest(
                 reason=f"message {self.id} has a slot for another key, and can have only one"
             )
@@ -264,11 +264,11 @@ class Message(Record[K, V], Generic[K, V]):
         """Give the message back, for this worker or another one, without counting a failure."""
         return self._settle(Verdict.RELEASE, delay_of(delay), "")
 
-    def put_back(self, limit: Limit | None = None) -> None:
+    def put_back(self, limit: Limit | None = None, delay: float = 0.0) -> None:
         """Release a message that no handler has begun. Workers call this for those that they prefetched."""
         if self.outcome is None:
             self.is_unstarted, self.limit = True, limit
-            self.release()
+            self.release(delay)
 
     def committed(self) -> None:
         """Note that a transaction has acknowledged the message."""

@@ -181,6 +181,13 @@ class MessageSource:
             found.append(message)
         return found
 
+    def pause(self, is_paused: bool) -> None:
+        """Release the messages that have not started and ask for no more, or ask again."""
+        self._prefetcher.is_paused = is_paused or self.is_over
+        if is_paused:
+            self._prefetcher.give_back(self._loop.time(), all_of_them=True)
+        self._working.hurry()
+
     # --- news -----------------------------------------------------------------------------------------
 
     def _call_on_loop(self, function: Callable[[], None]) -> None:
@@ -233,9 +240,7 @@ class MessageSource:
         is_last = len(self._running) == 1
         try:
             if is_last:
-                self._prefetcher.is_paused = True
-                self._prefetcher.give_back(self._loop.time(), all_of_them=True)
-                self._working.hurry()
+                self.pause(True)
             await handlers.finish(grace)
         finally:
             del self._running[handlers]
@@ -251,9 +256,8 @@ class MessageSource:
 
     def end(self) -> None:
         """Take no more messages, and release those that have not started."""
-        self.is_over = self._prefetcher.is_paused = True
-        self._prefetcher.give_back(self._loop.time(), all_of_them=True)
-        self._working.hurry()
+        self.is_over = True
+        self.pause(True)
         self._over.set()
         self._waiters.wake_all()
 

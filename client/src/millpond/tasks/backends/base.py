@@ -29,6 +29,9 @@ class Taker(Protocol):
     async def run(self, handler: Handler, grace: float, /) -> None:
         """Handle messages until this call is cancelled, and then give handlers `grace` seconds."""
 
+    def pause(self, is_paused: bool, /) -> None:
+        """Release the messages that no handler has and take no more, or take them again."""
+
     def troubles(self) -> list[str]:
         """What blocks the worker."""
 

@@ -37,6 +37,7 @@ from millpond.tasks.backends.names import LANE, STATE_PARTITIONS, lane_in, prefi
 from millpond.tasks.session import partition_in_turn
 from millpond.wire.companions import Priority
 from millpond.wire.errors import Forbidden, OperationTimeout, PartialDelivery, UnknownGroup, UnknownTopic
+from millpond.worker import Worker
 
 T = TypeVar("T")
 
@@ -308,4 +309,12 @@ class ClusterPort(RealPort):
             rate=rate,
             fair=fair,
         ) as worker:
-            yield worker
+            yield _Taker(worker)
+
+
+class _Taker:
+    """The worker of a cluster, as a `Taker`."""
+
+    def __init__(self, worker: Worker[Any, Any]) -> None:
+        source = worker._taking  # noqa: SLF001 - it is not for programs
+        self.run, self.troubles, self.pause = worker.run, worker.troubles, source.pause

@@ -219,13 +219,16 @@ class DirectoryPort(RealPort):
 
 
 class _Taker:
-    """An embedded worker, with the methods of that of a cluster."""
+    """An embedded worker, as a `Taker`."""
 
     def __init__(self, worker: Any) -> None:
         self._worker = worker
 
     async def run(self, handler: Handler, grace: float, /) -> None:
         await self._worker.run_async(handler, grace)
+
+    def pause(self, is_paused: bool, /) -> None:
+        self._worker._pause(is_paused)  # noqa: SLF001 - it is not for programs
 
     def troubles(self) -> list[str]:
         return list(self._worker.troubles())

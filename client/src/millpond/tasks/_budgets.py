@@ -1,0 +1,166 @@
+"""Lets a worker keep only the jobs that it can start: within one budget for a queue, and one for the pool.
+
+Several lanes share a budget. A job that would wait for long goes back to its queue. Its lane then waits for a
+place in its stead, so that a busy lane cannot keep a budget to itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from millpond._core.tasks.call import Call
+from millpond._core.worker.messages import SLOTS_MAX, Limit, Message
+from millpond._transport.tasks import Tasks
+from millpond.tasks._overflow import Overflow
+
+SOON_SECONDS: Final = 0.5
+"""The longest that a job waits in a worker for a place."""
+KEPT_SECONDS: Final = 1.0
+"""How long a place is kept for a lane. Another worker may have taken its jobs."""
+SLOW_RATE: Final = 1.0
+"""Below this rate by key, a job does not give up its token to make way for others."""
+
+_UNLIMITED: Final = Limit(0, SLOTS_MAX)
+
+
+class Budget:
+    """The places for jobs that run at once. They are given in the order in which they were asked for."""
+
+    def __init__(self, size: int) -> None:
+        self.places = asyncio.BoundedSemaphore(size)
+        self._size = size
+        self._now = asyncio.get_running_loop().time
+        self._waiting = 0
+        self._waiting_max = math.inf
+        """How many jobs can expect a place soon. It falls only when one has waited in vain."""
+        self._gap_s, self._freed_at = 0.0, self._now()
+
+    @property
+    def gap_s(self) -> float:
+        """About the time between two free places, while all are in use."""
+        return max(self._gap_s, self._now() - self._freed_at)
+
+    @property
+    def is_hopeless(self) -> bool:
+        """Whether a further job cannot expect a place soon."""
+        return self._waiting + 1 > self._waiting_max and self.places.locked()
+
+    async def take_soon(self, *, insists: bool) -> bool:
+        """Take a place if one is free soon. `insists`: wait even if that is unlikely."""
+        if not self.places.locked():
+            return await self.places.acquire()
+        if self.is_hopeless and not insists:
+            return False
+        self._waiting += 1
+        try:
+            async with asyncio.timeout(SOON_SECONDS):
+                return await self.places.acquire()
+        except TimeoutError:
+            self._waiting_max = 0
+            return False
+        finally:
+            self._waiting -= 1
+
+    def note_run(self, since: float) -> None:
+        """Learn the pace from a job that has had its place since then."""
+        self._freed_at = self._now()
+        self._gap_s = max(1e-6, (self._freed_at - since) / self._size)
+        self._waiting_max = max(self._waiting_max, SOON_SECONDS / 2 / self._gap_s)
+
+
+class Gate:
+    """Admits the jobs of one lane. Call `close` at the end."""
+
+    def __init__(
+        self, queue: Budget, pool: Budget, pause: Callable[[bool], None], *, is_mixed: bool, has_rate: bool
+    ) -> None:
+        """`pause` stops and resumes the lane's messages. `is_mixed`: some of its jobs need no process."""
+        self._queue, self._pool, self._pause = queue, pool, pause
+        self._is_mixed, self._has_rate = is_mixed, has_rate
+        self._now = asyncio.get_running_loop().time
+        self._overflow = Overflow()
+        self._tasks = Tasks("worker")
+        self._wanted: set[Budget] = set()
+        """The budgets in which the lane waits for a place, or has one kept."""
+        self._kept: dict[Budget, asyncio.Event] = {}
+        self._inside: dict[int, tuple[list[Budget], float]] = {}
+        """By the `id` of a message: where it has places, and since when."""
+        self._is_closed = False
+
+    @property
+    def has_jobs_away(self) -> bool:
+        """Whether jobs wait for a process, although their queue does not count them as ready."""
+        return self._now() < self._overflow.until + KEPT_SECONDS
+
+    async def enter(self, message: Message[Any, Any], call: Call, needs_process: bool) -> bool:
+        """Take the places of a job until `leave`, or else give its message back and return False."""
+        limit, taken = message.granted, list[Budget]()
+        has_rare_token = limit is not None and 0 < limit.rate < SLOW_RATE
+        budgets = [self._queue, self._pool] if needs_process else [self._queue]
+        if needs_process and self._pool.is_hopeless and self._pool not in self._kept:
+            budgets.reverse()  # so that it does not use up its lane's turn in the queue
+        try:
+            for budget in budgets:
+                if budget in self._kept:
+                    self._kept.pop(budget).set()
+                elif not await budget.take_soon(insists=has_rare_token):
+                    if budget is self._pool and self._is_mixed:
+                        self._reserve([budget], pauses=False)
+                        if not has_rare_token:
+                            delay_s = self._overflow.delay(
+                                call.priority, call.fair, budget.gap_s, self._now()
+                            )
+                            message.put_back(delay=delay_s)
+                    else:
+                        self._reserve(
+                            [self._queue] if self._is_mixed else [self._queue, self._pool], pauses=True
+                        )
+                    return False
+                taken.append(budget)
+            if not self._is_closed:
+                self._inside[id(message)] = taken, self._now()
+            return not self._is_closed
+        finally:
+            if id(message) not in self._inside:
+                # Parking returns the token of a rate, and keeps the job first among those of its key.
+                message.put_back(limit or (_UNLIMITED if self._has_rate else None))
+                for budget in taken:
+                    budget.places.release()
+
+    def leave(self, message: Message[Any, Any], *, has_run: bool) -> None:
+        """Free the places of a job, if it has any."""
+        taken, since = self._inside.pop(id(message), ((), 0.0))
+        for budget in taken:
+            budget.places.release()
+            if has_run:
+                budget.note_run(since)
+
+    async def close(self) -> None:
+        """Admit no more jobs."""
+        self._is_closed = True
+        await self._tasks.stop()
+
+    def _reserve(self, budgets: list[Budget], *, pauses: bool) -> None:
+        if not self._is_closed and budgets[0] not in self._wanted:
+            self._wanted.add(budgets[0])
+            if pauses:
+                self._pause(True)
+            self._tasks.start(self._keep_places(budgets, resumes=pauses), "turn")
+
+    async def _keep_places(self, budgets: list[Budget], *, resumes: bool) -> None:
+        for budget in budgets:  # in the same order as jobs, so that none waits for another in a circle
+            await budget.places.acquire()
+        self._kept |= dict.fromkeys(budgets, used := asyncio.Event())
+        if resumes:
+            self._pause(False)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(KEPT_SECONDS):
+                await used.wait()
+        self._wanted.remove(budgets[0])
+        for budget in budgets:
+            if self._kept.pop(budget, None):
+                budget.places.release()

@@ -1,0 +1,67 @@
+"""When the jobs that a full pool has turned away are offered again.
+
+They share their queue with jobs that need no process, so the worker cannot stop taking messages. Each goes
+back with a delay that grows with the number ahead of it. So they return at a steady pace, however many they
+are. Times are seconds of the caller's clock.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from typing import Final
+
+from millpond.wire.companions import PRIORITIES, Priority
+
+OFFERS_MIN: Final = 20.0
+"""How many jobs return each second to a pool that stands still. Other workers may have room for them."""
+DELAY_SECONDS_MIN: Final = 0.25
+DELAY_SECONDS_MAX: Final = 300.0
+"""After this time, a worker that is added has seen all of a backlog."""
+CALM_SECONDS: Final = 5.0
+"""A congestion is over when no job has been away for this long."""
+TENANT_DIGITS: Final = 2
+"""Tenants are told apart by this many digits of their digest, which bounds the counters."""
+
+
+class Overflow:
+    """Counts the jobs of one lane that are away."""
+
+    def __init__(self) -> None:
+        self._away = {priority: Counter[str]() for priority in PRIORITIES}
+        """By priority and tenant."""
+        self._returns: defaultdict[int, Counter[tuple[Priority, str]]] = defaultdict(Counter)
+        """The same, by the tick of their return."""
+        self._tick = 0
+        self._since = 0.0
+        self.until = -math.inf
+        """When the last job returns."""
+
+    def delay(self, priority: Priority, fair: str, gap_s: float, now: float) -> float:
+        """Count a job as away, and return for how long. A process becomes free about every `gap_s`."""
+        self._forget_returned(now)
+        if now > self.until + CALM_SECONDS:
+            self._since = now
+        tenants, tenant = self._away[priority], fair[:TENANT_DIGITS]
+        ahead = min(tenants.total(), tenants[tenant] * len(tenants))
+        ahead += sum(self._away[each].total() for each in PRIORITIES[: PRIORITIES.index(priority)])
+        # A job cannot be called back, so a short stall must not send it away for long.
+        most_s = min(DELAY_SECONDS_MAX, DELAY_SECONDS_MIN + now - self._since)
+        delay_s = DELAY_SECONDS_MIN + ahead * min(gap_s / 2, 1 / OFFERS_MIN)
+        delay_s = min(delay_s, most_s + delay_s % most_s, DELAY_SECONDS_MAX)
+        tenants[tenant] += 1
+        self._returns[_tick_of(now + delay_s)][priority, tenant] += 1
+        self.until = max(self.until, now + delay_s)
+        return delay_s
+
+    def _forget_returned(self, now: float) -> None:
+        if self._tick != _tick_of(now):
+            self._tick = _tick_of(now)
+            for tick in [each for each in self._returns if each <= self._tick]:
+                for (priority, tenant), count in self._returns.pop(tick).items():
+                    self._away[priority][tenant] -= count
+            self._away = {priority: +tenants for priority, tenants in self._away.items()}
+
+
+def _tick_of(at: float) -> int:
+    return int(at / DELAY_SECONDS_MIN)

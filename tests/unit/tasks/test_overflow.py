@@ -1,0 +1,34 @@
+"""The pace at which jobs return to a pool that is full."""
+
+from heapq import heappop, heappush
+
+import pytest
+
+from millpond.tasks._overflow import DELAY_SECONDS_MAX, OFFERS_MIN, Overflow
+
+
+def congested(jobs, seconds):
+    """Turn jobs away whenever they return. Returns the times of all offers, too."""
+    overflow, due, offers = Overflow(), [number / 10_000 for number in range(jobs)], []
+    while (now := heappop(due)) < seconds:
+        offers.append(now)
+        heappush(due, now + overflow.delay("normal", "aa", 60.0, now))
+    return overflow, offers
+
+
+@pytest.mark.parametrize("jobs", [10, 1000, 7000])
+def test_the_pace_does_not_grow_with_the_backlog(jobs):
+    overflow, offers = congested(jobs, 900)
+    assert OFFERS_MIN / 2 < sum(at >= 600 for at in offers) / 300 < OFFERS_MIN * 2
+    assert overflow.until <= 900 + DELAY_SECONDS_MAX
+
+
+def test_a_short_stall_sends_no_job_away_for_long():
+    assert congested(5000, 1)[0].until < 4
+
+
+def test_an_urgent_job_and_that_of_a_small_tenant_return_first():
+    overflow, _ = congested(1000, 200)
+    assert overflow.delay("high", "aa", 60.0, 200) < overflow.delay("normal", "bb", 60.0, 200) < 1
+    assert overflow.delay("normal", "aa", 60.0, 200) > 30
+    assert overflow.delay("low", "cc", 60.0, 200) > 30
