@@ -20,6 +20,7 @@ from millpond.tasks.admin import TaskAdmin, list_apps
 from millpond.tasks.app import App
 from millpond.tasks.backends.names import app_in, app_of_queue
 from millpond.tasks.context import Current, Fail, Snooze, current
+from millpond.tasks.failure import FailedAttempt
 from millpond.tasks.job import Batch, Job
 from millpond.tasks.scans import ScannedJob
 from millpond.tasks.task import Bound, Prepared, Task
@@ -34,6 +35,7 @@ __all__ = [
     "Current",
     "Enqueued",
     "Fail",
+    "FailedAttempt",
     "InvalidArguments",
     "Job",
     "JobError",

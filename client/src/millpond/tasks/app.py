@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 import os
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
 from weakref import WeakSet
@@ -19,6 +21,7 @@ from millpond._system import at_fork
 from millpond.tasks import session as sessions
 from millpond.tasks.admin import JobCalls
 from millpond.tasks.backends.names import check_app_name
+from millpond.tasks.failure import FailedAttempt
 from millpond.tasks.job import Job
 from millpond.tasks.options import TaskOptions
 from millpond.tasks.session import Session, Work
@@ -89,6 +92,7 @@ class App:
         """The tasks by name."""
         self.lifespans: list[Callable[..., Any]] = []
         self.arounds: list[Callable[..., Any]] = []
+        self.failure_hooks: list[Callable[[FailedAttempt], Any]] = []
         self.services: list[Callable[[], Awaitable[object]]] = []
         self.outboxes: list[Outbox] = []  # each worker relays them
         # Functions of modules, which each process of the pool calls before it imports the tasks.
@@ -187,6 +191,20 @@ class App:
         the attempt's exception, and cannot suppress it.
         """
         self.arounds.append(_checked_hook(hook))
+        return hook
+
+    def on_failure(self, hook: F) -> F:
+        """Call a hook with a `FailedAttempt` for each attempt that fails, in the worker's main process. It
+        may be `async`; otherwise it runs in a thread. It has 30 seconds, and what it raises is logged.
+        """
+        if inspect.isgeneratorfunction(_checked_hook(hook)) or inspect.isasyncgenfunction(hook):
+            raise TypeError("a hook for failures cannot be a generator; remove its `yield`")
+        try:
+            with suppress(ValueError):  # a built-in may have no signature
+                inspect.signature(hook, follow_wrapped=False).bind(None)
+        except TypeError as error:
+            raise TypeError(f"a hook for failures takes one argument: {error}") from None
+        self.failure_hooks.append(hook)
         return hook
 
     def service(self, run: F) -> F:

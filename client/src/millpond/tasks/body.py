@@ -7,6 +7,7 @@ import atexit
 import sys
 import traceback
 from collections.abc import Callable
+from contextvars import copy_context
 from functools import partial
 from importlib import import_module
 from types import TracebackType
@@ -141,7 +142,9 @@ def ending_of(kind: Any, error: BaseException) -> Ending:
     if len(trace) > TRACEBACK_CHARACTERS_MAX:
         half = TRACEBACK_CHARACTERS_MAX // 2
         trace = f"{trace[:half]}\n…\n{trace[-half:]}"
-    return Ending(kind, error=(name, message, trace), module=type(error).__module__)
+    return Ending(
+        kind, error=(name, message, trace), module=type(error).__module__, raised=(error, copy_context())
+    )
 
 
 def _from_users_code(trace: TracebackType | None) -> TracebackType | None:
@@ -154,7 +157,8 @@ def _from_users_code(trace: TracebackType | None) -> TracebackType | None:
 
 def time_limit_ending(seconds: float | None) -> Ending:
     """The ending of an attempt that took too long."""
-    return ending_of("error", TimeoutError(f"the job took longer than its time limit of {seconds:g} s"))
+    error = TimeoutError(f"the job took longer than its time limit of {seconds:g} s")
+    return ending_of("error", error)._replace(cause="time_limit")
 
 
 # --- in the processes of the pool -------------------------------------------------------------------------
@@ -201,5 +205,5 @@ def run_in_process(given: tuple[bytes, int, bool]) -> Ending:
     assert task is not None, "its module was imported at the start"
     job = Current(app, call, *given[1:], lease=None, report=lambda _job, progress: Runner.note(progress))
     if task.is_async:
-        return loop.run(run_async(task, job, call.arguments))
-    return run_plain(task, job, call.arguments, loop)
+        return loop.run(run_async(task, job, call.arguments))._replace(raised=None)
+    return run_plain(task, job, call.arguments, loop)._replace(raised=None)

@@ -27,6 +27,8 @@ from millpond._transport.tasks import Tasks
 from millpond.runner import Runner
 from millpond.tasks import body
 from millpond.tasks._budgets import Gate
+from millpond.tasks._failures import failures_of
+from millpond.tasks._listeners import Listeners
 from millpond.tasks.app import App
 from millpond.tasks.context import Current
 from millpond.tasks.handling import attempt
@@ -81,7 +83,8 @@ class Dispatch:
         self._user = LoopUser(loop)
         self._loop = asyncio.get_running_loop()
         self._logs_jobs = logs_jobs
-        self._failures = Failures()
+        self._unfit = Failures()
+        self._listeners = Listeners(app, self._user)
         self._threads: Runner[Any, Ending]
         self._pool: Runner[Any, Ending] | None = None
         self._ended: deque[Ended] = deque()
@@ -99,6 +102,7 @@ class Dispatch:
         """Run threads, processes and writers. Leaving the block stores the last endings."""
         writers = Tasks("worker")
         async with AsyncExitStack() as stack:
+            stack.push_async_callback(self._listeners.close)
             stack.push_async_callback(writers.stop)
             stack.push_async_callback(self._store_the_rest)
             for _ in range(WRITERS):
@@ -157,11 +161,12 @@ class Dispatch:
             return
         if ended.wait_s and ended.ending.kind == "error":
             ended = ended._replace(wait_s=ended.wait_s * _random.uniform(1, 1 + JITTER))
-        if self._logs_jobs or ended.ending.error[0]:
+        if self._logs_jobs or ended.ending.kind == "unfit":
             self._log_ending(ended)
         if message.is_cancelled:  # `cancel` waits for this handler, and then reads the status
             with suppress(MillpondError):  # in which case it writes the status itself
                 await self._attempts.finish([ended])
+                self._tell_failures(ended)
             return
         message.defer()
         self._ended.append(ended)
@@ -179,9 +184,9 @@ class Dispatch:
             what = "job %s of %s: %s after %.3f s, at attempt %d"
             JOBS_LOG.info(what, call.id, call.task, ending.kind, seconds, lease.attempt)
         kind, message, trace = ending.error
-        if kind and ending.kind != "cancelled":
+        if ending.kind == "unfit":  # it is no failure yet, and comes again and again
             error = DescribedError((kind, call.task, 0), trace or f"{kind}: {message}")
-            self._failures.log_remote_failure(f"{call.id} of {call.task}", lease.attempt, error)
+            self._unfit.log_remote_failure(f"{call.id} of {call.task}", lease.attempt, error)
 
     # --- bodies -----------------------------------------------------------------------------------------
 
@@ -205,7 +210,7 @@ class Dispatch:
             job.is_stopped = True
             ending, patience_s = body.time_limit_ending(limit_s), STUBBORN_SECONDS if task.is_async else 0.0
         except ChildProcessError as error:
-            ending, patience_s = body.ending_of("error", error), 0.0
+            ending, patience_s = body.ending_of("error", error)._replace(cause="crash"), 0.0
         except asyncio.CancelledError:
             is_cancelled, job.is_stopped = job.cancelled, True
             if not is_cancelled:  # the worker stops, and gives the job back
@@ -240,9 +245,16 @@ class Dispatch:
                     left = [each for each in left if each.lease.outcome is None]
                 else:
                     left, self._trouble = [], ""
+            for each in batch:
+                if each.ending.error[0] or each.lease.attempt > 1:
+                    self._tell_failures(each)
             self._unstored -= len(batch)
             self._unstored_bytes -= sum(map(_size_of, batch))
             self._has_stored.set()
+
+    def _tell_failures(self, ended: Ended) -> None:
+        for failure, context in failures_of(self._app.name, ended):
+            self._listeners.tell(failure, context)
 
     async def _store_the_rest(self) -> None:
         with suppress(TimeoutError):

@@ -21,6 +21,7 @@ from millpond._core.tasks.port import Put
 from millpond._core.tasks.releases import declare
 from millpond._core.tasks.status import JOB, JobInfo, Progress, Status, time_of
 from millpond.tasks import body, session
+from millpond.tasks._failures import call_async, call_plain, failures_of, log_failure
 from millpond.tasks.app import App, apps
 from millpond.tasks.backends.memory import Clock, MemoryMessage, MemoryPort
 from millpond.tasks.context import Current
@@ -269,6 +270,13 @@ class _MemorySession(Session):
         if ended is None:
             return None
         await self._attempts.finish([ended])
+        for failure, context in failures_of(self.app.name, ended):
+            context.run(log_failure, failure)
+            for hook in self.app.failure_hooks:
+                if _is_awaited.get():
+                    await call_async(hook, failure)
+                else:
+                    call_plain(hook, failure, self._loop())
         return call.id
 
     async def _run(self, task: Task[Any, Any], job: Current, call: Call) -> Ending:

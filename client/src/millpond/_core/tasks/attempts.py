@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import Raw
 from msgspec.structs import replace
@@ -47,6 +47,9 @@ class Ending(NamedTuple):
     """How long to snooze."""
     started_ms: int | None = None
     progress: Progress | None = None
+    cause: Literal["error", "time_limit", "crash"] = "error"
+    raised: tuple[BaseException, Any] | None = None
+    """The exception and the job's context variables, if it was raised in this process."""
 
 
 class Ended(NamedTuple):

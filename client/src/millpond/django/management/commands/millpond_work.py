@@ -6,16 +6,19 @@ import asyncio
 import logging
 import threading
 from argparse import ArgumentParser
+from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
+from functools import wraps
 from typing import Any
 
+from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django.core.management.base import BaseCommand, CommandError
 from django.db import connections
 from django.utils import autoreload
 
-from millpond._transport.runner.job import JOBS_LOG
+from millpond._transport.runner.job import JOBS_LOG, is_asynchronous
 from millpond.django.project import discover
-from millpond.tasks import App
+from millpond.tasks import App, FailedAttempt
 from millpond.tasks.app import WorkerOptions
 from millpond.tasks.worker import Worker
 from millpond.wire.errors import MillpondError
@@ -32,6 +35,25 @@ def address(text: str) -> tuple[str, int]:
     if not 0 <= int(port) < 2**16:
         raise ValueError(port)
     return host or "127.0.0.1", int(port)
+
+
+def _with_own_connections(hook: Callable[[FailedAttempt], Any]) -> Callable[[FailedAttempt], Any]:
+    """Close the connections of a hook after each call. They might break before the next failure comes."""
+
+    def plain(failure: FailedAttempt) -> Any:
+        try:
+            return hook(failure)
+        finally:
+            connections.close_all()
+
+    async def coroutine(failure: FailedAttempt) -> None:
+        async with ThreadSensitiveContext():
+            try:
+                await hook(failure)
+            finally:
+                await sync_to_async(connections.close_all)()
+
+    return wraps(hook)(coroutine if is_asynchronous(hook) else plain)
 
 
 class Command(BaseCommand):
@@ -89,6 +111,9 @@ class Command(BaseCommand):
         given = {name: options[name] for name in WorkerOptions.__annotations__ if options[name] is not None}
         workers = self._workers = [app.running(**given) for app in apps]
         async with AsyncExitStack() as stack:
+            for app in apps:
+                stack.callback(setattr, app, "failure_hooks", app.failure_hooks)
+                app.failure_hooks = [*map(_with_own_connections, app.failure_hooks)]
             if options["http"]:
                 from millpond.cli.liveness import answering  # noqa: PLC0415 - only this option needs it
 

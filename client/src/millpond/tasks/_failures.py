@@ -1,0 +1,109 @@
+"""Makes the events of failed attempts, and calls one listener with one event, in a worker or a test."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import Context
+from typing import Any, Final
+
+from msgspec import json
+
+from millpond._core.tasks.attempts import Ended, Ending
+from millpond._core.worker.messages import RemoteFailure
+from millpond._transport.runner.job import finished, is_from_signal, needs_awaiting
+from millpond.tasks.failure import FailedAttempt
+from millpond.tasks.hooks import LoopUser
+
+LOG: Final = logging.getLogger("millpond.failures")
+
+_LOST: Final = Ending("lost", error=("WorkerLost", "the worker died or was cut off during the attempt", ""))
+_log: Final = logging.getLogger("millpond")
+
+Hook = Callable[[FailedAttempt], Any]
+
+
+def failures_of(app: str, ended: Ended) -> Iterator[tuple[FailedAttempt, Context]]:
+    """Yield the failures that a stored and settled ending has made known, each with its job's context.
+
+    A worker that dies tells nobody. Its attempt is one that the queue had counted, and the status had not.
+    """
+    status, kind, is_final = ended.known.status, ended.ending.kind, ended.lease.outcome == "reject"
+    earlier, stored = (0, 0) if status is None else (status.earlier_attempts, status.attempts)
+    number = earlier + ended.lease.attempt - (kind == "lost")
+    for lost in range(stored + 1, number):
+        yield _event(app, ended, _LOST, lost, is_final=False)
+    if kind in ("error", "fail", "lost") or (kind == "unfit" and is_final):
+        yield _event(app, ended, ended.ending, number, is_final=is_final)
+
+
+def _event(
+    app: str, ended: Ended, ending: Ending, attempt: int, *, is_final: bool
+) -> tuple[FailedAttempt, Context]:
+    call, (name, message, trace) = ended.call, ending.error
+    exception, context = ending.raised or (RemoteFailure(f"{name}: {message}"), Context())
+    if ending.raised is None and trace:
+        exception.add_note(trace)
+    try:
+        arguments = json.decode(call.arguments)
+    except (ValueError, RecursionError):  # which may be why it has failed
+        arguments = None
+    return FailedAttempt(
+        app=app,
+        task=call.task,
+        queue=call.queue,
+        id=call.id,
+        attempt=attempt,
+        is_final=is_final,
+        cause=ending.kind if ending.kind in ("lost", "unfit") else ending.cause,
+        exception=exception,
+        type=name,
+        module=ending.module,
+        message=message,
+        traceback=trace,
+        arguments=arguments,
+    ), context
+
+
+def log_failure(failure: FailedAttempt) -> None:
+    """Log a failure with its exception: as an error if it is final, and otherwise as a warning."""
+    is_writable = "\\ud" not in failure.traceback  # a file of UTF-8 refuses half of a surrogate pair
+    exception = failure.exception if is_writable else RemoteFailure(failure.traceback)
+    LOG.log(
+        logging.ERROR if failure.is_final else logging.WARNING,
+        "job %s of %s has failed for good, at attempt %d: %s: %s"
+        if failure.is_final
+        else "job %s of %s has failed at attempt %d: %s: %s",
+        *(failure.id, failure.task, failure.attempt, failure.type, failure.message),
+        exc_info=(type(exception), exception, exception.__traceback__),
+        extra={"job_id": failure.id, "job_task": failure.task, "job_cause": failure.cause},
+    )
+
+
+def call_plain(hook: Hook, failure: FailedAttempt, loop: LoopUser) -> None:
+    """Call a hook in this thread, and log what it raises. A coroutine that it returns runs on `loop`."""
+    with _logged(hook, failure):
+        if needs_awaiting(result := hook(failure)):
+            loop.run(finished(result))
+
+
+async def call_async(hook: Hook, failure: FailedAttempt) -> None:
+    """Await a hook, and log what it raises."""
+    with _logged(hook, failure):
+        await finished(hook(failure))
+
+
+@contextmanager
+def _logged(hook: Hook, failure: FailedAttempt) -> Iterator[None]:
+    try:
+        yield
+    except (Exception, SystemExit) as error:  # the program's own, which must not end the worker
+        if is_from_signal(error):
+            raise
+        _log.exception("the hook %s has failed on job %s", name_of(hook), failure.id)
+
+
+def name_of(hook: Hook) -> str:
+    """Name a hook in the log."""
+    return getattr(hook, "__qualname__", type(hook).__name__)

@@ -1,0 +1,114 @@
+"""Passes a worker's failures to the log and to hooks. Each has its own backlog, and none runs in the thread
+that keeps the leases, so one that hangs holds up neither the others nor any job.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from contextvars import Context
+from typing import Final
+
+from millpond._transport.runner.job import is_asynchronous
+from millpond._transport.tasks import Tasks
+from millpond.runner import Runner
+from millpond.tasks._failures import Hook, call_async, call_plain, log_failure, name_of
+from millpond.tasks.app import App
+from millpond.tasks.failure import FailedAttempt
+from millpond.tasks.hooks import LoopUser
+
+HOOK_SECONDS: Final = 30.0
+"""How long one call of a hook may take."""
+CALLS_MAX: Final = 4
+"""How many calls of one hook run at once."""
+BACKLOG_MAX: Final = 10_000
+"""How many failures wait for one hook. Those that are not final may use a tenth of it."""
+END_SECONDS: Final = 5.0
+"""How long a worker that stops waits for the backlogs."""
+
+_log: Final = logging.getLogger("millpond")
+
+
+class Listeners:
+    """All listeners of one worker. Call `close` at the end."""
+
+    def __init__(self, app: App, loop: LoopUser) -> None:
+        self._app, self._loop = app, loop
+        self._listeners: dict[int, _Listener] = {}
+
+    def tell(self, failure: FailedAttempt, context: Context) -> None:
+        """Pass on a failure, without waiting. `context`: the variables of its job."""
+        self._listener(log_failure, 1).add(failure, context.copy())
+        for hook in self._app.failure_hooks:
+            self._listener(hook, CALLS_MAX).add(failure, Context())
+
+    def _listener(self, hook: Hook, calls: int) -> _Listener:
+        if id(hook) not in self._listeners:
+            self._listeners[id(hook)] = _Listener(hook, calls, self._loop)
+        return self._listeners[id(hook)]
+
+    async def close(self) -> None:
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(END_SECONDS):
+                    for each in self._listeners.values():
+                        await each.backlog.join()
+        finally:
+            for each in self._listeners.values():
+                await each.close()
+
+
+class _Listener:
+    """One hook, and the failures that wait for it."""
+
+    def __init__(self, hook: Hook, calls: int, loop: LoopUser) -> None:
+        self._hook, self._loop = hook, loop
+        self.backlog = asyncio.Queue[tuple[FailedAttempt, Context]]()
+        self._threads = Runner(self._call_in_thread, concurrency=calls)
+        self._tasks = Tasks("worker")
+        for _ in range(calls):
+            Context().run(self._tasks.start, self._listen(), "failures")
+
+    def add(self, failure: FailedAttempt, context: Context) -> None:
+        if self.backlog.qsize() < (BACKLOG_MAX if failure.is_final else BACKLOG_MAX // 10):
+            self.backlog.put_nowait((failure, context))
+        else:
+            self._skip(failure, "too many failures wait for it")
+
+    async def close(self) -> None:
+        await self._tasks.stop()
+        await self._threads.close()
+        while not self.backlog.empty():
+            self._skip(self.backlog.get_nowait()[0], "the worker has stopped")
+
+    def _skip(self, failure: FailedAttempt, why: object) -> None:
+        if self._hook is log_failure:  # the log misses none, even if that slows the worker
+            call_plain(log_failure, failure, self._loop)
+        else:
+            _log.warning("the hook %s has not handled job %s: %s", name_of(self._hook), failure.id, why)
+
+    async def _listen(self) -> None:
+        while True:
+            await self._call(*await self.backlog.get())
+            self.backlog.task_done()
+
+    async def _call(self, failure: FailedAttempt, context: Context) -> None:
+        try:
+            if is_asynchronous(self._hook):
+                async with asyncio.timeout(HOOK_SECONDS):
+                    call = asyncio.run_coroutine_threadsafe(call_async(self._hook, failure), self._loop.loop)
+                    await asyncio.wrap_future(call)
+            else:
+                limit_s = None if self._hook is log_failure else HOOK_SECONDS
+                await self._threads.call((failure, context), time_limit=limit_s)
+        except TimeoutError:
+            self._skip(failure, f"it takes longer than {HOOK_SECONDS:g} s")
+        except BaseException as error:  # the hook's own, unless this task is cancelled
+            if (task := asyncio.current_task()) is None or task.cancelling():
+                raise
+            self._skip(failure, repr(error))
+
+    def _call_in_thread(self, given: tuple[FailedAttempt, Context]) -> None:
+        failure, context = given
+        context.run(call_plain, self._hook, failure, self._loop)

@@ -1,0 +1,122 @@
+"""Somebody is told about each failure."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+import pytest
+
+from millpond.tasks import App, Snooze, _listeners
+from tests.integration.tasks import bodies
+from tests.integration.tasks.conftest import working
+from tests.integration.tasks.test_processes import program
+from tests.support.waiting import WAIT_SECONDS as WAIT
+from tests.support.waiting import block_until
+
+
+def heard_by(app):
+    app.on_failure((heard := []).append)
+    return heard
+
+
+def logged(caplog):
+    return [each for each in caplog.records if each.name == "millpond.failures"]
+
+
+def test_each_failure_reaches_the_log_and_every_hook_once(world, caplog):
+    heard, states, snoozes = heard_by(world.app), [], [0]
+
+    @world.app.on_failure
+    def broken(_failure):
+        raise SystemExit
+
+    @world.app.on_failure
+    async def look(failure):
+        if failure.is_final:
+            states.append((await world.app.job(failure.id).ainfo()).state)
+
+    @world.app.task(name="invoice", retries=[0])
+    def invoice(number: int) -> None:
+        raise Snooze(snoozes.pop()) if number == 0 and snoozes else KeyError(number)
+
+    jobs = invoice.enqueue_many([(number,) for number in range(20)]).jobs
+    world.start()
+    world.until(lambda: len(states) == 20)
+    world.stack.close()
+    assert set(states) == {"failed"}
+    assert sorted(
+        (it.arguments["number"], it.id, it.attempt, it.is_final, it.exception.args) for it in heard
+    ) == [
+        (number, job.id, attempt, attempt == 2, (number,))
+        for number, job in enumerate(jobs)
+        for attempt in (1, 2)
+    ]
+    assert sorted(
+        (it.getMessage().split()[1], it.levelname, it.exc_info[0]) for it in logged(caplog)
+    ) == sorted((job.id, level, KeyError) for job in jobs for level in ("WARNING", "ERROR"))
+    assert caplog.text.count("broken has failed on job") == 40
+
+
+def test_what_happens_in_the_pool_is_told_in_the_main_process(real, monkeypatch):
+    heard = heard_by(real.app)
+    task = bodies.in_pool(real.app, bodies.misbehave, monkeypatch, retries=0)
+    task.enqueue_many([("raise",), ("crash",)])
+    with working(real.app, processes=1):
+        block_until(lambda: len(heard) == 2)
+        bodies.in_pool(real.app, bodies.misbehave, monkeypatch, retries=0, time_limit=0.1).enqueue("hang")
+        block_until(lambda: len(heard) == 3)
+    heard.sort(key=lambda each: each.cause)
+    assert [(each.cause, each.type, each.is_final) for each in heard] == [
+        ("crash", "ChildProcessError", True),
+        ("error", "KeyError", True),
+        ("time_limit", "TimeoutError", True),
+    ]
+    assert "in misbehave" in heard[1].exception.__notes__[0]
+
+
+@pytest.mark.parametrize("real", ["directory"], indirect=True)
+@pytest.mark.parametrize("retries", [0, 1])
+def test_the_next_worker_tells_of_one_that_died(real, retries, tmp_path):
+    heard = heard_by(real.app)
+    job = real.app.task(name="program.kill_worker_once", retries=retries)(lambda: 0).enqueue()
+    with program(real.app, tmp_path) as worker:
+        assert worker.wait(WAIT) == 9
+    with working(real.app):
+        real.until_state(job, "done" if retries else "failed")
+    assert [(each.cause, each.attempt, each.is_final) for each in heard] == [("lost", 1, not retries)]
+
+
+def test_a_job_that_fits_no_worker_is_told_only_at_its_end(millpond_tasks):
+    heard = heard_by(app := App("shop"))
+    app.send(App("shop").task(name="new")(lambda: None).prepare())
+    millpond_tasks.drain()
+    assert heard == []
+    millpond_tasks.advance(hours=1)
+    millpond_tasks.drain()
+    assert [(each.cause, each.type, each.is_final) for each in heard] == [("unfit", "UnknownTask", True)]
+
+
+@pytest.mark.parametrize("real", ["directory"], indirect=True)
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(
+    ("bound", "value", "why"), [("BACKLOG_MAX", 3, "too many"), ("HOOK_SECONDS", 0.01, "it takes")]
+)
+def test_a_hook_that_hangs_holds_up_nothing(real, monkeypatch, caplog, *, is_async, bound, value, why):
+    monkeypatch.setattr(_listeners, bound, value)
+    monkeypatch.setattr(_listeners, "END_SECONDS", 0)
+    real.stack.callback((go := threading.Event()).set)
+
+    async def hang(_failure):
+        await asyncio.Event().wait()
+
+    real.app.on_failure(hang if is_async else lambda _failure: go.wait(WAIT))
+    real.app.task(name="divide", retries=0)(lambda: 1 / 0).enqueue_many([()] * 20)
+    with working(real.app):
+        block_until(lambda: len(logged(caplog)) == 20 and caplog.text.count(why) >= 13)
+
+
+@pytest.mark.parametrize("hook", [None, lambda: None, lambda _a, _b: None, lambda _failure: (yield)])
+def test_a_hook_that_could_never_run_is_refused(hook):
+    with pytest.raises(TypeError, match="hook"):
+        App("shop").on_failure(hook)
