@@ -14,6 +14,7 @@ from millpond._transport.runner.job import is_asynchronous
 from millpond._transport.tasks import Tasks
 from millpond.runner import Runner
 from millpond.tasks._failures import Hook, call_async, call_plain, log_failure, name_of
+from millpond.tasks._trackers import trackers
 from millpond.tasks.app import App
 from millpond.tasks.failure import FailedAttempt
 from millpond.tasks.hooks import LoopUser
@@ -40,6 +41,8 @@ class Listeners:
     def tell(self, failure: FailedAttempt, context: Context) -> None:
         """Pass on a failure, without waiting. `context`: the variables of its job."""
         self._listener(log_failure, 1).add(failure, context.copy())
+        for tracker in trackers:
+            self._listener(tracker.failed, 1).add(failure, context.copy())
         for hook in self._app.failure_hooks:
             self._listener(hook, CALLS_MAX).add(failure, Context())
 

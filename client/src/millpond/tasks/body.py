@@ -27,6 +27,7 @@ from millpond._transport.runner.job import (
     needs_awaiting,
     surrounded,
 )
+from millpond.tasks._trackers import trackers
 from millpond.tasks.app import App, apps
 from millpond.tasks.context import Current, Fail, Snooze, running
 from millpond.tasks.hooks import LoopUser, enter_lifespans, manager_of
@@ -58,10 +59,10 @@ def run_plain(task: Task[Any, Any], job: Current, arguments: Raw, loop: LoopUser
             return loop.run(finished(result)) if result is not None and needs_awaiting(result) else result
 
         started_ms = task.app.session.now_ms()
-        if not task.app.arounds:
+        if not (trackers or task.app.arounds):
             ending = _done(task, call(job))
         else:
-            hooks = [partial(_synchronous_hook, loop, hook) for hook in task.app.arounds]
+            hooks = [partial(_synchronous_hook, loop, hook) for hook in _arounds(task.app)]
             ending = _done(task, call_with_hooks(call, hooks, job))  # type: ignore[arg-type] # only passed on
     except BaseException as error:  # the job's failure
         if process.forks != forks:
@@ -72,6 +73,10 @@ def run_plain(task: Task[Any, Any], job: Current, arguments: Raw, loop: LoopUser
     if process.forks != forks:
         end_forked_child(None)
     return ending._replace(started_ms=started_ms, progress=job.last_progress)
+
+
+def _arounds(app: App) -> list[Callable[..., Any]]:
+    return [*(each.around for each in trackers), *app.arounds] if trackers else app.arounds
 
 
 def _synchronous_hook(loop: LoopUser, hook: Callable[..., Any], job: object) -> Any:
@@ -89,7 +94,7 @@ async def run_async(task: Task[Any, Any], job: Current, arguments: Raw) -> Endin
             arguments, is_strict=job.call.is_strict and task.settings.is_strict
         )
         started_ms = task.app.session.now_ms()
-        hooks = [partial(manager_of, hook) for hook in task.app.arounds]
+        hooks = [partial(manager_of, hook) for hook in _arounds(task.app)]
         call: Any = lambda _job: task.function(*args, **kwargs)  # noqa: E731 - one expression
         call = surrounded(call, hooks) if hooks else call
         ending = _done(task, await call(job))

@@ -1,0 +1,101 @@
+"""Reports the jobs of `millpond.tasks` and of the Django backend to Sentry when they fail for good.
+
+sentry_sdk.init(dsn=…, integrations=[MillpondIntegration()])
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from itertools import count
+from typing import Any, Final
+
+import sentry_sdk
+from sentry_sdk.integrations import Integration
+from sentry_sdk.integrations import logging as sentry_logging
+from sentry_sdk.scope import Scope, use_isolation_scope
+
+from millpond._core.worker.messages import RemoteFailure
+from millpond.tasks import Current, FailedAttempt
+from millpond.tasks._trackers import Tracker, trackers
+
+__all__ = ["MillpondIntegration"]
+
+LOGGERS: Final = ("millpond.failures", "django.tasks", "django_tasks")
+"""These log the same failures, which would make a second event."""
+UNSENT_MAX: Final = 50
+"""After this many events the reporter waits for the SDK, which drops what exceeds its queue of 100."""
+FLUSH_SECONDS: Final = 10.0
+
+_FRAME: Final = re.compile(r'^  File "(.+)", line (\d+), in (.+)(?:\n    (.+))?', re.MULTILINE)
+_scope: Final[ContextVar[Scope | None]] = ContextVar("millpond_sentry", default=None)
+_events: Final = count(1)
+
+
+class MillpondIntegration(Integration):
+    """Sends an event for each job that fails for good. With `retries`, each earlier failure is a warning."""
+
+    identifier = "millpond"
+
+    def __init__(self, *, retries: bool = False) -> None:
+        self.retries = retries
+
+    @staticmethod
+    def setup_once() -> None:
+        """Called by `sentry_sdk.init`."""
+        ignore = getattr(sentry_logging, "ignore_logger_for_events", sentry_logging.ignore_logger)  # 3 or 2
+        for name in LOGGERS:
+            ignore(name)
+        trackers.append(Tracker(_in_own_scope, _report, _flush))
+
+
+@contextmanager
+def _in_own_scope(job: Current) -> Iterator[None]:
+    with sentry_sdk.isolation_scope() as scope:
+        scope.clear_breadcrumbs()
+        scope.set_tag("task", job.task)
+        scope.set_tag("job_id", job.id)
+        _scope.set(scope)
+        yield
+
+
+def _report(failure: FailedAttempt) -> None:
+    integration = sentry_sdk.get_client().get_integration(MillpondIntegration)
+    if integration is None or not (failure.is_final or integration.retries):
+        return
+    of_job = _scope.get() or sentry_sdk.get_isolation_scope()
+    with use_isolation_scope(of_job.fork()), sentry_sdk.new_scope() as scope:
+        scope.add_event_processor(lambda event, _hint: _described(event, failure))
+        sentry_sdk.capture_exception(failure.exception)
+    if next(_events) % UNSENT_MAX == 0:
+        _flush()
+
+
+def _described(event: Any, failure: FailedAttempt) -> Any:
+    event |= {"level": "error" if failure.is_final else "warning", "transaction": failure.task}
+    event.setdefault("tags", {}).update(task=failure.task, job_id=failure.id, cause=failure.cause)
+    about = {"app": failure.app, "queue": failure.queue, "id": failure.id, "attempt": failure.attempt}
+    event.setdefault("contexts", {})["job"] = about
+    raised = event["exception"]["values"][-1]
+    raised["mechanism"] = (raised.get("mechanism") or {}) | {"type": "millpond", "handled": False}
+    if isinstance(failure.exception, RemoteFailure):
+        raised |= {"type": failure.type, "module": failure.module, "value": failure.message}
+        if frames := _frames_in(failure.traceback):
+            raised["stacktrace"] = {"frames": frames}
+    if failure.cause != "error":  # no frame of the task tells these apart
+        event["fingerprint"] = ["millpond", failure.cause, failure.task]
+    return event
+
+
+def _frames_in(traceback: str) -> list[dict[str, Any]]:
+    """Return the frames of the last exception in a traceback from another process."""
+    return [
+        {"abs_path": path, "filename": path, "lineno": int(line), "function": name, "context_line": code}
+        for path, line, name, code in _FRAME.findall(traceback.rpartition("\nTraceback (most recent")[2])
+    ]
+
+
+def _flush() -> None:
+    sentry_sdk.flush(FLUSH_SECONDS)
