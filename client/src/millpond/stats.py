@@ -14,6 +14,7 @@ from itertools import accumulate
 from typing import Any, Final
 
 from millpond._core.counters import SECONDS, Counters
+from millpond._core.exposition import family, histogram, sample
 from millpond._transport.connection import Connection
 from millpond._transport.tasks import Tasks
 
@@ -54,35 +55,22 @@ class ClientStats:
 
     def prometheus(self) -> str:
         """Return the numbers in the text format of Prometheus, as the answer to a scrape."""
-        return "".join(f"{line}\n" for line in self._prometheus_lines())
+        return "".join(self._prometheus_lines())
 
     def _prometheus_lines(self) -> Iterator[str]:
-        def family(name: str, kind: str, text: str) -> Iterator[str]:
-            yield f"# HELP millpond_client_{name} {text}"
-            yield f"# TYPE millpond_client_{name} {kind}"
-
-        def sample(name: str, value: float, **labels: str) -> str:
-            pairs = ",".join(f'{key}="{_escape_label(text)}"' for key, text in labels.items())
-            return f'millpond_client_{name}{{client_id="{own}"{"," if pairs else ""}{pairs}}} {value}'
-
-        own = _escape_label(self.client_id)
-        yield from family("records_sent_total", "counter", "Records that were acknowledged")
-        yield sample("records_sent_total", self.records_sent)
-        yield from family("records_received_total", "counter", "Records that consumers were handed")
-        yield sample("records_received_total", self.records_received)
-        yield from family("send_errors_total", "counter", "Records that were not acknowledged, by error")
-        yield from (sample("send_errors_total", n, code=code) for code, n in self.send_errors.items())
-        yield from family("messages_total", "counter", "Messages of work queues, by outcome")
-        yield from (sample("messages_total", n, outcome=outcome) for outcome, n in self.outcomes.items())
-        yield from family("send_seconds", "histogram", "Time until a record was acknowledged")
-        for bound, count in {**self.send_times, float("inf"): self.records_sent}.items():
-            yield sample("send_seconds_bucket", count, le="+Inf" if bound == float("inf") else f"{bound:g}")
-        yield sample("send_seconds_sum", round(self.send_seconds, 6))
-        yield sample("send_seconds_count", self.records_sent)
-
-
-def _escape_label(text: str) -> str:
-    return text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
+        own = {"client_id": self.client_id}
+        yield family(name := "client_records_sent_total", "counter", "Records that were acknowledged")
+        yield sample(name, self.records_sent, **own)
+        yield family(name := "client_records_received_total", "counter", "Records that consumers were handed")
+        yield sample(name, self.records_received, **own)
+        yield family(
+            name := "client_send_errors_total", "counter", "Records that were not acknowledged, by error"
+        )
+        yield from (sample(name, n, **own, code=code) for code, n in self.send_errors.items())
+        yield family(name := "client_messages_total", "counter", "Messages of work queues, by outcome")
+        yield from (sample(name, n, **own, outcome=outcome) for outcome, n in self.outcomes.items())
+        yield family(name := "client_send_seconds", "histogram", "Time until a record was acknowledged")
+        yield from histogram(name, self.send_times, self.records_sent, self.send_seconds, **own)
 
 
 def stats_of(counters: Counters, client_id: str) -> ClientStats:
