@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 
 import pytest
+from prometheus_client.parser import text_string_to_metric_families
 
 from millpond.tasks import App, Snooze, _listeners
 from tests.integration.tasks import bodies
@@ -120,3 +122,31 @@ def test_a_hook_that_hangs_holds_up_nothing(real, monkeypatch, caplog, *, is_asy
 def test_a_hook_that_could_never_run_is_refused(hook):
     with pytest.raises(TypeError, match="hook"):
         App("shop").on_failure(hook)
+
+
+def test_a_worker_counts_and_times_the_attempts_of_each_task(real, monkeypatch):
+    divide = real.app.task(name='di"vide', retries=[0])(lambda by: 1 / by)
+    with monkeypatch.context() as patch:
+        patch.setattr("millpond.tasks.session.now_ms", lambda: time.time_ns() // 10**6 - 1_000_000)
+        late = divide.enqueue(1)
+    with working(real.app) as worker:
+        real.until_state(divide.enqueue(0), "failed")
+        late.result(WAIT)
+    found = {
+        (each.name.removeprefix("millpond_task_"), *[*each.labels.values()][2:]): each.value
+        for family in text_string_to_metric_families(worker.prometheus())
+        for each in family.samples
+        if (each.labels["app"], each.labels["task"]) == (real.app.name, divide.name)
+    }
+    wanted = {
+        ("running",): 0,
+        ("done_total",): 1,
+        ("failures_total", "error", "false"): 1,
+        ("failures_total", "error", "true"): 1,
+        ("failures_total", "crash", "true"): 0,
+        ("wait_seconds_bucket", "900"): 1,
+        ("wait_seconds_bucket", "3600"): 2,
+        ("run_seconds_bucket", "900"): 3,
+        ("run_seconds_count",): 3,
+    }
+    assert {key: found[key] for key in wanted} == wanted

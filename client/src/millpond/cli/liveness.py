@@ -1,4 +1,4 @@
-"""The HTTP health check of `millpond work`, for supervisors that restart a stuck worker."""
+"""The HTTP health check and the metrics of `millpond work`, `millpond tasks run` and `millpond_work`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class _Server(ThreadingHTTPServer):
 
 
 @contextmanager
-def answering(host: str, port: int, troubles: Troubles, metrics: Metrics | None = None) -> Iterator[None]:
+def answering(host: str, port: int, troubles: Troubles, metrics: Metrics) -> Iterator[None]:
     """Answer every GET: 200 while there are no troubles, otherwise 503 with a list of them. `/metrics`
     answers with the metrics, for Prometheus.
 
@@ -32,7 +32,7 @@ def answering(host: str, port: int, troubles: Troubles, metrics: Metrics | None 
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            if metrics is not None and self.path == "/metrics":
+            if self.path.partition("?")[0] == "/metrics":
                 self._answer(HTTPStatus.OK, "text/plain; version=0.0.4; charset=utf-8", metrics().encode())
                 return
             found = troubles()

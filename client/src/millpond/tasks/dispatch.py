@@ -29,6 +29,7 @@ from millpond.tasks import body
 from millpond.tasks._budgets import Gate
 from millpond.tasks._failures import failures_of
 from millpond.tasks._listeners import Listeners
+from millpond.tasks._metrics import Metrics
 from millpond.tasks.app import App
 from millpond.tasks.context import Current
 from millpond.tasks.handling import attempt
@@ -75,9 +76,12 @@ class PoolOptions(NamedTuple):
 class Dispatch:
     """Handles the messages of all lanes of one worker, in the session's thread."""
 
-    def __init__(self, app: App, jobs: Jobs, loop: asyncio.AbstractEventLoop, *, logs_jobs: bool) -> None:
+    def __init__(
+        self, app: App, jobs: Jobs, loop: asyncio.AbstractEventLoop, metrics: Metrics, *, logs_jobs: bool
+    ) -> None:
         """`loop`: the program's event loop."""
         self._app = app
+        self._metrics = metrics
         self._port = jobs.port
         self._attempts = Attempts(jobs, worker_name())
         self._user = LoopUser(loop)
@@ -146,7 +150,7 @@ class Dispatch:
                 self._attempts,
                 call,
                 message,
-                run=self._run,
+                run=self._run_measured,
                 report=self._report,
                 now_ms=self._port.now_ms,
                 enter=partial(gate.enter, message, call),
@@ -190,8 +194,22 @@ class Dispatch:
 
     # --- bodies -----------------------------------------------------------------------------------------
 
-    async def _run(self, task: Task[Any, Any], job: Current, call: Call) -> Ending:
-        limit_s, started_ms = task.settings.time_limit, self._port.now_ms()
+    async def _run_measured(self, task: Task[Any, Any], job: Current, call: Call) -> Ending:
+        figures, started_ms = self._metrics.tasks[task.name], self._port.now_ms()
+        figures.running += 1
+        try:
+            ending = await self._run(task, job, call, started_ms)
+        finally:
+            figures.running -= 1
+        if ending.started_ms is not None:
+            figures.done += ending.kind == "done"
+            figures.runs.add(max(0, self._port.now_ms() - ending.started_ms) / 1000)
+            if job.attempt == 1 and ending.kind != "snooze":
+                figures.waits.add(max(0, ending.started_ms - max(call.enqueued_ms, call.due_ms or 0)) / 1000)
+        return ending
+
+    async def _run(self, task: Task[Any, Any], job: Current, call: Call, started_ms: int) -> Ending:
+        limit_s = task.settings.time_limit
         self._begun[job] = started_ms, limit_s
         self._has_begun.set()
         try:
@@ -254,6 +272,7 @@ class Dispatch:
 
     def _tell_failures(self, ended: Ended) -> None:
         for failure, context in failures_of(self._app.name, ended):
+            self._metrics.count_failure(failure)
             self._listeners.tell(failure, context)
 
     async def _store_the_rest(self) -> None:

@@ -30,6 +30,7 @@ from millpond._transport.runner import running as runner
 from millpond._transport.runner.termination import on_sigterm
 from millpond._transport.tasks import Tasks, end
 from millpond.tasks._budgets import Budget, Gate
+from millpond.tasks._metrics import Metrics, prometheus
 from millpond.tasks.app import App
 from millpond.tasks.backends.base import Backend, Taker
 from millpond.tasks.backends.thread import ThreadSession
@@ -85,6 +86,7 @@ class Worker:
         for queue in self._queues or ():
             check_queue_name(queue)
         self._app = app
+        self.metrics = Metrics(app)
         self._concurrency = concurrency or CONCURRENCY
         self._pool = PoolOptions(processes or os.cpu_count() or 1, max_jobs, max_memory)
         self._pool_concurrency = min(self._pool.processes, concurrency or CONCURRENCY_MAX)
@@ -219,11 +221,15 @@ class Worker:
         found = [trouble for taker in list(self._takers.values()) for trouble in taker.troubles()]
         return [*dict.fromkeys(found), *([] if self._dispatch is None else self._dispatch.troubles())]
 
+    def prometheus(self) -> str:
+        """Return the metrics by task in the text format of Prometheus. It can be called in any thread."""
+        return prometheus([self.metrics])
+
     # --- in the session's thread ------------------------------------------------------------------------
 
     async def _serve(self, jobs: Jobs, loop: asyncio.AbstractEventLoop) -> None:
         backend: Backend = jobs.port  # type: ignore[assignment] # that of a ThreadSession is one
-        dispatch = self._dispatch = Dispatch(self._app, jobs, loop, logs_jobs=self._logs_jobs)
+        dispatch = self._dispatch = Dispatch(self._app, jobs, loop, self.metrics, logs_jobs=self._logs_jobs)
         await backend.begin_work()
         async with AsyncExitStack() as stack:  # it ends in reverse order: lanes, bodies, statuses, leases
             stack.callback(backend.end_work)

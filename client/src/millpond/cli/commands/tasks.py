@@ -101,7 +101,8 @@ def command() -> None:
     "--http",
     metavar="[HOST:]PORT",
     callback=address_of,
-    help="Serve the worker's health there: 200, or 503 with the reason.  [default host: 127.0.0.1]",
+    help="Serve the worker's health there: 200, or 503 with the reason. /metrics is for Prometheus."
+    "  [default host: 127.0.0.1]",
 )
 @common
 def run(
@@ -129,7 +130,7 @@ def run(
     with closing(found):
         worker = found.running(**{name: value for name, value in options.items() if value is not None})
         say(f"running the tasks of {found.name}; Ctrl-C ends it")
-        with answering(*http, worker.troubles) if http else nullcontext():
+        with answering(*http, worker.troubles, worker.prometheus) if http else nullcontext():
             worker.run()
 
 

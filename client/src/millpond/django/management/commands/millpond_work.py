@@ -19,6 +19,7 @@ from django.utils import autoreload
 from millpond._transport.runner.job import JOBS_LOG, is_asynchronous
 from millpond.django.project import discover
 from millpond.tasks import App, FailedAttempt
+from millpond.tasks._metrics import prometheus
 from millpond.tasks.app import WorkerOptions
 from millpond.tasks.worker import Worker
 from millpond.wire.errors import MillpondError
@@ -72,7 +73,9 @@ class Command(BaseCommand):
         add("--grace", type=float, help="the seconds that running jobs get at the end (default: 25)")
         add("--burst", action="store_true", help="stop when no job is ready or running")
         add("--log-jobs", action="store_true", help="log a line for each attempt")
-        add("--http", type=address, metavar="[HOST:]PORT", help="serve the worker's health there")
+        add(
+            "--http", type=address, metavar="[HOST:]PORT", help="serve the worker's health and /metrics there"
+        )
         add("--reload", action="store_true", help="start again when the code changes, for development")
         add("--skip-checks", action="store_true", help="skip Django's system checks")
 
@@ -118,7 +121,14 @@ class Command(BaseCommand):
                 from millpond.cli.liveness import answering  # noqa: PLC0415 - only this option needs it
 
                 host, port = options["http"]
-                stack.enter_context(answering(host, port, lambda: [t for w in workers for t in w.troubles()]))
+                stack.enter_context(
+                    answering(
+                        host,
+                        port,
+                        lambda: [t for w in workers for t in w.troubles()],
+                        lambda: prometheus([w.metrics for w in workers]),
+                    )
+                )
             for worker in workers:
                 worker.waits_for_cluster = False
                 await stack.enter_async_context(worker)

@@ -1,0 +1,95 @@
+"""A worker's figures by task. The session's thread counts, and any thread may read."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from itertools import accumulate, product
+from typing import Final, get_args
+
+from millpond._core.exposition import family, histogram, sample
+from millpond.tasks.app import App
+from millpond.tasks.failure import Cause, FailedAttempt
+
+SECONDS: Final = (
+    0.005,
+    0.025,
+    0.1,
+    0.25,
+    0.5,
+    1.0,
+    2.5,
+    5.0,
+    10.0,
+    30.0,
+    60.0,
+    300.0,
+    900.0,
+    3600.0,
+    21_600.0,
+)
+"""The upper bounds of the buckets."""
+UNKNOWN: Final = "(unknown)"
+"""The label of all tasks that the worker does not know, since callers could send any number of names."""
+
+
+class Times:
+    """A histogram of durations."""
+
+    def __init__(self) -> None:
+        self._counts = [0] * (len(SECONDS) + 1)
+        self._total_s = 0.0
+
+    def add(self, seconds: float) -> None:
+        self._counts[bisect_left(SECONDS, seconds)] += 1
+        self._total_s += seconds
+
+    def lines(self, name: str, labels: dict[str, str]) -> Iterator[str]:
+        *within, count = accumulate(self._counts)
+        return histogram(name, dict(zip(SECONDS, within, strict=True)), count, self._total_s, **labels)
+
+
+class Figures:
+    """The figures of one task. All begin at zero, or Prometheus would not see the first failure as a rise."""
+
+    def __init__(self) -> None:
+        self.running = self.done = 0
+        self.failures = dict.fromkeys(product(get_args(Cause), (False, True)), 0)
+        self.waits, self.runs = Times(), Times()
+
+
+class Metrics:
+    """The figures of all tasks of one worker."""
+
+    def __init__(self, app: App) -> None:
+        self.app = app
+        self.tasks = defaultdict(Figures, {name: Figures() for name in (*app.tasks, UNKNOWN)})
+
+    def count_failure(self, failure: FailedAttempt) -> None:
+        task = self.app.find_task(failure.task)
+        self.tasks[UNKNOWN if task is None else task.name].failures[failure.cause, failure.is_final] += 1
+
+
+def prometheus(workers: Sequence[Metrics]) -> str:
+    """Return the figures of the workers of different apps, as the answer to one scrape."""
+    tasks = [
+        ({"app": each.app.name, "task": task}, it)
+        for each in workers
+        for task, it in each.tasks.copy().items()
+    ]
+    lines = [family(name := "task_running", "gauge", "Attempts that run now")]
+    lines += [sample(name, it.running, **labels) for labels, it in tasks]
+    lines += [family(name := "task_done_total", "counter", "Attempts that returned a result")]
+    lines += [sample(name, it.done, **labels) for labels, it in tasks]
+    lines += [family(name := "task_failures_total", "counter", "Attempts that failed, by cause")]
+    lines += [
+        sample(name, count, **labels, cause=cause, final=str(is_final).lower())
+        for labels, it in tasks
+        for (cause, is_final), count in it.failures.items()
+    ]
+    lines += [family(name := "task_wait_seconds", "histogram", "Time from being due to the first attempt")]
+    lines += [line for labels, it in tasks for line in it.waits.lines(name, labels)]
+    lines += [family(name := "task_run_seconds", "histogram", "Time that an attempt took")]
+    lines += [line for labels, it in tasks for line in it.runs.lines(name, labels)]
+    return "".join(lines)
