@@ -167,7 +167,8 @@ async def test_a_batch_continues_in_a_queue_that_its_last_member_fills(millpond_
 async def test_the_rate_of_a_task_and_the_trace_of_its_caller_reach_the_worker(
     millpond_cluster, client, name
 ):
-    tracing, parent = Tracing(sample=1.0, stored=False, on_spans=list), f"00-{'a' * 32}-{'b' * 16}-01"
+    spans = []
+    tracing, parent = Tracing(sample=1.0, stored=False, on_spans=spans.extend), f"00-{'a' * 32}-{'b' * 16}-01"
     with closing(App(name, bootstrap=millpond_cluster.bootstrap, timeout=WAIT, tracing=tracing)) as app:
 
         @app.task(name="traced", rate=50)
@@ -180,3 +181,7 @@ async def test_the_rate_of_a_task_and_the_trace_of_its_caller_reach_the_worker(
             assert await job.aresult(WAIT) == "a" * 32
             topic = f"tasks.{name}.queue-default.task-traced"
             assert [each.rate for each in (await client.admin.describe_queue(topic, topic)).members] == [50]
+    (about,) = [
+        span.attributes for span in spans if span.name == "process" and span.attributes["outcome"] == "ack"
+    ]
+    assert (about["task"], about["job_id"]) == ("traced", job.id)

@@ -7,6 +7,10 @@ import threading
 import time
 
 import pytest
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from prometheus_client.parser import text_string_to_metric_families
 
 from millpond.tasks import App, Snooze, _listeners
@@ -150,3 +154,30 @@ def test_a_worker_counts_and_times_the_attempts_of_each_task(real, monkeypatch):
         ("run_seconds_count",): 3,
     }
     assert {key: found[key] for key in wanted} == wanted
+
+
+@pytest.mark.parametrize("real", ["cluster"], indirect=True)
+def test_with_opentelemetry_alone_an_attempt_is_a_span_between_caller_and_body(real, monkeypatch):
+    provider, exporter = TracerProvider(shutdown_on_exit=False), InMemorySpanExporter()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    monkeypatch.setattr(trace, "_TRACER_PROVIDER", provider)  # its setter works once in a process
+
+    @real.app.task(name="divide", retries=0)
+    def divide(by: int) -> int:
+        return trace.get_current_span().get_span_context().span_id // by
+
+    with provider.get_tracer("test").start_as_current_span("request") as request:
+        jobs = [
+            divide.enqueue(1),
+            divide.using(delay=0.01).enqueue(1),
+            *divide.enqueue_many([(1,), (1,)]).jobs,
+        ]
+    real.start()
+    failed = real.until_state(divide.enqueue(0), "failed")
+    results = {job.id: job.result(WAIT) for job in jobs}
+    spans = {it.attributes.get("messaging.message.id"): it for it in exporter.get_finished_spans()}
+    for job, result in results.items():
+        assert (spans[job].name, spans[job].context.span_id) == ("process divide", result)
+        assert spans[job].parent.span_id == request.context.span_id
+    assert spans[failed.id].parent is None
+    assert spans[failed.id].status.description.startswith("ZeroDivisionError")

@@ -27,6 +27,7 @@ ATTRIBUTES: Final = {
     "partition": "messaging.destination.partition.id",
     "offset": "messaging.millpond.offset",
     "group": "messaging.consumer.group.name",
+    "job_id": "messaging.message.id",
     "client_id": "messaging.client.id",
 }
 """Names that OpenTelemetry has for attributes. All others begin with `messaging.millpond.`."""
@@ -75,9 +76,9 @@ class OtlpExporter:
             known = ATTRIBUTES.get(name, f"messaging.millpond.{name}")
             is_text = isinstance(value, str) or name == "partition"
             attributes[known] = _to_valid_utf8(str(value)) if is_text else value
-        topic = span.attributes.get("topic", "")
+        subject = span.attributes.get("task") or span.attributes.get("topic", "")
         return ReadableSpan(
-            name=f"{span.name} {topic}".strip(),
+            name=f"{span.name} {subject}".strip(),
             context=context(span.span_id),
             parent=context(span.parent_id) if span.parent_id else None,
             resource=self._resource,

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
+from functools import lru_cache
 from typing import Any, Final
 
 from millpond._core.tracing import Span
@@ -82,3 +83,29 @@ def in_trace(message: Any) -> AbstractContextManager[None]:
     """Return a context manager in which a handler runs in the trace of its message."""
     context: TraceContext | None = getattr(message, "trace", None)
     return nullcontext() if context is None else within(context)
+
+
+def programs_tracer() -> Any:
+    """Return a tracer of the program's OpenTelemetry SDK, or None if it has set up none."""
+    if (api := _opentelemetry_api()) is None or not hasattr(api, "__all__"):  # it is still being imported
+        return None
+    provider = api.get_tracer_provider()
+    return None if isinstance(provider, api.ProxyTracerProvider) else _tracer_of(provider)
+
+
+@lru_cache(maxsize=1)
+def _tracer_of(provider: Any) -> Any:
+    return provider.get_tracer("millpond")
+
+
+@contextmanager
+def programs_span(
+    tracer: Any, name: str, parent: TraceContext | None, attributes: dict[str, Any]
+) -> Iterator[Callable[[str], None]]:
+    """Run the block in a consumer's span of `programs_tracer`. It gets a function that marks it as failed."""
+    api = _opentelemetry_api()
+    with (
+        api.use_span(api.INVALID_SPAN) if parent is None else within(parent),
+        tracer.start_as_current_span(name, kind=api.SpanKind.CONSUMER, attributes=attributes) as span,
+    ):
+        yield lambda reason: span.set_status(api.Status(api.StatusCode.ERROR, reason))

@@ -30,6 +30,7 @@ from millpond.tasks._budgets import Gate
 from millpond.tasks._failures import failures_of
 from millpond.tasks._listeners import Listeners
 from millpond.tasks._metrics import Metrics
+from millpond.tasks._spans import in_span
 from millpond.tasks.app import App
 from millpond.tasks.context import Current
 from millpond.tasks.handling import attempt
@@ -150,7 +151,7 @@ class Dispatch:
                 self._attempts,
                 call,
                 message,
-                run=self._run_measured,
+                run=partial(self._run_measured, message),
                 report=self._report,
                 now_ms=self._port.now_ms,
                 enter=partial(gate.enter, message, call),
@@ -194,11 +195,13 @@ class Dispatch:
 
     # --- bodies -----------------------------------------------------------------------------------------
 
-    async def _run_measured(self, task: Task[Any, Any], job: Current, call: Call) -> Ending:
+    async def _run_measured(
+        self, message: Message[Any, Any], task: Task[Any, Any], job: Current, call: Call
+    ) -> Ending:
         figures, started_ms = self._metrics.tasks[task.name], self._port.now_ms()
         figures.running += 1
         try:
-            ending = await self._run(task, job, call, started_ms)
+            ending = await in_span(message, job, self._run(task, job, call, started_ms))
         finally:
             figures.running -= 1
         if ending.started_ms is not None:

@@ -22,6 +22,7 @@ from millpond._core.tasks.port import (
     Stored,
     Withdrawal,
 )
+from millpond._transport.tracing import current_trace
 from millpond.client import Client
 from millpond.producer import Producer
 from millpond.tasks.backends.base import (
@@ -37,6 +38,7 @@ from millpond.tasks.backends.names import LANE, STATE_PARTITIONS, lane_in, prefi
 from millpond.tasks.session import partition_in_turn
 from millpond.wire.companions import Priority
 from millpond.wire.errors import Forbidden, OperationTimeout, PartialDelivery, UnknownGroup, UnknownTopic
+from millpond.wire.trace_context import TRACEPARENT, TRACESTATE, TraceContext
 from millpond.worker import Worker
 
 T = TypeVar("T")
@@ -129,23 +131,25 @@ class ClusterPort(RealPort):
     async def _send(self, messages: list[Outgoing]) -> None:
         producer, (lane, key, value, priority, _) = await self._opened_producer(), messages[0]
         bound = producer.topic(self._topic(lane), priority=None if priority == "normal" else priority)
+        trace = current_trace()
         if len(messages) == 1:
             await bound.send(
                 value,
                 key=key.encode(),
-                headers=headers_of(value),
+                headers=_headers(value, trace),
                 partition=Preferred(lambda _key, _value, n: partition_in_turn(n)),
             )
         else:
             values, keys = [it.value for it in messages], [it.key.encode() for it in messages]
             spread = Preferred(lambda key, _value, n: bound.place_key(key or b"", n))
-            headers = list(map(headers_of, values))
+            headers = [_headers(each, trace) for each in values]
             await bound.send_many(
                 values, keys=keys, headers=headers if any(headers) else None, partition=spread
             )
 
     async def _schedule(self, message: Outgoing, **when: Any) -> None:
         lane, key, value, priority, delay_ms = message
+        trace = None if when else current_trace()  # the runs of a schedule belong to no caller
         when = when or {"delay": delay_ms / 1000}
         producer = await self._opened_producer()
         await producer.schedule(
@@ -154,7 +158,7 @@ class ClusterPort(RealPort):
             id=key,
             key=key.encode(),
             priority=priority,
-            headers=headers_of(value),
+            headers=_headers(value, trace),
             **when,
         )
 
@@ -310,6 +314,14 @@ class ClusterPort(RealPort):
             fair=fair,
         ) as worker:
             yield _Taker(worker)
+
+
+def _headers(call: bytes, trace: TraceContext | None) -> dict[str, bytes] | None:
+    """The caller's trace travels even if this client records no spans."""
+    if trace is None:
+        return headers_of(call)
+    state = {TRACESTATE: trace.state} if trace.state else {}
+    return {**(headers_of(call) or {}), TRACEPARENT: bytes(trace), **state}
 
 
 class _Taker:
