@@ -134,6 +134,11 @@ class Worker(Generic[Key, Value]):
         self._taker.is_paused = is_paused
         self._group.look()
 
+    def _flush(self) -> None:
+        """Wait until the outcomes so far are durable. Raises OperationTimeout, and the group's failure."""
+        for _ in range(3):  # a step may have passed them, the next one stores them, and the third follows it
+            self._group.ask(0, lambda _table: None)
+
     def __iter__(self) -> Self:
         return self
 

@@ -160,9 +160,9 @@ def _from_users_code(trace: TracebackType | None) -> TracebackType | None:
     return first or trace
 
 
-def time_limit_ending(seconds: float | None) -> Ending:
+def time_limit_ending(seconds: float | None, remark: str = "") -> Ending:
     """The ending of an attempt that took too long."""
-    error = TimeoutError(f"the job took longer than its time limit of {seconds:g} s")
+    error = TimeoutError(f"the job took longer than its time limit of {seconds:g} s{remark}")
     return ending_of("error", error)._replace(cause="time_limit")
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 from collections import deque
 from collections.abc import AsyncIterator
@@ -26,10 +27,12 @@ from millpond._transport.runner.job import JOBS_LOG
 from millpond._transport.tasks import Tasks
 from millpond.runner import Runner
 from millpond.tasks import body
+from millpond.tasks._abandoned import REMARK, stand_in
 from millpond.tasks._budgets import Gate
 from millpond.tasks._failures import failures_of
 from millpond.tasks._listeners import Listeners
 from millpond.tasks._metrics import Metrics
+from millpond.tasks._overruns import Overruns
 from millpond.tasks._spans import in_span
 from millpond.tasks.app import App
 from millpond.tasks.context import Current
@@ -52,8 +55,8 @@ STORE_SECONDS: Final = 10.0
 """How long a worker that stops tries to store the last endings. Otherwise their jobs run again."""
 AGAIN_SECONDS: Final = 1.0
 """The pause after an error of the backend."""
-STUBBORN_SECONDS: Final = 5.0
-"""How long a cancelled coroutine may take to end."""
+OVERRUN_SECONDS: Final = 60.0
+"""How long after its time limit the start of an attempt stays stored."""
 PROGRESS_SECONDS: Final = 0.1
 """The least time between two writes of progress."""
 PROGRESS_MS: Final = 86_400_000
@@ -74,14 +77,26 @@ class PoolOptions(NamedTuple):
     max_memory: int | None
 
 
+class _StillRunning(Exception):
+    """A body outlasts its worker, and there is nothing to store about it."""
+
+
 class Dispatch:
     """Handles the messages of all lanes of one worker, in the session's thread."""
 
     def __init__(
-        self, app: App, jobs: Jobs, loop: asyncio.AbstractEventLoop, metrics: Metrics, *, logs_jobs: bool
+        self,
+        app: App,
+        jobs: Jobs,
+        loop: asyncio.AbstractEventLoop,
+        metrics: Metrics,
+        *,
+        grace_s: float,
+        logs_jobs: bool,
     ) -> None:
         """`loop`: the program's event loop."""
         self._app = app
+        self.overruns = Overruns(grace_s)
         self._metrics = metrics
         self._port = jobs.port
         self._attempts = Attempts(jobs, worker_name())
@@ -131,7 +146,8 @@ class Dispatch:
             yield
 
     def troubles(self) -> list[str]:
-        return [f"the statuses of jobs cannot be stored: {self._trouble}"] if self._trouble else []
+        unstored = [f"the statuses of jobs cannot be stored: {self._trouble}"] if self._trouble else []
+        return [*unstored, *self.overruns.stuck.copy().values()]
 
     # --- messages ---------------------------------------------------------------------------------------
 
@@ -160,6 +176,8 @@ class Dispatch:
             self._note_trouble(error)
             message.release(AGAIN_SECONDS)
             return
+        except _StillRunning:
+            return
         finally:
             gate.leave(message, has_run=ended is not None)
         if ended is None:
@@ -173,6 +191,8 @@ class Dispatch:
                 await self._attempts.finish([ended])
                 self._tell_failures(ended)
             return
+        if message.is_deferred:  # its body still runs
+            ended = ended._replace(lease=stand_in(message))
         message.defer()
         self._ended.append(ended)
         self._unstored += 1
@@ -201,7 +221,7 @@ class Dispatch:
         figures, started_ms = self._metrics.tasks[task.name], self._port.now_ms()
         figures.running += 1
         try:
-            ending = await in_span(message, job, self._run(task, job, call, started_ms))
+            ending = await in_span(message, job, self._run(message, task, job, call, started_ms))
         finally:
             figures.running -= 1
         if ending.started_ms is not None:
@@ -211,8 +231,11 @@ class Dispatch:
                 figures.waits.add(max(0, ending.started_ms - max(call.enqueued_ms, call.due_ms or 0)) / 1000)
         return ending
 
-    async def _run(self, task: Task[Any, Any], job: Current, call: Call, started_ms: int) -> Ending:
-        limit_s = task.settings.time_limit
+    async def _run(
+        self, message: Message[Any, Any], task: Task[Any, Any], job: Current, call: Call, started_ms: int
+    ) -> Ending:
+        limit_s, began = task.settings.time_limit, self._loop.time()
+        ending: Ending | None
         self._begun[job] = started_ms, limit_s
         self._has_begun.set()
         try:
@@ -228,20 +251,23 @@ class Dispatch:
                 running = body.run_async(task, job, call.arguments)
                 return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(running, self._user.loop))
         except TimeoutError:
-            job.is_stopped = True
-            ending, patience_s = body.time_limit_ending(limit_s), STUBBORN_SECONDS if task.is_async else 0.0
+            ending = body.time_limit_ending(limit_s)
         except ChildProcessError as error:
-            ending, patience_s = body.ending_of("error", error)._replace(cause="crash"), 0.0
-        except asyncio.CancelledError:
-            is_cancelled, job.is_stopped = job.cancelled, True
-            if not is_cancelled:  # the worker stops, and gives the job back
-                raise
-            ending, patience_s = Ending("cancelled"), STUBBORN_SECONDS if task.is_async else limit_s or 1e9
+            ending = body.ending_of("error", error)._replace(cause="crash")
+        except asyncio.CancelledError:  # somebody has cancelled the job, or else the time of grace is over
+            ending = Ending("cancelled") if message.is_cancelled else None
         finally:
             self._begun.pop(job, None)
-        until = self._loop.time() + patience_s
-        while job.is_running and self._loop.time() < until:  # noqa: ASYNC110 - it keeps its slot and its key
-            await asyncio.sleep(0.01)
+        job.is_stopped = True
+        await self.overruns.wait(job, message, began + (limit_s or math.inf), is_last=ending is None)
+        if job.is_running and ending is not None and not message.is_cancelled:
+            self.overruns.keep(job, message)
+            ending = body.time_limit_ending(limit_s, REMARK)
+        elif job.is_running and (message.granted is not None or call.key):
+            self.overruns.keep(job, message)
+            raise _StillRunning
+        if ending is None:  # the job goes back
+            raise asyncio.CancelledError
         return ending._replace(started_ms=started_ms, progress=job.last_progress)
 
     def _run_in_thread(self, given: tuple[Task[Any, Any], Current, Call]) -> Ending:
@@ -336,7 +362,7 @@ class Dispatch:
 
 
 def _start_ttl_ms(limit_s: float | None) -> int:
-    return FAILED_MS if limit_s is None else round(1000 * (limit_s + STUBBORN_SECONDS))
+    return FAILED_MS if limit_s is None else round(1000 * (limit_s + OVERRUN_SECONDS))
 
 
 def _size_of(ended: Ended) -> int:

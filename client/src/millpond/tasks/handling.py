@@ -10,6 +10,7 @@ from millpond._core.tasks.call import Call
 from millpond._core.tasks.jobs import UNKNOWN
 from millpond._core.tasks.port import Lease
 from millpond._core.tasks.status import Progress
+from millpond.tasks._abandoned import waits_for_retry
 from millpond.tasks.app import App
 from millpond.tasks.body import ending_of
 from millpond.tasks.context import Current
@@ -58,6 +59,8 @@ async def attempt(
     wait_s = None
     if task is not None and ending is None:
         waits = task.settings.waits
+        if known.status is not None and waits_for_retry(known.status, lease, waits, now_ms()):
+            return None
         wait_s = wait_after(waits, lease.attempt)
         number = lease.attempt + (0 if known.status is None else known.status.earlier_attempts)
         job = Current(app, call, number, wait_s is None, lease=lease, report=report)

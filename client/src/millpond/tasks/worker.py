@@ -31,6 +31,7 @@ from millpond._transport.runner.termination import on_sigterm
 from millpond._transport.tasks import Tasks, end
 from millpond.tasks._budgets import Budget, Gate
 from millpond.tasks._metrics import Metrics, prometheus
+from millpond.tasks._overruns import Overruns
 from millpond.tasks.app import App
 from millpond.tasks.backends.base import Backend, Taker
 from millpond.tasks.backends.thread import ThreadSession
@@ -229,15 +230,19 @@ class Worker:
 
     async def _serve(self, jobs: Jobs, loop: asyncio.AbstractEventLoop) -> None:
         backend: Backend = jobs.port  # type: ignore[assignment] # that of a ThreadSession is one
-        dispatch = self._dispatch = Dispatch(self._app, jobs, loop, self.metrics, logs_jobs=self._logs_jobs)
+        dispatch = self._dispatch = Dispatch(
+            self._app, jobs, loop, self.metrics, grace_s=self._grace, logs_jobs=self._logs_jobs
+        )
         await backend.begin_work()
         async with AsyncExitStack() as stack:  # it ends in reverse order: lanes, bodies, statuses, leases
-            stack.callback(backend.end_work)
             leases = await stack.enter_async_context(AsyncExitStack())
+            leases.callback(backend.end_work)
+            stack.push_async_callback(self._keep_leases, leases, dispatch.overruns)
             await stack.enter_async_context(dispatch.running(self._pool))
             lanes = Tasks("worker")
             stack.push_async_callback(lanes.stop)
             stack.push_async_callback(self._close_gates)
+            stack.callback(dispatch.overruns.stop)
             failures: list[Exception] = []
             queues = cache(self._budget_of)
             pool = Budget(self._pool.processes)
@@ -247,6 +252,8 @@ class Worker:
                     await taker.run(partial(dispatch.handle, gate), self._grace)
                 except Exception as error:  # raised when all lanes have ended
                     failures.append(error)
+                finally:
+                    taker.pause(True)
                 self.stop()
 
             async def open_new_lanes() -> None:
@@ -266,6 +273,19 @@ class Worker:
             await end(*upkeep)
         if failures:
             raise failures[0]
+
+    async def _keep_leases(self, leases: AsyncExitStack, overruns: Overruns) -> None:
+        """Leave the lanes open for as long as bodies outlast the worker, or until the app closes."""
+
+        async def keep(kept: AsyncExitStack) -> None:
+            async with kept:
+                await overruns.release_when_ended()
+
+        if overruns.kept:
+            for taker in self._takers.values():
+                await taker.flush()
+            if isinstance(session := self._app.session, ThreadSession) and (tasks := session.tasks):
+                tasks.start(keep(leases.pop_all()), "leases")
 
     def _takes(self, queue: str) -> bool:
         return self._queues is None or queue in self._queues

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -261,6 +262,15 @@ class MessageSource:
         self._over.set()
         self._waiters.wake_all()
 
+    async def flush(self, timeout: float = DURABLE_SECONDS) -> None:
+        """Wait until all outcomes are durable, or `timeout` seconds have passed."""
+        self._prefetcher.hurry()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                while not self._prefetcher.is_settled:
+                    self._changed.clear()
+                    await self._changed.wait()
+
     async def close(self, timeout: float | None) -> None:
         """After `end`: wait for handlers, and until all outcomes are durable."""
         deadline = None if timeout is None else self._loop.time() + timeout
@@ -271,14 +281,7 @@ class MessageSource:
             while self._running:
                 self._changed.clear()
                 await self._changed.wait()
-            left = DURABLE_SECONDS if deadline is None else max(0.0, deadline - self._loop.time())
-            self._prefetcher.hurry()
-            async with asyncio.timeout(left):
-                while not self._prefetcher.is_settled:
-                    self._changed.clear()
-                    await self._changed.wait()
-        except TimeoutError:
-            pass
+            await self.flush(DURABLE_SECONDS if deadline is None else max(0.0, deadline - self._loop.time()))
         finally:  # also if this call is cancelled
             await self._working.close()
             await self._tasks.stop()

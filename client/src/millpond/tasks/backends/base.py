@@ -32,6 +32,9 @@ class Taker(Protocol):
     def pause(self, is_paused: bool, /) -> None:
         """Release the messages that no handler has and take no more, or take them again."""
 
+    async def flush(self) -> None:
+        """Wait a while for the outcomes so far to be durable, and keep the other leases."""
+
     def troubles(self) -> list[str]:
         """What blocks the worker."""
 

@@ -329,4 +329,5 @@ class _Taker:
 
     def __init__(self, worker: Worker[Any, Any]) -> None:
         source = worker._taking  # noqa: SLF001 - it is not for programs
-        self.run, self.troubles, self.pause = worker.run, worker.troubles, source.pause
+        self.run, self.troubles = worker.run, worker.troubles
+        self.pause, self.flush = source.pause, source.flush

@@ -6,7 +6,7 @@ The embedded queue blocks, so its calls run in threads, where they share their s
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
 from itertools import count, islice
@@ -213,7 +213,7 @@ class DirectoryPort(RealPort):
     ) -> AsyncIterator[Taker]:
         worker = self._queue(lane).worker(GROUP, concurrency, LOST_WAITS, rate=rate, fair=fair)
         try:
-            yield _Taker(worker)
+            yield _Taker(worker, self._in_thread)
         finally:
             await self._in_thread(worker.close)
 
@@ -221,14 +221,17 @@ class DirectoryPort(RealPort):
 class _Taker:
     """An embedded worker, as a `Taker`."""
 
-    def __init__(self, worker: Any) -> None:
-        self._worker = worker
+    def __init__(self, worker: Any, in_thread: Callable[[Callable[[], None]], Awaitable[None]]) -> None:
+        self._worker, self._in_thread = worker, in_thread
 
     async def run(self, handler: Handler, grace: float, /) -> None:
         await self._worker.run_async(handler, grace)
 
     def pause(self, is_paused: bool, /) -> None:
         self._worker._pause(is_paused)  # noqa: SLF001 - it is not for programs
+
+    async def flush(self) -> None:
+        await self._in_thread(self._worker._flush)  # noqa: SLF001 - as above
 
     def troubles(self) -> list[str]:
         return list(self._worker.troubles())

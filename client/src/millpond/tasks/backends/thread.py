@@ -50,7 +50,7 @@ class _Connection:
         """The calls that have begun and cannot be repeated."""
         self.is_idle = threading.Condition()
         self._app = app
-        self._tasks = Tasks("app")
+        self.tasks = Tasks("app")
         self._opening: asyncio.Task[Jobs | Exception] | None = None
         self._jobs: Jobs | None = None
         self._backend: Backend | None = None
@@ -90,7 +90,7 @@ class _Connection:
     async def _opened(self) -> Jobs:
         """Open the backend. Callers that come meanwhile share the attempt, and so its timeout."""
         if self._opening is None or self._opening.done():
-            self._opening = self._tasks.start(self._open(), "connect")
+            self._opening = self.tasks.start(self._open(), "connect")
         if isinstance(opened := await asyncio.shield(self._opening), Exception):
             raise opened
         return opened
@@ -120,7 +120,7 @@ class _Connection:
             for task in running:
                 task.cancel()
             await asyncio.wait(running)
-        await self._tasks.stop()
+        await self.tasks.stop()
         if self._backend is not None:
             with suppress(MillpondError):  # each send was awaited, so its caller has its error
                 await self._backend.close()
@@ -176,6 +176,12 @@ class ThreadSession(Session):
         while True:
             with self._used(repeats=True) as connection:
                 return await connection.thread.run_async(lambda: connection.run_within(work, seconds))
+
+    @property
+    def tasks(self) -> Tasks | None:
+        """In the session's thread: the tasks that end when it closes. None if it is closing."""
+        connection = self._connection
+        return None if connection is None else connection.tasks
 
     def prepare_fork(self) -> None:
         if self._connection is not None and not self._connection.survives_fork:

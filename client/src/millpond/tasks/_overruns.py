@@ -1,0 +1,78 @@
+"""Bodies that go on after they were told to stop: threads, and coroutines that resist their cancellation.
+
+Their jobs keep their leases, and so their slots and unique keys, until they have really ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from typing import Any, Final
+
+from millpond._core.worker.messages import Message
+from millpond.tasks.context import Current
+
+STUCK_SECONDS_MIN: Final = 5.0
+"""A body counts as stuck when it is past its time limit by the worker's `grace`, but at least by this."""
+LAST_SECONDS: Final = 2.0
+"""How long a body may take to end once `grace` is over. The SDK's worker takes its message after five."""
+POLL_SECONDS: Final = 0.02
+
+_log: Final = logging.getLogger("millpond")
+
+
+class Overruns:
+    """Waits for such bodies, in the session's thread."""
+
+    def __init__(self, grace_s: float) -> None:
+        self._grace_s = grace_s
+        self._now = asyncio.get_running_loop().time
+        self._ends_at = math.inf
+        self._is_stopping = False
+        self.stuck: dict[Current, str] = {}
+        """The bodies that seem never to end, each with its description."""
+        self.kept: dict[Current, Message[Any, Any]] = {}
+        """Those whose leases outlast the worker."""
+
+    def stop(self) -> None:
+        """Note that the time of grace has begun."""
+        self._is_stopping, self._ends_at = True, self._now() + self._grace_s + LAST_SECONDS
+
+    async def wait(self, job: Current, message: Message[Any, Any], limit_at: float, *, is_last: bool) -> None:
+        """Wait until a body has ended, or its worker has to. `is_last`: the time of grace is over."""
+        patience_s, was_cancelled = max(self._grace_s, STUCK_SECONDS_MIN), message.is_cancelled
+        until = self._now() + LAST_SECONDS if is_last else math.inf
+        while job.is_running and self._now() < min(until, self._ends_at):
+            if job not in self.stuck and self._now() >= limit_at + patience_s:
+                self.stuck[job] = (
+                    f"job {job.id} of {job.task} still runs {patience_s:g} s after its time limit"
+                )
+                _log.error("%s, and keeps its place until it or its process ends", self.stuck[job])
+            if job in self.stuck and self._is_stopping:
+                return
+            try:
+                await asyncio.sleep(POLL_SECONDS)
+            except asyncio.CancelledError:  # raising it would release the message; the handler ends soon
+                if message.is_cancelled == was_cancelled:
+                    until = min(until, self._now() + LAST_SECONDS)
+                was_cancelled = message.is_cancelled
+        self.stuck.pop(job, None)
+
+    def keep(self, job: Current, message: Message[Any, Any]) -> None:
+        """Keep the lease of a body that outlasts its worker."""
+        _log.warning("job %s of %s still runs, and goes back when it or its process ends", job.id, job.task)
+        message.defer()
+        self.kept[job] = message
+
+    async def release_when_ended(self) -> None:
+        """Give back each lease that was kept as soon as its body has ended."""
+        try:
+            while self.kept:
+                await asyncio.sleep(POLL_SECONDS)
+                for job in [each for each in self.kept if not each.is_running]:
+                    self.kept.pop(job).release()
+                    self.stuck.pop(job, None)
+        finally:  # the app closes, and its process needs a moment to exit
+            for message in self.kept.values():
+                message.release(LAST_SECONDS)

@@ -1,0 +1,83 @@
+"""A body that does not stop when it is told to keeps its slot and its key."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import suppress
+
+import pytest
+
+from millpond.tasks import _overruns, current
+from tests.integration.tasks.conftest import working
+from tests.support.waiting import WAIT_SECONDS as WAIT
+from tests.support.waiting import block_until
+
+
+@pytest.fixture(autouse=True)
+def impatient(monkeypatch):
+    monkeypatch.setattr(_overruns, "STUCK_SECONDS_MIN", 0.3)
+    monkeypatch.setattr(_overruns, "LAST_SECONDS", 0.1)
+
+
+class Stubborn:
+    """A task with one slot, whose bodies end only after `go`."""
+
+    def __init__(self, world, *, is_async=False, **options):
+        self.begun, self.go = [], threading.Event()
+        world.stack.callback(self.go.set)
+
+        def plain(account: int) -> None:
+            self.begun.append(current())
+            self.go.wait(WAIT)
+
+        async def coroutine(account: int) -> None:
+            self.begun.append(current())
+            while not self.go.is_set():
+                with suppress(asyncio.CancelledError):
+                    await asyncio.sleep(0.01)
+
+        self.task = world.app.task(limit=1, unique=True, **options)(coroutine if is_async else plain)
+        self.probe = world.app.task(name="probe", limit=1)(lambda: None)
+        self.job = self.task.enqueue(1)
+
+    def assert_alone_and_end(self):
+        try:
+            other = self.task.enqueue(2)
+            for _ in range(3):  # each takes the same way through the queue as the other job would
+                self.probe.enqueue().result(WAIT)
+            assert (len(self.begun), self.job.info().state) == (1, "running")
+            assert self.task.enqueue(1) == self.job
+        finally:
+            self.go.set()
+        other.result(WAIT)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("cancels", [False, True])
+def test_a_stuck_body_keeps_its_place_and_makes_its_worker_unhealthy(real, is_async, cancels, monkeypatch):
+    monkeypatch.setattr(
+        f"millpond.tasks.backends.{'directory' if real.app.directory else 'cluster'}.CANCEL_SECONDS", 0.01
+    )
+    stubborn = Stubborn(real, is_async=is_async, time_limit=0.5, retries=[0] * 5)
+    worker = real.start(grace=0)
+    block_until(lambda: stubborn.begun)
+    if cancels:
+        stubborn.job.cancel()
+    block_until(lambda: stubborn.job.id in str(worker.troubles()))
+    stubborn.assert_alone_and_end()
+    info = real.until_state(stubborn.job, "cancelled" if cancels else "done")
+    assert cancels or info.errors[0].type == "TimeoutError"
+    block_until(lambda: not worker.troubles())
+
+
+@pytest.mark.parametrize("time_limit", [None, 0.5])
+def test_a_thread_that_outlasts_its_worker_keeps_its_place(real, time_limit):
+    stubborn = Stubborn(real, time_limit=time_limit, retries=[0] * 5)
+    with working(real.app, grace=0):
+        block_until(lambda: stubborn.begun and (time_limit is None or stubborn.begun[0].cancelled))
+    real.start()
+    stubborn.assert_alone_and_end()
+    info = real.until_state(stubborn.job, "done")
+    assert info.attempts == len(info.errors) + 1
+    assert {each.type for each in info.errors} == ({"TimeoutError"} if time_limit else set())
