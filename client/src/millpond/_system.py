@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NoReturn
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop, Server, StreamReader, StreamWriter
@@ -457,3 +457,15 @@ def join_parent(connection: str, lifeline: str) -> list[socket.socket]:
     for each in sockets:
         each.set_inheritable(False)
     return sockets
+
+
+def start_again() -> NoReturn:
+    """End all threads at once, without exit handlers, and run this process's command again under its id.
+
+    On Windows that would be another process, which a supervisor does not know. So it only exits there.
+    """
+    try:
+        if IS_POSIX:
+            os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 - this very command
+    finally:
+        os._exit(1)

@@ -3,8 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import re
+import signal
+import subprocess
+import sys
 import threading
+import urllib.request
 from contextlib import suppress
+from datetime import timedelta
 
 import pytest
 
@@ -81,3 +87,62 @@ def test_a_thread_that_outlasts_its_worker_keeps_its_place(real, time_limit):
     info = real.until_state(stubborn.job, "done")
     assert info.attempts == len(info.errors) + 1
     assert {each.type for each in info.errors} == ({"TimeoutError"} if time_limit else set())
+
+
+SHOP = """
+import fcntl, os, time
+from millpond.cli import supervising
+from millpond.tasks import App, _overruns
+
+_overruns.STUCK_SECONDS_MIN = 0
+supervising.END_SECONDS = 2
+app = App({name!r}, timeout=90, directory={directory!r})
+app.on_failure(lambda failure: print(failure.cause, failure.attempt, failure.is_final, flush=True))
+
+@app.task(limit=1, time_limit=2, retries={retries})
+{prefix}def settle(hangs: bool) -> int:
+    with open("lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if hangs:
+            os.chdir("/")
+            print("hanging", flush=True)
+            time.sleep(600)
+    return os.getpid()
+"""
+
+
+@pytest.mark.parametrize(
+    ("real", "prefix", "retries"),
+    [("cluster", "", [1000]), ("directory", "", [1000]), ("directory", "async ", [])],
+    indirect=["real"],
+)
+def test_the_command_replaces_a_process_whose_body_never_ends(real, prefix, retries, tmp_path):
+    app, log = real.app, tmp_path / "log"
+    code = SHOP.format(
+        name=app.name, directory=app.directory and str(app.directory), retries=retries, prefix=prefix
+    )
+    (tmp_path / "shop.py").write_text(code)
+    settle = app.task(name="shop.settle")(lambda hangs: 0)
+    command = [sys.executable, "-m", "millpond", "tasks", "run", "shop:app", "--grace=0", "--http=0"]
+    command += [] if app.directory else ["-b", app.connect_options["bootstrap"]]
+    stuck = settle.enqueue(True)
+    with (
+        log.open("w") as errors,
+        subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=errors, text=True) as worker,
+    ):
+        try:
+            assert worker.stdout.readline() == "hanging\n"
+            assert settle.enqueue(False).result(WAIT) == worker.pid
+            info = real.until_state(stuck, "retrying" if retries else "failed")
+            assert (info.attempts, [each.type for each in info.errors]) == (1, ["TimeoutError"])
+            if retries:
+                at = info.errors[0].at
+                block_until(lambda: (stuck.info().due_at or at) - at > timedelta(seconds=990))
+            _, address = re.findall(r"answering at (\S+)", log.read_text())
+            with urllib.request.urlopen(f"{address}metrics", timeout=WAIT) as answer:
+                assert f'done_total{{app="{app.name}",task="shop.settle"}} 1' in answer.read().decode()
+            worker.send_signal(signal.SIGTERM)
+            assert (worker.stdout.read(), worker.wait(WAIT)) == (f"time_limit 1 {not retries}\n", 0)
+        finally:
+            worker.kill()
+            print(log.read_text())

@@ -11,6 +11,7 @@ import hashlib
 import logging
 import os
 import sys
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from concurrent.futures import Future, InvalidStateError
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
@@ -44,6 +45,8 @@ CONCURRENCY: Final = 16
 CONCURRENCY_MAX: Final = 1000
 CONNECT_SECONDS: Final = 2.0
 """How long the start of an `async with` block waits for a connection to the cluster."""
+DRAIN_SECONDS: Final = 60.0
+"""More than a worker needs after `grace` to end its pool, store its endings and call its hooks."""
 AGAIN_SECONDS: Final = 1.0
 """The pause before a worker that could not start tries again."""
 SERVICE_SECONDS: Final = 5.0
@@ -97,6 +100,8 @@ class Worker:
         self._started: Future[None] = Future()
         self._stopping: Future[None] = Future()
         self._takers: dict[str, Taker] = {}
+        self._drained = threading.Event()
+        self.is_interrupted = False  # by SIGTERM or Ctrl-C
         self._gates: dict[str, Gate] = {}
         self._dispatch: Dispatch | None = None
         self._obstacle = "it has not started"
@@ -126,7 +131,7 @@ class Worker:
                 stack.callback(lambda: setattr(session, "workers", session.workers - 1))
                 for hook in app.lifespans:
                     await _enter_lifespan(stack, hook, app)
-                stack.enter_context(on_sigterm(self.stop, loop))
+                stack.enter_context(on_sigterm(self._interrupt, loop))
             tasks = Tasks("worker")
             stack.push_async_callback(tasks.stop)
             self._serving = tasks.start(self._serve_or_fail(loop), "tasks")
@@ -145,6 +150,7 @@ class Worker:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self.is_interrupted |= kind is not None and not issubclass(kind, Exception)
         await self._stack.aclose()
         if kind is None:
             await self.wait()
@@ -206,6 +212,10 @@ class Worker:
         self.stop()
         await asyncio.wait([self._serving])
 
+    def _interrupt(self) -> None:
+        self.is_interrupted = True
+        self.stop()
+
     def stop(self) -> None:
         """Begin no more jobs, and end when the running ones have. It can be called in any thread."""
         _reach(self._stopping)
@@ -226,6 +236,16 @@ class Worker:
         """Return the metrics by task in the text format of Prometheus. It can be called in any thread."""
         return prometheus([self.metrics])
 
+    # --- for the command that owns the process, in any thread -------------------------------------------
+
+    @property
+    def is_stuck(self) -> bool:
+        dispatch = self._dispatch
+        return dispatch is not None and bool(dispatch.overruns.stuck) and not self._stopping.done()
+
+    def block_until_drained(self) -> None:
+        self._drained.wait(min(self._grace + DRAIN_SECONDS, threading.TIMEOUT_MAX))
+
     # --- in the session's thread ------------------------------------------------------------------------
 
     async def _serve(self, jobs: Jobs, loop: asyncio.AbstractEventLoop) -> None:
@@ -235,6 +255,7 @@ class Worker:
         )
         await backend.begin_work()
         async with AsyncExitStack() as stack:  # it ends in reverse order: lanes, bodies, statuses, leases
+            stack.callback(self._drained.set)
             leases = await stack.enter_async_context(AsyncExitStack())
             leases.callback(backend.end_work)
             stack.push_async_callback(self._keep_leases, leases, dispatch.overruns)

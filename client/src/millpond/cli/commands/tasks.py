@@ -7,8 +7,9 @@ import json
 import os
 import sys
 from collections.abc import Callable, Coroutine
-from contextlib import closing, nullcontext
+from contextlib import closing
 from datetime import datetime
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
@@ -17,7 +18,6 @@ from millpond.cli import reloading
 from millpond.cli.app import CommandGroup
 from millpond.cli.hints import is_default_cluster
 from millpond.cli.importing import import_named
-from millpond.cli.liveness import answering
 from millpond.cli.output import print_table, printable, say
 from millpond.cli.session import CommonOptions, common, log_beside_program, with_client
 from millpond.cli.values import LEVELS, address_of, seconds_of
@@ -117,7 +117,7 @@ def run(
     """Run the jobs of an app, and declare its periodic tasks.
 
     The module is also looked for in the current directory. Ctrl-C and SIGTERM begin no more jobs, and let the
-    running ones finish.
+    running ones finish. If a job is stuck after its time limit, the process replaces itself.
 
     Examples:
       millpond tasks run shop:app --reload
@@ -125,12 +125,15 @@ def run(
     """
     if reload and not reloading.is_child():
         reloading.supervise(sys.argv[1:], options["grace"])
+    home = Path.cwd()
     found = _imported(common, app if ":" in app else f"{app}:app")
     log_beside_program(log_level, logs_jobs=options["log_jobs"])
+    from millpond.cli.supervising import supervised  # noqa: PLC0415 - --help does not need it
+
     with closing(found):
         worker = found.running(**{name: value for name, value in options.items() if value is not None})
         say(f"running the tasks of {found.name}; Ctrl-C ends it")
-        with answering(*http, worker.troubles, worker.prometheus) if http else nullcontext():
+        with supervised([worker], http, home):
             worker.run()
 
 

@@ -9,6 +9,7 @@ from argparse import ArgumentParser
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from functools import wraps
+from pathlib import Path
 from typing import Any
 
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
@@ -17,9 +18,9 @@ from django.db import connections
 from django.utils import autoreload
 
 from millpond._transport.runner.job import JOBS_LOG, is_asynchronous
+from millpond.cli.supervising import supervised
 from millpond.django.project import discover
 from millpond.tasks import App, FailedAttempt
-from millpond.tasks._metrics import prometheus
 from millpond.tasks.app import WorkerOptions
 from millpond.tasks.worker import Worker
 from millpond.wire.errors import MillpondError
@@ -63,6 +64,12 @@ class Command(BaseCommand):
     help = "Run the jobs of all installed apps and relay the outbox, until SIGTERM or Ctrl-C."
     requires_system_checks = ()  # they run later, where a mistake in the code does not end --reload
 
+    _home: Path | None = None  # under `call_command`, the process belongs to the caller
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        self._home = Path.cwd()
+        super().run_from_argv(argv)
+
     def add_arguments(self, parser: ArgumentParser) -> None:
         add = parser.add_argument
         add("--queues", type=lambda text: text.split(","), action="extend", help="as a,b (default: all)")
@@ -93,6 +100,7 @@ class Command(BaseCommand):
             autoreload.run_with_reloader(self._run, options)
         finally:  # Django would abandon the thread, and its jobs would count as lost
             for worker in self._workers:
+                worker.is_interrupted = True
                 worker.stop()
             if self._workers:
                 self._has_ended.wait()
@@ -102,8 +110,10 @@ class Command(BaseCommand):
         if not options["skip_checks"]:
             self.check()
         connections.close_all()  # no job runs in this thread
+        given = {name: options[name] for name in WorkerOptions.__annotations__ if options[name] is not None}
         try:
-            with suppress(KeyboardInterrupt):
+            self._workers = [app.running(**given) for app in apps]
+            with suppress(KeyboardInterrupt), supervised(self._workers, options["http"], self._home):
                 asyncio.run(self._work(apps, options))
         except (MillpondError, OSError, ValueError) as error:
             raise CommandError(str(error)) from error
@@ -111,26 +121,12 @@ class Command(BaseCommand):
             self._has_ended.set()
 
     async def _work(self, apps: list[App], options: dict[str, Any]) -> None:
-        given = {name: options[name] for name in WorkerOptions.__annotations__ if options[name] is not None}
-        workers = self._workers = [app.running(**given) for app in apps]
+        workers = self._workers
         async with AsyncExitStack() as stack:
             for app in apps:
                 stack.callback(setattr, app, "failure_hooks", app.failure_hooks)
                 app.failure_hooks = [*map(_with_own_connections, app.failure_hooks)]
-            if options["http"]:
-                from millpond.cli.liveness import answering  # noqa: PLC0415 - only this option needs it
-
-                host, port = options["http"]
-                stack.enter_context(
-                    answering(
-                        host,
-                        port,
-                        lambda: [t for w in workers for t in w.troubles()],
-                        lambda: prometheus([w.metrics for w in workers]),
-                    )
-                )
             for worker in workers:
-                worker.waits_for_cluster = False
                 await stack.enter_async_context(worker)
             for app, worker in zip(apps, workers, strict=True):
                 stack.callback(worker.stop)  # all stop at once, and share the time of grace

@@ -1,0 +1,82 @@
+"""What `millpond tasks run` and Django's `millpond_work` do around their workers: they serve health and
+metrics, and replace a process in which a body is stuck.
+
+Threads of their own do both, since the stuck body may be a coroutine that blocks the event loop.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from millpond import _system
+from millpond.cli.liveness import answering
+from millpond.tasks._metrics import prometheus
+from millpond.tasks._trackers import trackers
+from millpond.tasks.worker import Worker
+
+POLL_SECONDS: Final = 0.5
+END_SECONDS: Final = 10.0
+"""How long lifespans may take to end before the process is replaced, and then logs to be flushed."""
+
+_log: Final = logging.getLogger("millpond")
+
+
+@contextmanager
+def supervised(workers: Sequence[Worker], http: tuple[str, int] | None, home: Path | None) -> Iterator[None]:
+    """Supervise the workers that run in the block. Raises OSError if the port is not free.
+
+    `home`: the directory in which the command began. None if the process is not the command's own.
+    """
+    for worker in workers:
+        worker.waits_for_cluster = False
+
+    def troubles() -> list[str]:
+        return [trouble for each in workers for trouble in each.troubles()]
+
+    with ExitStack() as stack:
+        if http is not None:
+            stack.enter_context(
+                answering(*http, troubles, lambda: prometheus([it.metrics for it in workers]))
+            )
+        if home is not None:
+            has_ended = threading.Event()
+            given = workers, has_ended, home
+            watcher = threading.Thread(target=_watch, args=given, name="millpond-supervisor", daemon=True)
+            watcher.start()
+            stack.callback(watcher.join)
+            stack.callback(has_ended.set)
+        yield
+
+
+def _watch(workers: Sequence[Worker], has_ended: threading.Event, home: Path) -> None:
+    while not any(each.is_stuck for each in workers):
+        if has_ended.wait(POLL_SECONDS):
+            return
+    _log.warning("a job is stuck, so the worker lets the others finish, and then replaces its process")
+    for worker in workers:
+        worker.stop()
+    for worker in workers:
+        worker.block_until_drained()
+    has_ended.wait(END_SECONDS)
+    if not any(each.is_interrupted for each in workers):
+        flushing = threading.Thread(target=_flush, name="millpond-flush", daemon=True)
+        flushing.start()
+        flushing.join(END_SECONDS)  # the stuck body may hold the lock of a stream
+        with suppress(OSError):
+            os.chdir(home)
+        _system.start_again()
+
+
+def _flush() -> None:
+    for tracker in trackers:
+        tracker.flush()
+    logging.shutdown()
+    for stream in filter(None, (sys.stdout, sys.stderr)):
+        stream.flush()
