@@ -24,14 +24,15 @@ _log: Final = logging.getLogger("millpond")
 Hook = Callable[[FailedAttempt], Any]
 
 
-def failures_of(app: str, ended: Ended) -> Iterator[tuple[FailedAttempt, Context]]:
+def failures_of(app: str, ended: Ended, attempt: int) -> Iterator[tuple[FailedAttempt, Context]]:
     """Yield the failures that a stored and settled ending has made known, each with its job's context.
 
+    `attempt`: that of the lease before it was settled.
     A worker that dies tells nobody. Its attempt is one that the queue had counted, and the status had not.
     """
     status, kind, is_final = ended.known.status, ended.ending.kind, ended.lease.outcome == "reject"
     earlier, stored = (0, 0) if status is None else (status.earlier_attempts, status.attempts)
-    number = earlier + ended.lease.attempt - (kind == "lost")
+    number = earlier + attempt - (kind == "lost")
     for lost in range(stored + 1, number):
         yield _event(app, ended, _LOST, lost, is_final=False)
     if kind in ("error", "fail", "lost") or (kind == "unfit" and is_final):

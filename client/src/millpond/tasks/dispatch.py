@@ -300,7 +300,7 @@ class Dispatch:
             self._has_stored.set()
 
     def _tell_failures(self, ended: Ended) -> None:
-        for failure, context in failures_of(self._app.name, ended):
+        for failure, context in failures_of(self._app.name, ended, ended.lease.attempt):
             self._metrics.count_failure(failure)
             self._listeners.tell(failure, context)
 

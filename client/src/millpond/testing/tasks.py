@@ -269,8 +269,9 @@ class _MemorySession(Session):
         )
         if ended is None:
             return None
+        number = message.attempt
         await self._attempts.finish([ended])
-        for failure, context in failures_of(self.app.name, ended):
+        for failure, context in failures_of(self.app.name, ended, number):
             context.run(log_failure, failure)
             for hook in self.app.failure_hooks:
                 if _is_awaited.get():
