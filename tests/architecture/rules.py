@@ -185,7 +185,6 @@ CROSSINGS: Final = (
     ),
     Crossing(
         "millpond.tasks.backends.memory",
-        "millpond_broker.core.schedules.cron",
         lazy=True,
         reason="schedules in tests fire exactly when brokers would fire them",
     ),
@@ -265,7 +264,7 @@ FENCES: Final = (
     Fence("h2", ("millpond._transport.http2",)),
     Fence("h11", ("millpond_broker.observe.http",)),
     Fence("obstore", ("millpond.backup.bucket",)),
-    Fence("cronsim", ("millpond_broker.core.schedules.cron",)),
+    Fence("cronsim", ("millpond.wire.cron",)),
     Fence("dns", ("millpond_broker.rpc.peers.shared_names",)),
     Fence("pysyncobj", ("millpond_broker.metadata.raft.library",)),
     Fence("google.protobuf", _PROTOBUF_USERS),

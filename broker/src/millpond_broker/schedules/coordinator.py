@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from millpond.wire.batch import Producer
+from millpond.wire.cron import next_run
 from millpond.wire.errors import (
     BrokerNotReady,
     InvalidRequest,
@@ -33,7 +34,6 @@ from millpond_broker.core.metadata.commands import (
 )
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.schedules.agenda import Entry, due_ms_of, instant, target_of
-from millpond_broker.core.schedules.cron import next_run
 from millpond_broker.core.schedules.events import CODEC, Cancelling
 from millpond_broker.core.schedules.machine import Post, Release, Remove, Schedule, ScheduleMachine
 from millpond_broker.core.schedules.messages import NEW, Message, decode_message, encode_message

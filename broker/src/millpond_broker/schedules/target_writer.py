@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.companions import PRIORITIES, companion, companion_id
+from millpond.wire.cron import next_run
 from millpond.wire.errors import (
     InvalidRecord,
     InvalidRequest,
@@ -32,7 +33,6 @@ from millpond_broker.coordinators.outbox import Outbox
 from millpond_broker.core.coordination import Call
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.schedules.agenda import Entry, due_ms_of
-from millpond_broker.core.schedules.cron import next_run
 from millpond_broker.core.schedules.events import Opened
 from millpond_broker.core.schedules.machine import Batch, Place, Post, Remove, Target
 from millpond_broker.core.schedules.messages import NEW, Message, decode_message

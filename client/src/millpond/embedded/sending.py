@@ -74,7 +74,7 @@ def later(when: When, name: str | None, priority: str | None, headers: HeadersLi
 
 def next_run(cron: str, timezone: str, after_ms: int) -> int:
     """Return the time of a schedule's first run after `after_ms`. Raises InvalidRequest."""
-    from millpond_broker.core.schedules import cron as times  # noqa: PLC0415 - only cron schedules need its library
+    from millpond.wire import cron as times  # noqa: PLC0415 - only cron schedules need its library
 
     return times.next_run(cron, timezone, after_ms)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from millpond.errors import InvalidRequest
+from millpond.wire.cron import next_run
 from millpond.wire.schedules import every
-from millpond_broker.core.schedules.cron import next_run
 from millpond_broker.core.schedules.messages import RUN_TTL, Message
 from millpond_broker.rpc.backup import _message_to_schedule
 from millpond_broker.rpc.schedules import _new_message

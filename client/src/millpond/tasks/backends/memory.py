@@ -257,7 +257,7 @@ class MemoryPort:
 
 
 def _next_run(when: Repeated, after_ms: int) -> int:
-    from millpond_broker.core.schedules.cron import next_run  # noqa: PLC0415 - only tests of schedules need it
+    from millpond.wire.cron import next_run  # noqa: PLC0415 - only tests of schedules need it
 
     parsed = when_of(delay=None, at=None, ttl=None, **when._asdict())
     return next_run(parsed.cron, parsed.timezone, after_ms)

@@ -7,8 +7,8 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from millpond.wire.cron import next_run
 from millpond.wire.errors import InvalidRequest
-from millpond_broker.core.schedules.cron import next_run
 
 BERLIN = ZoneInfo("Europe/Berlin")
 
