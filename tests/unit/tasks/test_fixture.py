@@ -10,7 +10,6 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from millpond._core.tasks.releases import GONE_MS, declare, declared_tasks
 from millpond.tasks import App, JobFailed, UnknownJob, current
 
 
@@ -89,20 +88,3 @@ def test_a_done_job_is_not_taken_for_an_expired_one_when_its_status_has_gone(mil
         millpond_tasks.advance(minutes=45)
         with pytest.raises(UnknownJob):
             job.info()
-
-
-async def test_only_the_newest_release_with_workers_declares_schedules(millpond_tasks):
-    app = App("shop")
-    old, new = ([app.task(name=name, every=10)(lambda: None).info] for name in ("old", "new"))
-    port = App("other").session.port
-
-    async def after(release, tasks, *, is_start=True):
-        await declare(port, release, tasks, is_start=is_start)
-        return [each.name for each in await declared_tasks(port)], [key for _, key in port._repeated]
-
-    assert await after("a", old) == (["old"], ["periodic-old"])
-    assert await after("b", new) == (["new"], ["periodic-new"])
-    assert await after("a", old) == (["new"], ["periodic-new"])
-    port._clock.now_ms += GONE_MS
-    assert await after("a", old, is_start=False) == (["old"], ["periodic-old"])
-    assert await after("b", new) == (["new"], ["periodic-new"])

@@ -37,7 +37,7 @@ class JobCalls:
         self._jobs = jobs
 
     async def tasks(self) -> list[TaskInfo]:
-        """Return the tasks that the newest release of the workers has declared."""
+        """Return the tasks that the workers have declared, each as its newest release has it."""
         return await declared_tasks(self._jobs.port)
 
     async def info(self, id: str) -> JobInfo:  # noqa: A002 - as jobs call it

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from millpond._core.durations import Duration
 from millpond._core.tasks.call import TaskInfo, check_queue_name, encode, lane_of, queue_of
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.releases import BEAT_MS, declare
+from millpond._core.tasks.releases import LOOK_MS, Declarer
 from millpond._core.timestamps import seconds
 from millpond._transport.runner import running as runner
 from millpond._transport.runner.termination import on_sigterm
@@ -51,6 +51,7 @@ AGAIN_SECONDS: Final = 1.0
 """The pause before a worker that could not start tries again."""
 SERVICE_SECONDS: Final = 5.0
 """The pause before a service that has failed is started again."""
+LEAVE_SECONDS: Final = 2.0
 BURST_SECONDS: Final = 0.2
 """How often a worker with `burst` looks whether its queues are empty."""
 
@@ -283,15 +284,17 @@ class Worker:
                         opening = self._opened(backend, lane, queues(queue_of(lane)), pool)
                         lanes.start(take(*await leases.enter_async_context(opening)), "lane")
 
-            release = _release_of(self._app, encode(self._infos))
-            await declare(backend, release, self._infos, is_start=True)
+            code = _release_of(self._app, encode(self._infos))
+            release = Declarer(backend, code, self._infos, self._queues, _log.warning)
+            await release.declare()
             await open_new_lanes()
             self._obstacle = ""
             _reach(self._started)
-            upkeep = [lanes.start(self._beat(backend, release, open_new_lanes), "release")]
+            upkeep = [lanes.start(self._beat(release, open_new_lanes), "release")]
             upkeep += [lanes.start(self._stop_when_empty(backend), "burst")] if self._is_burst else []
             await _reached(self._stopping)
             await end(*upkeep)
+            leases.push_async_callback(_leave, release)
         if failures:
             raise failures[0]
 
@@ -343,12 +346,12 @@ class Worker:
             self._takers[lane], self._gates[lane] = taker, gate
             yield taker, gate
 
-    async def _beat(self, backend: Backend, release: str, open_lanes: Callable[[], Awaitable[None]]) -> None:
+    async def _beat(self, release: Declarer, open_lanes: Callable[[], Awaitable[None]]) -> None:
         has_failed = False
         while True:
-            await asyncio.sleep(BEAT_MS / 4000)
+            await asyncio.sleep(LOOK_MS / 1000)
             try:
-                await declare(backend, release, self._infos, is_start=has_failed)
+                await release.declare()
                 await open_lanes()
             except MillpondError as error:
                 if not has_failed:
@@ -368,6 +371,12 @@ class Worker:
                 is_busy = is_relaying or is_away or any(it["ready"] or it["leased"] for it in counts)
                 empty_rounds = 0 if is_busy else empty_rounds + 1
         self.stop()
+
+
+async def _leave(release: Declarer) -> None:
+    with suppress(MillpondError, TimeoutError):  # the others then notice this worker's silence
+        async with asyncio.timeout(LEAVE_SECONDS):
+            await release.leave()
 
 
 def _lanes_of(task: TaskInfo, queue: str) -> list[str]:

@@ -18,7 +18,7 @@ from millpond._core.tasks.attempts import Attempts, Ending
 from millpond._core.tasks.call import Call, decode_call, encode
 from millpond._core.tasks.jobs import Jobs, call_in, known_of, progress_key
 from millpond._core.tasks.port import Put
-from millpond._core.tasks.releases import declare
+from millpond._core.tasks.releases import declare_alone
 from millpond._core.tasks.status import JOB, JobInfo, Progress, Status, time_of
 from millpond.tasks import body, session
 from millpond.tasks._failures import call_async, call_plain, failures_of, log_failure
@@ -228,7 +228,7 @@ class _MemorySession(Session):
         return WAIT_SECONDS if seconds is None else seconds
 
     async def declare(self) -> None:
-        await declare(self.port, "test", [task.info for task in self.app.tasks.values()], is_start=True)
+        await declare_alone(self.port, [task.info for task in self.app.tasks.values()])
 
     async def tick(self) -> None:
         for message, due_ms in self.port.ticks():

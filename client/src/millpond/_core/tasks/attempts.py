@@ -18,6 +18,7 @@ from millpond._core.tasks.call import NULL, Call
 from millpond._core.tasks.jobs import Jobs, Known, known_of
 from millpond._core.tasks.port import ROUNDS_MAX, Lease, too_many_conflicts
 from millpond._core.tasks.status import Failure, Progress, Status, cancelled, has_expired, put_of
+from millpond._core.tasks.ticks import enqueue_run
 from millpond.wire.errors import LeaseLost, UnknownJob
 
 UNFIT_MS: Final = 3_600_000
@@ -130,9 +131,7 @@ class Attempts:
     async def handle_other(self, call: Call, lease: Lease, due_ms: int) -> None:
         """Handle and settle a tick that was due at this time, a watch or a reminder."""
         if call.kind == "tick":
-            job = replace(call, kind="job", id=f"{call.task}-{due_ms}", token="", due_ms=due_ms)
-            job = replace(job, enqueued_ms=min(due_ms, self._port.now_ms()))
-            await self._jobs.enqueue(job, is_named=True, skips_overlap=call.is_unique)
+            await enqueue_run(self._jobs, call, call.task, due_ms)
         elif call.kind == "watch":
             await self._jobs.check_watched(call)
         elif call.member is not None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from millpond.wire.companions import Priority
@@ -160,6 +160,26 @@ class Lease(Protocol):
     def reject(self, reason: str, /) -> Awaitable[None]: ...
     def release(self, delay: float, /) -> object: ...
     def expire(self) -> None: ...
+
+
+async def update(
+    port: Port,
+    key: str,
+    change: Callable[[bytes | None], bytes | None],
+    stored: Stored | None = None,
+    ttl_ms: int | None = None,
+) -> bytes | None:
+    """Change a key, whose last known value is `stored`, and return what it has then. `change` is called again
+    after each conflict, and returns None to leave the key alone.
+    """
+    stored = stored or (await port.get([key]))[0]
+    for _ in range(ROUNDS_MAX):
+        if (value := change(stored.value)) is None or value == stored.value:
+            return stored.value
+        (stored,) = await port.put([Put(key, value, stored.version, ttl_ms)])
+        if stored.value == value:
+            return value
+    raise too_many_conflicts()
 
 
 def too_many_conflicts() -> InvalidRequest:

@@ -1,95 +1,191 @@
-"""Decides which release of a program declares its tasks and schedules, while several run side by side.
-
-Releases are ordered by when a worker first ran them. The newest one that still has a worker leads. So an old
-worker that restarts during a deploy changes nothing, and after a rollback the old release leads again.
-"""
+"""How a worker declares its tasks and schedules, while other releases run beside it. `deploys` decides."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from msgspec import Struct, json
-from msgspec.structs import replace
 
-from millpond._core.tasks.call import Options, TaskInfo, call_of, encode
-from millpond._core.tasks.port import ROUNDS_MAX, Outgoing, Port, Put, Repeated, too_many_conflicts
+from millpond._core.tasks.call import TaskInfo, encode
+from millpond._core.tasks.deploys import BEAT_MS, GONE_MS, Deploys, first_name
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.port import Port, Put, update
+from millpond._core.tasks.ticks import MISSED_MS, key_of_ticks, make_up, repeat
 from millpond.wire.errors import UnknownTask
 
-BEAT_MS: Final = 20_000
-"""How often a worker says that its release still runs."""
-GONE_MS: Final = 120_000
-"""After this time without a worker, a release no longer leads."""
+LOOK_MS: Final = 5000
+"""How often a worker calls `declare`."""
 AGAIN_MS: Final = 300_000
-"""How often the leader declares again, in case a worker died half-way or an earlier leader was late."""
-REMOVED_MS: Final = 86_400_000
-"""How long a schedule that has left the code is removed again at each declaration."""
-RELEASES_MAX: Final = 50
+"""How often a release declares although nothing has changed, in case a schedule was cancelled by hand."""
 
-_RELEASES: Final = "releases"
+_DEPLOYS: Final = "deploys"
+_EARLIER: Final = "releases"
 _TASKS: Final = "tasks"
 
 
-class _Releases(Struct):
+class _Earlier(Struct):
+    """What the workers of millpond up to 6b4fd346 store. Their newest release declares its schedules, which
+    are `current`, and removes the other `schedules`.
+    """
+
     seen_ms: dict[str, int] = {}
-    """When each release last had a worker, the oldest release first."""
     leader: str = ""
     declared_ms: int = 0
     schedules: dict[str, int] = {}
-    """By `queue/id`: when each schedule was last declared, or found to have left the code."""
     current: list[str] = []
-    """The schedules of the leader."""
+
+    def has_workers(self, now_ms: int) -> bool:
+        return any(now_ms - at_ms < GONE_MS for at_ms in self.seen_ms.values())
 
 
-_decode_releases: Final = json.Decoder(_Releases).decode
+_decode_deploys: Final = json.Decoder(Deploys).decode
+_decode_earlier: Final = json.Decoder(_Earlier).decode
 _decode_tasks: Final = json.Decoder(list[TaskInfo]).decode
 
 
-async def declare(port: Port, release: str, tasks: Sequence[TaskInfo], *, is_start: bool) -> None:
-    """Note that a release runs. If it leads, declare its tasks and schedules, and remove other schedules."""
-    periodic = {f"{task.queue}/periodic-{task.name}": task for task in tasks if task.cron or task.every}
-    (stored,) = await port.get([_RELEASES])
-    for _ in range(ROUNDS_MAX):
-        known, now_ms = _Releases() if stored.value is None else _decode_releases(stored.value), port.now_ms()
-        if not is_start and now_ms - known.seen_ms.get(release, 0) < BEAT_MS:
-            return
-        known.seen_ms = dict(list((known.seen_ms | {release: now_ms}).items())[-RELEASES_MAX:])
-        leads = [each for each, seen_ms in known.seen_ms.items() if now_ms - seen_ms < GONE_MS][-1] == release
-        declares = leads and (is_start or known.leader != release or now_ms - known.declared_ms >= AGAIN_MS)
-        if declares:
-            recent = {name: at_ms for name, at_ms in known.schedules.items() if now_ms - at_ms < REMOVED_MS}
-            known.schedules = recent | dict.fromkeys((*known.current, *periodic), now_ms)
-            known.leader, known.declared_ms, known.current = release, now_ms, list(periodic)
-        write = Put(_RELEASES, encode(known), stored.version)
-        (stored,) = await port.put([write])
-        if stored.value == write.value:
-            if declares:
-                await _apply(port, tasks, periodic, [it for it in known.schedules if it not in periodic])
-            return
-    raise too_many_conflicts()
+class Declarer:
+    """Speaks for one worker. `code` is a digest of its program, and `warn` is told of each removal."""
+
+    def __init__(
+        self,
+        port: Port,
+        code: str,
+        tasks: Sequence[TaskInfo],
+        queues: Sequence[str] | None,
+        warn: Callable[[str], None],
+    ) -> None:
+        self._port = port
+        self._queues = None if queues is None else sorted(queues)
+        self._release = ",".join([code, *(self._queues or ())])
+        self._worker = port.new_id()
+        self._tasks = tasks
+        self._served = [task for task in tasks if queues is None or task.queue in queues]
+        self._warn = warn
+        self._has_declared = False
+
+    async def declare(self) -> None:
+        """Say that this worker lives, and bring the schedules that it answers for up to date."""
+        port, name, is_start = self._port, self._release, not self._has_declared
+        if is_start:  # others read it as soon as they see this release
+            await self._store_own_tasks()
+        stored, by_earlier = await port.get([_DEPLOYS, _EARLIER])
+        earlier = _decode_earlier(by_earlier.value or b"{}")
+
+        def decide(value: bytes | None) -> bytes | None:
+            known, now_ms = _decode_deploys(value or b"{}"), port.now_ms()
+            if not known.hear(name, self._queues, self._worker, now_ms, is_start=is_start):
+                return None
+            known.decide(name, self._served, now_ms)
+            self._follow_earlier(known, earlier, now_ms)
+            return encode(known)
+
+        known = _decode_deploys(await update(port, _DEPLOYS, decide, stored) or b"{}")
+        release = known.releases[name]
+        is_checking = any(plan.unchecked_ms for plan in known.decided_by(name).values())
+        is_due = port.now_ms() - release.applied_ms >= (BEAT_MS if is_checking else AGAIN_MS)
+        if self._worker in release.speakers and (is_start or is_due or release.applied != known.revision):
+            await self._publish_tasks(known, keeps_all=earlier.has_workers(port.now_ms()))
+            await self._apply(known)
+        self._has_declared = True
+
+    async def leave(self) -> None:
+        """Say that this worker stops, so that the others need not wait for its silence."""
+
+        def without_this(value: bytes | None) -> bytes:
+            known = _decode_deploys(value or b"{}")
+            if self._release in known.releases:
+                known.releases[self._release].speakers.pop(self._worker, None)
+            return encode(known)
+
+        await update(self._port, _DEPLOYS, without_this)
+
+    def _follow_earlier(self, known: Deploys, earlier: _Earlier, now_ms: int) -> None:
+        """Undo what workers of an earlier millpond have removed, and remove what they have left behind."""
+        if earlier.declared_ms > known.earlier_ms:
+            known.earlier_ms = earlier.declared_ms
+            known.doubt(earlier.declared_ms - BEAT_MS, now_ms)
+        own = {key_of_ticks(name) for task in self._served for name in (task.name, *task.aliases)}
+        for name in sorted(set(earlier.current) - set(known.wanted)):
+            queue, key = name.split("/", 1)
+            is_left = not earlier.has_workers(now_ms) and known.releases[self._release].serves(queue)
+            if (key in own or is_left) and known.removed.get(name, 0) < earlier.declared_ms:
+                known.removed[name] = max(now_ms, earlier.declared_ms)
+                known.revision += 1
+            elif known.removed.get(name, now_ms) < earlier.declared_ms:  # they have brought it back
+                known.removed.pop(name, None)
+
+    async def _apply(self, known: Deploys) -> None:
+        port, plans, began_ms = self._port, known.decided_by(self._release), self._port.now_ms()
+        periodic = [task for task in self._served if first_name(task) in plans]
+
+        def with_wanted(value: bytes | None) -> bytes | None:
+            earlier = _decode_earlier(value or b"{}")  # after a rollback to them, they remove these
+            earlier.schedules |= dict.fromkeys(known.wanted, began_ms)
+            return None if value is None else encode(earlier)
+
+        await update(port, _EARLIER, with_wanted)
+        await port.together([repeat(port, task) for task in periodic])
+        await port.together([self._remove(known, *name.split("/", 1)) for name in known.removed])
+        jobs, now_ms = Jobs(port, is_worker=True), port.now_ms()
+        unchecked = [(task, plans[first_name(task)].unchecked_ms) for task in periodic]
+        await port.together(
+            [make_up(jobs, task, since_ms, now_ms) for task, since_ms in unchecked if since_ms]
+        )
+
+        def note(value: bytes | None) -> bytes:
+            latest = _decode_deploys(value or b"{}")
+            if latest.revision == known.revision:
+                latest.note_applied(self._release, now_ms)
+            elif _ticks_in(latest) != _ticks_in(known):  # this worker may have undone a later change
+                latest.doubt(began_ms, port.now_ms())
+            return encode(latest)
+
+        await update(port, _DEPLOYS, note)
+
+    async def _remove(self, known: Deploys, queue: str, key: str) -> None:
+        has_moved = any(key == key_of_ticks(it) for task in self._served for it in (task.name, *task.aliases))
+        if (has_moved or known.releases[self._release].serves(queue)) and await self._port.unschedule(
+            queue, key
+        ):
+            why = (
+                "the newest release has changed the task" if has_moved else "no worker has the task any more"
+            )
+            self._warn(f"the schedule {key} of queue {queue} was removed, because {why}")
+
+    async def _store_own_tasks(self) -> None:
+        await self._port.put([Put(f"{_TASKS}:{self._release}", encode(self._tasks), None, MISSED_MS)])
+
+    async def _publish_tasks(self, known: Deploys, *, keeps_all: bool) -> None:
+        """List the tasks of all living releases. Those of queues without a worker stay listed."""
+        if self._has_declared:
+            await self._store_own_tasks()
+        stored, *lists = await self._port.get([_TASKS, *(f"{_TASKS}:{it}" for it in known.living)])
+        living = [known.releases[it] for it in known.living]
+
+        def united(value: bytes | None) -> bytes:
+            listed = _decode_tasks(value or b"[]")
+            tasks = {it.name: it for it in listed if keeps_all or not any(r.serves(it.queue) for r in living)}
+            for each in lists:
+                tasks |= {task.name: task for task in _decode_tasks(each.value or b"[]")}
+            former = {alias for task in tasks.values() for alias in task.aliases}
+            return encode([task for task in tasks.values() if task.name not in former])
+
+        await update(self._port, _TASKS, united, stored)
 
 
-async def _apply(
-    port: Port, tasks: Sequence[TaskInfo], periodic: dict[str, TaskInfo], removed: list[str]
-) -> None:
-    (stored,) = await port.get([_TASKS])
-    if stored.value != (value := encode(tasks)):
-        await port.put([Put(_TASKS, value, None)])
-    await port.together([repeat(port, task) for task in periodic.values()])
-    await port.together([port.unschedule(*name.split("/", 1)) for name in removed])
+def _ticks_in(known: Deploys) -> list[object]:
+    return [plan.ticks for plan in known.plans.values() if plan.is_on]
 
 
-async def repeat(port: Port, task: TaskInfo) -> None:
-    """Schedule the ticks of a periodic task."""
-    key = f"periodic-{task.name}"
-    unique = task.unique or ("" if task.overlap == "allow" else "periodic")
-    call = call_of(replace(task, unique=unique or None), b"{}", Options(), key, 0)
-    message = Outgoing(task.queue, key, encode(replace(call, kind="tick")), task.priority)
-    await port.repeat(message, Repeated(task.cron, task.every, task.timezone))
+async def declare_alone(port: Port, tasks: Sequence[TaskInfo]) -> None:
+    """Declare tasks and schedules where there is only one release, as in a test."""
+    await port.put([Put(_TASKS, encode(tasks), None)])
+    await port.together([repeat(port, task) for task in tasks])
 
 
 async def declared_tasks(port: Port) -> list[TaskInfo]:
-    """Return the tasks of the leading release. There are none before the first worker."""
+    """Return the tasks that workers have declared. There are none before the first worker."""
     (stored,) = await port.get([_TASKS])
     return [] if stored.value is None else _decode_tasks(stored.value)
 

@@ -11,7 +11,6 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Any, Final, TypeVar
 
-from millpond._core.schedule_times import when_of
 from millpond._core.tasks.port import (
     ABSENT,
     Found,
@@ -23,6 +22,7 @@ from millpond._core.tasks.port import (
     Stored,
     Withdrawal,
 )
+from millpond._core.tasks.ticks import next_run
 from millpond.tasks import session
 from millpond.wire.companions import PRIORITIES
 
@@ -163,11 +163,11 @@ class MemoryPort:
                 if due_ms > self.now_ms():
                     break
                 runs.append((MemoryMessage(self, sent, 0), due_ms))
-                due_ms = _next_run(when, due_ms)
+                due_ms = next_run(when, due_ms)
             self._repeated[name] = (
                 sent,
                 when,
-                due_ms if due_ms > self.now_ms() else _next_run(when, self.now_ms()),
+                due_ms if due_ms > self.now_ms() else next_run(when, self.now_ms()),
             )
         return sorted(runs, key=lambda run: run[1])
 
@@ -180,7 +180,7 @@ class MemoryPort:
 
     async def repeat(self, message: Outgoing, when: Repeated) -> None:
         known = self._repeated.get((message.lane, message.key))
-        due_ms = known[2] if known is not None and known[1] == when else _next_run(when, self.now_ms())
+        due_ms = known[2] if known is not None and known[1] == when else next_run(when, self.now_ms())
         self._repeated[message.lane, message.key] = message, when, due_ms
 
     async def unschedule(self, lane: str, key: str) -> bool:
@@ -254,10 +254,3 @@ class MemoryPort:
 
     async def history(self, _cursor: list[int] | None) -> History:
         return History([(key, self._stored(key)) for key in self._keys], None)
-
-
-def _next_run(when: Repeated, after_ms: int) -> int:
-    from millpond.wire.cron import next_run  # noqa: PLC0415 - only tests of schedules need it
-
-    parsed = when_of(delay=None, at=None, ttl=None, **when._asdict())
-    return next_run(parsed.cron, parsed.timezone, after_ms)

@@ -1,0 +1,176 @@
+"""Which releases of a program have workers, and which periodic tasks follow from that. It is one key.
+
+A release is one version of the code on one choice of queues. Releases are ordered by their first worker.
+
+- Of the living releases that serve a task, the newest decides when it runs, if at all.
+- A schedule that no living release serves is removed by a worker of its queue, and by no other.
+- For a while after each change, workers look for runs that have no job. So a schedule that comes back, or
+  that a stalled worker removes late, misses none.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec import Struct
+
+from millpond._core.tasks.call import TaskInfo
+from millpond._core.tasks.port import Repeated
+from millpond._core.tasks.ticks import MISSED_MS, key_of_ticks, next_run, times_of
+
+BEAT_MS: Final = 20_000
+"""How often a worker says that its release still runs."""
+GONE_MS: Final = 120_000
+"""After this time without a word, a worker counts as dead."""
+SETTLE_MS: Final = 600_000
+"""How long after a change the runs of a schedule are checked."""
+SPEAKERS: Final = 3
+"""How many workers speak for a release. Its others only read, until a place is free."""
+RELEASES_MAX: Final = 200
+"""Beyond this number, the oldest releases without a worker are forgotten."""
+
+
+class Release(Struct, omit_defaults=True):
+    """What is known of one release. `queues` is None for all."""
+
+    queues: list[str] | None
+    speakers: dict[str, int] = {}
+    """When each of them last spoke."""
+    applied: int = -1
+    """The revision that it has last declared."""
+    applied_ms: int = 0
+
+    def serves(self, queue: str) -> bool:
+        return self.queues is None or queue in self.queues
+
+
+class Ticks(Struct, frozen=True):
+    """A repeated message."""
+
+    queue: str
+    task: str
+    when: Repeated
+
+    @property
+    def name(self) -> str:
+        return f"{self.queue}/{key_of_ticks(self.task)}"
+
+
+class Plan(Struct, omit_defaults=True):
+    """When one task runs, or ran until its schedule was removed."""
+
+    ticks: Ticks
+    since_ms: int
+    releases: list[str] = []
+    """The living releases that serve the task, whether it is periodic in them or not."""
+    is_on: bool = True
+    changed_ms: int = 0
+    unchecked_ms: int | None = None
+    """The runs after this time may lack their jobs."""
+    before: tuple[Ticks, int] | None = None
+    """The previous ticks, and up to when their runs have jobs."""
+
+    def doubt(self, since_ms: int, now_ms: int) -> None:
+        self.unchecked_ms, self.changed_ms = min(self.unchecked_ms or since_ms, since_ms), now_ms
+
+
+class Deploys(Struct, omit_defaults=True):
+    """The stored state."""
+
+    releases: dict[str, Release] = {}
+    """The oldest first."""
+    living: list[str] = []
+    plans: dict[str, Plan] = {}
+    """By the first name of each task."""
+    removed: dict[str, int] = {}
+    """When each repeated message was given up, by `queue/id`. It is removed again for a day."""
+    revision: int = 0
+    """It rises whenever workers have to declare again."""
+    earlier_ms: int = 0
+    """When a worker of an earlier millpond has last declared."""
+
+    @property
+    def wanted(self) -> list[str]:
+        """The names of the messages that are to repeat."""
+        return [plan.ticks.name for plan in self.plans.values() if plan.is_on]
+
+    def hear(self, name: str, queues: list[str] | None, worker: str, now_ms: int, *, is_start: bool) -> bool:
+        """Note that a worker lives. Returns whether it speaks for its release."""
+        speakers = self.releases.setdefault(name, Release(queues)).speakers
+        if worker not in speakers and len(speakers) >= SPEAKERS:
+            quietest = min(speakers, key=speakers.__getitem__)
+            if not is_start and now_ms - speakers[quietest] < 2 * BEAT_MS:
+                return False
+            del speakers[quietest]
+        if now_ms - speakers.get(worker, 0) >= BEAT_MS:
+            speakers[worker] = now_ms
+        for each in self.releases.values():
+            each.speakers = {it: at_ms for it, at_ms in each.speakers.items() if now_ms - at_ms < GONE_MS}
+        if (living := [it for it, each in self.releases.items() if each.speakers]) != self.living:
+            self.living, self.revision = living, self.revision + 1
+        for gone in [it for it, each in self.releases.items() if not each.speakers][:-RELEASES_MAX]:
+            del self.releases[gone]
+        return True
+
+    def decide(self, release: str, served: Sequence[TaskInfo], now_ms: int) -> None:
+        """Make the changes that are up to this release."""
+        own = {first_name(task): task for task in served}
+        for name, task in own.items():
+            if name not in self.plans and (ticks := _ticks_of(task)) is not None:
+                self.plans[name] = Plan(ticks, now_ms, unchecked_ms=now_ms)
+                self.revision += 1
+        for name, plan in list(self.plans.items()):
+            plan.releases = [
+                it for it in self.living if it in plan.releases or (it == release and name in own)
+            ]
+            if plan.releases[-1:] == [release]:
+                self._change(plan, _ticks_of(own[name]), now_ms)
+            elif not plan.releases and self.releases[release].serves(plan.ticks.queue):
+                self._change(plan, None, now_ms)
+            if not (plan.is_on or plan.releases) and now_ms - plan.changed_ms > MISSED_MS:
+                del self.plans[name]
+        wanted = set(self.wanted)
+        self.removed = {
+            it: at for it, at in self.removed.items() if it not in wanted and now_ms - at < MISSED_MS
+        }
+
+    def _change(self, plan: Plan, ticks: Ticks | None, now_ms: int) -> None:
+        if ticks == (plan.ticks if plan.is_on else None):
+            return
+        self.revision += 1
+        self.removed[plan.ticks.name] = now_ms  # unless it is still wanted
+        plan.doubt(max(plan.since_ms, now_ms - BEAT_MS), now_ms)  # a run may be due and not sent yet
+        plan.is_on = ticks is not None
+        if ticks is not None and ticks != plan.ticks:
+            before, plan.before = plan.before, (plan.ticks, plan.unchecked_ms or now_ms)
+            has_run = next_run(plan.ticks.when, plan.since_ms) <= now_ms  # in place of the earlier ticks
+            plan.unchecked_ms = before[1] if before and before[0] == ticks and not has_run else now_ms
+            plan.ticks, plan.since_ms = ticks, now_ms
+
+    def doubt(self, since_ms: int, now_ms: int) -> None:
+        """Note that somebody may have removed any schedule since this time."""
+        self.revision += 1
+        for plan in self.plans.values():
+            if plan.is_on:
+                plan.doubt(max(plan.since_ms, since_ms), now_ms)
+
+    def decided_by(self, release: str) -> dict[str, Plan]:
+        """Return the plans that this release has to keep running."""
+        return {it: plan for it, plan in self.plans.items() if plan.is_on and plan.releases[-1:] == [release]}
+
+    def note_applied(self, release: str, at_ms: int) -> None:
+        """Note that a release has declared this revision, and that its runs up to a time have jobs."""
+        self.releases[release].applied, self.releases[release].applied_ms = self.revision, at_ms
+        for plan in self.decided_by(release).values():
+            plan.unchecked_ms = at_ms if at_ms - plan.changed_ms < SETTLE_MS else None
+
+
+def first_name(task: TaskInfo) -> str:
+    """Return the name that a task also has in the releases before its renaming."""
+    return (*task.aliases, task.name)[0]
+
+
+def _ticks_of(task: TaskInfo) -> Ticks | None:
+    when = times_of(task)
+    return None if when is None else Ticks(task.queue, task.name, when)

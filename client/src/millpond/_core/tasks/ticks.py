@@ -1,0 +1,75 @@
+"""Ticks: the messages that brokers repeat. Each makes the job of one run, whose id has the run's time, so
+a run happens once however many ticks it has.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from millpond._core.schedule_times import when_of
+from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, encode
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.port import Outgoing, Port, Repeated
+from millpond._core.tasks.status import DONE_MS_MIN
+
+RECENT_MS: Final = 180_000
+"""Missed runs of this age are all made up. That is longer than it takes to notice a worker's death."""
+MISSED_MS: Final = 86_400_000
+"""An older run is not made up."""
+
+
+def key_of_ticks(task: str) -> str:
+    """Return the id of a periodic task's scheduled message."""
+    return f"periodic-{task}"
+
+
+def times_of(task: TaskInfo) -> Repeated | None:
+    """Return when a task runs, if it is periodic."""
+    return Repeated(task.cron, task.every, task.timezone) if task.cron or task.every else None
+
+
+def next_run(when: Repeated, after_ms: int) -> int:
+    """Return the time of the first run after this one. Raises InvalidRequest."""
+    from millpond.wire import cron  # noqa: PLC0415 - only schedules need its library
+
+    parsed = when_of(delay=None, at=None, ttl=None, **when._asdict())
+    return cron.next_run(parsed.cron, parsed.timezone, after_ms)
+
+
+async def repeat(port: Port, task: TaskInfo) -> None:
+    """Schedule the ticks of a task, if it is periodic."""
+    if (when := times_of(task)) is not None:
+        tick = _tick_of(task)
+        await port.repeat(Outgoing(task.queue, tick.id, encode(tick), task.priority), when)
+
+
+async def enqueue_run(jobs: Jobs, call: Call, name: str, due_ms: int) -> None:
+    """Make the job for one run of the schedule with this name."""
+    expires_ms = call.expires_ms and due_ms + call.expires_ms - call.enqueued_ms
+    job = replace(call, kind="job", id=f"{name}-{due_ms}", token="", due_ms=due_ms, expires_ms=expires_ms)
+    if (await jobs.read(job.id)).status is None:  # a status outlives a short `keep`
+        job = replace(job, enqueued_ms=min(due_ms, jobs.port.now_ms()))
+        await jobs.enqueue(job, is_named=True, is_stored=True, skips_overlap=call.is_unique)
+
+
+async def make_up(jobs: Jobs, task: TaskInfo, after_ms: int, until_ms: int) -> None:
+    """Enqueue the runs between two times that have no job: all recent ones, or else the latest."""
+    tick, when, runs = _tick_of(task), times_of(task), list[int]()
+    assert when is not None, "only a periodic task has runs"
+    # An earlier run may lack a status because that has expired.
+    after_ms = max(after_ms, until_ms - min(MISSED_MS, max(tick.keep_ms, DONE_MS_MIN)) + RECENT_MS)
+    for due_ms in (max(after_ms, until_ms - RECENT_MS), after_ms):
+        while (due_ms := next_run(when, due_ms)) <= until_ms:
+            runs = [*runs, due_ms] if due_ms > until_ms - RECENT_MS else [due_ms]
+        if runs:
+            break
+    for due_ms in runs:
+        await enqueue_run(jobs, tick, task.name, due_ms)
+
+
+def _tick_of(task: TaskInfo) -> Call:
+    unique = task.unique or (None if task.overlap == "allow" else "periodic")
+    call = call_of(replace(task, unique=unique), b"{}", Options(), key_of_ticks(task.name), 0)
+    return replace(call, kind="tick")

@@ -1,0 +1,127 @@
+"""Which schedules run while workers of several kinds and releases come and go."""
+
+from __future__ import annotations
+
+import pytest
+
+from millpond._core.tasks.call import TaskInfo, decode_call
+from millpond._core.tasks.deploys import GONE_MS, SPEAKERS
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.releases import LOOK_MS, Declarer, declared_tasks
+from millpond._core.tasks.ticks import enqueue_run
+from millpond.tasks.backends.memory import Clock, MemoryPort
+
+MIDNIGHT_MS = 20_000 * 86_400_000
+
+
+def task(name, queue="q", **options):
+    return TaskInfo(name=name, queue=queue, keep=86_400, **options)
+
+
+class Shop:
+    def __init__(self):
+        self.clock = Clock(MIDNIGHT_MS)
+        self.port = MemoryPort(self.clock, None)
+        self.workers, self.log = [], []
+
+    async def start(self, *tasks, queues=None):
+        self.workers.append(Declarer(self.port, str(hash(tasks)), tasks, queues, self.log.append))
+        await self.workers[-1].declare()
+        return self.workers[-1]
+
+    async def stop(self, worker):
+        self.workers.remove(worker)
+        await worker.leave()
+
+    async def wait(self, seconds):
+        for _ in range(seconds * 1000 // LOOK_MS):
+            self.clock.now_ms += LOOK_MS
+            for message, due_ms in self.port.ticks():
+                tick = decode_call(message.sent.value)
+                await enqueue_run(Jobs(self.port), tick, tick.task, due_ms)
+            for worker in self.workers:
+                await worker.declare()
+
+    def runs(self, name):
+        """The seconds after midnight for which the task has jobs."""
+        calls = [decode_call(each.sent.value) for each in self.port.messages.values()]
+        return sorted((call.due_ms - MIDNIGHT_MS) // 1000 for call in calls if call.task == name)
+
+
+@pytest.fixture
+def shop():
+    return Shop()
+
+
+@pytest.mark.parametrize(("queue", "queues"), [("images", ["images"]), ("images", None), ("q", None)])
+async def test_a_second_kind_of_worker_leaves_the_first_its_tasks_and_schedules(shop, queue, queues):
+    await shop.start(task("bill", every=200))
+    await shop.start(task("sweep", queue, every=200), queues=queues)
+    await shop.wait(600)
+    assert (shop.runs("bill"), shop.runs("sweep"), shop.log) == ([200, 400, 600], [200, 400, 600], [])
+    assert [each.name for each in await declared_tasks(shop.port)] == ["bill", "sweep"]
+
+
+async def test_a_queue_without_workers_keeps_its_tasks_and_schedules(shop):
+    await shop.stop(await shop.start(task("bill", every=200)))
+    await shop.start(task("sweep", "images"), queues=["images"])
+    await shop.wait(400)
+    assert shop.runs("bill") == [200, 400]
+    assert [each.name for each in await declared_tasks(shop.port)] == ["bill", "sweep"]
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+async def test_a_schedule_goes_with_its_last_worker_and_that_is_logged(shop, is_killed):
+    *others, last = [await shop.start(task("bill", every=50)) for _ in range(SPEAKERS + 2)][::-1]
+    await shop.start(task("other"))
+    for worker in others:
+        await shop.stop(worker)
+    await shop.wait(60)
+    shop.workers.remove(last) if is_killed else await shop.stop(last)
+    await shop.wait(600)
+    assert shop.runs("bill") == ([50, 100, 150] if is_killed else [50])
+    assert ["bill" in line for line in shop.log] == [True]
+    assert [each.name for each in await declared_tasks(shop.port)] == ["other"]
+
+
+@pytest.mark.parametrize(
+    ("new", "runs"),
+    [
+        (task("bill"), []),
+        (task("bill", every=300), [300]),
+        (task("bill", "other", every=300), [300]),
+        (task("charge", aliases=("bill",), every=10), []),
+    ],
+)
+async def test_an_old_worker_that_restarts_during_a_deploy_changes_nothing(shop, new, runs):
+    old = await shop.start(task("bill", every=10))
+    await shop.start(new, queues=[new.queue])
+    await shop.stop(old)
+    await shop.start(task("bill", every=10))
+    await shop.wait(400)
+    assert (shop.runs("bill"), await declared_tasks(shop.port)) == (runs, [new])
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.parametrize("new", [task("other"), task("bill"), task("bill", cron="0 5 * * *")])
+@pytest.mark.parametrize(
+    ("old", "seconds", "runs"),
+    [(task("bill", cron="1 0 * * *"), 900, [60]), (task("bill", every=20), 40, list(range(20, 161, 20)))],
+)
+async def test_a_rollback_misses_no_run(shop, *, old, seconds, runs, new, is_killed):
+    await shop.stop(await shop.start(old))
+    worker = await shop.start(new)
+    await shop.wait(seconds)
+    shop.workers.remove(worker) if is_killed else await shop.stop(worker)
+    await shop.start(old)
+    await shop.wait(GONE_MS // 1000)
+    assert shop.runs("bill") == runs
+
+
+async def test_a_rollback_does_not_repeat_what_ran_at_another_time(shop):
+    await shop.start(task("bill", cron="1 0 * * *"))
+    new = await shop.start(task("bill", cron="2 0 * * *"))
+    await shop.wait(180)
+    await shop.stop(new)
+    await shop.wait(60)
+    assert shop.runs("bill") == [120]
