@@ -272,8 +272,8 @@ class App:
     async def asend_many(self, prepared: Iterable[Prepared]) -> list[Job[Any]]:
         return await self.session.acall(self.sending(list(prepared)))
 
-    def sending(self, prepared: Sequence[Prepared], *, is_named: bool = True) -> Work[list[Job[Any]]]:
-        # The work of `send_many`. Without `is_named` it is faster, and removes no repeats.
+    def sending(self, prepared: Sequence[Prepared], *, is_stored: bool = True) -> Work[list[Job[Any]]]:
+        # The work of `send_many`. Without `is_stored` it is faster, and removes no repeats.
         for each in prepared:
             if each.app_name != self.name:
                 raise InvalidConfig(
@@ -283,7 +283,10 @@ class App:
         async def send(jobs: Jobs) -> list[Job[Any]]:
             for then in {each.then.id: each.then for each in prepared if each.then is not None}.values():
                 await jobs.hold(then)
-            found = await jobs.enqueue_many([each.call for each in prepared], is_named=is_named)
+            named = {each.id for each in prepared if each.is_named}
+            found = await jobs.enqueue_many(
+                [each.call for each in prepared], is_stored=is_stored, named=named
+            )
             pairs = zip(found, prepared, strict=True)
             return [Job(self, job.id, each.call.lane, is_new=job.is_new) for job, each in pairs]
 

@@ -22,9 +22,8 @@ _DJANGO = "millpond.django.transactions"
 class Deferred:
     """Jobs that wait for a commit, and their handles."""
 
-    def __init__(self, app: App, prepared: Sequence[Prepared], *, is_named: bool, is_coming: bool) -> None:
+    def __init__(self, app: App, prepared: Sequence[Prepared], *, is_coming: bool) -> None:
         self._app = app
-        self._is_named = is_named
         self.prepared = prepared
         self.jobs = [Job[Any](app, each.id, each.call.lane, is_new=True) for each in prepared]
         for job in self.jobs:
@@ -32,7 +31,7 @@ class Deferred:
 
     def send(self) -> None:
         """Enqueue the jobs. If `unique=` or `debounce=` finds another job, the handle stands for that."""
-        sent = self._app.session.call(self._app.sending(self.prepared, is_named=self._is_named))
+        sent = self._app.session.call(self._app.sending(self.prepared, is_stored=False))
         for job, found in zip(self.jobs, sent, strict=True):
             job.id, job.is_new = found.id, found.is_new
 

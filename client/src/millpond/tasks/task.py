@@ -46,6 +46,8 @@ class Prepared(Struct, frozen=True):
     call: Call
     then: Call | None = None
     """The continuation of the job's batch. Each member has it, since any of them may be sent first."""
+    is_named: bool = False
+    """Whether the caller has chosen the id, which another job may have."""
 
     @property
     def id(self) -> str:
@@ -130,7 +132,7 @@ class Bound(Generic[P, R]):
             raise InvalidConfig(
                 key="using", reason="after_commit= and outbox= are for the calls that enqueue"
             )
-        return Prepared(self._task.app.name, self._call(args, kwargs))
+        return Prepared(self._task.app.name, self._call(args, kwargs), is_named=self._options.id is not None)
 
     def later(self, /, *args: P.args, **kwargs: P.kwargs) -> Prepared:
         """Return the call to give as `then=` to `enqueue_many`. A delay counts from the end of the batch."""
@@ -188,9 +190,9 @@ class Bound(Generic[P, R]):
 
     def _deferred(self, calls: Sequence[Call], then: Call | None = None) -> Deferred:
         app = self._task.app
-        prepared = [Prepared(app.name, call, then) for call in calls]
+        prepared = [Prepared(app.name, call, then, self._options.id is not None) for call in calls]
         is_coming = self._deferral is not None and self._deferral.is_outbox
-        return Deferred(app, prepared, is_named=self._options.id is not None, is_coming=is_coming)
+        return Deferred(app, prepared, is_coming=is_coming)
 
     def _deferred_many(
         self, calls: list[Call], held: Call | None, errors: Errors
@@ -230,7 +232,7 @@ class Bound(Generic[P, R]):
 
         async def submit(jobs: Jobs) -> Batch[R]:
             if held is None:
-                found, last = await jobs.enqueue_many(calls, is_named=False), None
+                found, last = await jobs.enqueue_many(calls), None
             else:
                 last = Job[Any](app, held.id, held.lane, is_new=True)
                 found = await _cancelling_at_error(

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
@@ -157,11 +157,11 @@ class Jobs:
         """Enqueue a job. `is_named`: its id may have been used before. `is_stored`: it may come twice, and
         after later calls. `skips_overlap`: not if another job had its key when it was due.
         """
-        if not (is_named or call.key):
+        if not (is_named or is_stored or call.key):
             await self.send([call])
             return Enqueued(call.id, is_new=True)
         for _ in range(ROUNDS_MAX):
-            own = await self._own(call, is_stored=is_stored) if is_named else UNKNOWN
+            own = await self._own(call, is_named=is_named) if is_named or is_stored else UNKNOWN
             if is_stored and own.status is not None and _covers(own.status.call, call):
                 return Enqueued(call.id, is_new=False)
             if own.status is not None and not own.status.is_forgotten(self.port.now_ms()):
@@ -187,12 +187,12 @@ class Jobs:
                 return Enqueued(call.id, is_new=True)
         raise too_many_conflicts()
 
-    async def _own(self, call: Call, *, is_stored: bool) -> Known:
+    async def _own(self, call: Call, *, is_named: bool) -> Known:
         """Return the job that has a call's id. An ordinary job that waits has no status, so if the id may be
         a generated one, look in the queues too.
         """
         own = await self.read(call.id)
-        if own.status is None and not is_stored and _GENERATED.fullmatch(call.id):
+        if own.status is None and is_named and _GENERATED.fullmatch(call.id):
             with suppress(UnknownJob, Forbidden):
                 view = await self.look(call.id)
                 if call.is_debounced and not view.status.call.token and view.state in ("scheduled", "queued"):
@@ -202,13 +202,16 @@ class Jobs:
                 return Known(view.status, 0) if own.status is None else own
         return own
 
-    async def enqueue_many(self, calls: Sequence[Call], *, is_named: bool) -> list[Enqueued]:
-        """Enqueue jobs, in steps that are not atomic."""
+    async def enqueue_many(
+        self, calls: Sequence[Call], *, is_stored: bool = False, named: Container[str] = ()
+    ) -> list[Enqueued]:
+        """Enqueue jobs, in steps that are not atomic. `named` has the ids that callers have chosen."""
         found: list[Enqueued] = []
         for start in range(0, len(calls), TOGETHER):
             part = calls[start : start + TOGETHER]
-            if is_named or any(call.key for call in part):
-                found += await self.port.together([self._enqueue_one(call, is_named) for call in part])
+            if is_stored or any(call.key or call.id in named for call in part):
+                works = [self._enqueue_one(it, is_named=it.id in named, is_stored=is_stored) for it in part]
+                found += await self.port.together(works)
             else:
                 await self.send(part)
                 found += [Enqueued(call.id, is_new=True) for call in part]
@@ -218,15 +221,16 @@ class Jobs:
                 await self._watch(Call(part[0].id, part[0].task, part[0].queue, NULL, now_ms, 0), members)
         return found
 
-    async def _enqueue_one(self, call: Call, is_named: bool) -> Enqueued:
+    async def _enqueue_one(self, call: Call, *, is_named: bool, is_stored: bool) -> Enqueued:
         # A stored call that finds another job leaves no status, so a note tells its repeats which job it was.
         note = f"found:{call.enqueued_ms}:{call.id}"
-        noted = (await self.port.get([note]))[0].value if is_named and call.key else None
+        is_noted = is_stored and bool(call.key or (is_named and not call.is_debounced))
+        noted = (await self.port.get([note]))[0].value if is_noted else None
         if noted is not None:
             job = Enqueued(noted.decode(), is_new=False)
         else:
-            job = await self.enqueue(call, is_named=is_named, is_stored=is_named)
-            if is_named and job.id != call.id:
+            job = await self.enqueue(call, is_named=is_named, is_stored=is_stored)
+            if is_noted and not job.is_new and (job.id != call.id or not call.is_debounced):
                 await self.port.put([Put(note, job.id.encode(), None, max(call.keep_ms, DONE_MS_MIN))])
         if job.id != call.id and call.member is not None:  # the other job does not know this batch
             await self._remind(replace(call, id=job.id), 0)
@@ -239,7 +243,7 @@ class Jobs:
         await self.hold(replace(then, batch_size=len(calls)))
         if not calls:
             await self._continue(then.id)
-        return await self.enqueue_many(as_members(calls, then.id, collects=collects), is_named=False)
+        return await self.enqueue_many(as_members(calls, then.id, collects=collects))
 
     async def hold(self, then: Call) -> None:
         """Store a continuation, unless it is known. That has to happen before any of its members is sent."""
