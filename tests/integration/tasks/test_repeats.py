@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from millpond.tasks import Prepared
+import pytest
+
+from millpond.tasks import Prepared, current
 
 
 def test_a_stored_call_with_the_id_of_a_waiting_job_returns_that_job(world):
@@ -14,4 +16,43 @@ def test_a_stored_call_with_the_id_of_a_waiting_job_returns_that_job(world):
     world.start()
     assert job.result(30) == 1
     assert not world.app.send(Prepared.from_bytes(stored)).is_new
+    assert ran == [1]
+
+
+def indexer(world, by, while_running):
+    """Return a function that edits a document, and the versions that were indexed."""
+    ran = []
+
+    @world.app.task(unique="{document}" if by == "unique" else False)
+    def index(document: int, version: int) -> int:
+        if version == 1:
+            while_running()
+        ran.append(version)
+        return version
+
+    bound = index.using(debounce=0.05, id=None if by == "unique" else "index-7")
+    if by == "stored":
+        return lambda version: world.app.send(bound.prepare(7, version)), ran
+    return lambda version: bound.enqueue(7, version), ran
+
+
+@pytest.mark.parametrize("by", ["id", "unique", "stored"])
+def test_edits_that_come_while_the_job_runs_make_it_run_once_more(world, by):
+    later = []
+    edit, ran = indexer(world, by, lambda: later.extend([edit(version) for version in (2, 3, 4)]))
+    edit(1)
+    world.start()
+    world.until(lambda: later)
+    assert [job.result(30) for job in later] == [4, 4, 4]
+    assert ran == [1, 4]
+
+
+@pytest.mark.parametrize("world", ["memory"], indirect=True)
+@pytest.mark.parametrize("by", ["id", "unique"])
+def test_a_waiting_edit_is_cancelled_with_its_job(world, by):
+    edit, ran = indexer(world, by, lambda: (edit(2), world.app.job(current().id).cancel()))
+    edit(1)
+    for _ in range(3):
+        world.memory.advance(60)
+        world.memory.drain()
     assert ran == [1]

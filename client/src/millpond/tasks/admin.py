@@ -15,6 +15,7 @@ from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._core.tasks.listing import count_jobs, list_jobs
 from millpond._core.tasks.releases import declared_tasks, task_named
 from millpond._core.tasks.status import JobInfo, State
+from millpond._core.tasks.waiting import wait
 from millpond.tasks.backends.names import app_in, check_app_name
 from millpond.tasks.scans import Action, JobScans, ScannedJob
 from millpond.tasks.session import Session
@@ -48,7 +49,7 @@ class JobCalls:
         """Describe a job when it has ended, or as it is after `timeout`. Raises UnknownJob."""
         seconds = Session().seconds_of(timeout)
         until_ms = None if seconds is None else self._jobs.port.now_ms() + round(seconds * 1000)
-        view = await self._jobs.wait(id, None, until_ms)
+        view = await wait(self._jobs, id, None, until_ms)
         return (await self._jobs.described([view]))[0]
 
     async def jobs(

@@ -22,7 +22,7 @@ from millpond.tasks import session as sessions
 from millpond.tasks.admin import JobCalls
 from millpond.tasks.backends.names import check_app_name
 from millpond.tasks.failure import FailedAttempt
-from millpond.tasks.job import Job
+from millpond.tasks.job import Job, job_of
 from millpond.tasks.options import TaskOptions
 from millpond.tasks.session import Session, Work
 from millpond.tasks.task import AsyncTask, Prepared, Task, default_name
@@ -288,7 +288,7 @@ class App:
                 [each.call for each in prepared], is_stored=is_stored, named=named
             )
             pairs = zip(found, prepared, strict=True)
-            return [Job(self, job.id, each.call.lane, is_new=job.is_new) for job, each in pairs]
+            return [job_of(self, each.call, job) for job, each in pairs]
 
         return send
 

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
-from millpond.tasks.job import Job
+from millpond._core.tasks.jobs import Enqueued
+from millpond.tasks.job import job_of
 from millpond.wire.errors import InvalidConfig
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ class Deferred:
     def __init__(self, app: App, prepared: Sequence[Prepared], *, is_coming: bool) -> None:
         self._app = app
         self.prepared = prepared
-        self.jobs = [Job[Any](app, each.id, each.call.lane, is_new=True) for each in prepared]
+        self.jobs = [job_of(app, each.call, Enqueued(each.id, is_new=True)) for each in prepared]
         for job in self.jobs:
             job.is_coming = is_coming
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from millpond._core.tasks.attempts import Attempts, Ended, Ending, lost_ending, needs_status, wait_after
 from millpond._core.tasks.call import Call
+from millpond._core.tasks.errands import purpose_of
 from millpond._core.tasks.jobs import UNKNOWN
 from millpond._core.tasks.port import Lease
 from millpond._core.tasks.status import Progress
@@ -42,6 +43,9 @@ async def attempt(
 
     `enter` is told whether the job needs a process. It returns False if it has given the message back.
     """
+    if purpose_of(call):
+        await attempts.handle_other(call, lease, call.due_ms or 0)
+        return None
     task, slot, ending = app.find_task(call.task), None, None
     try:
         if task is None:

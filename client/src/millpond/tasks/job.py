@@ -8,7 +8,11 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from msgspec import json
 
 from millpond._core.durations import Duration
+from millpond._core.tasks.call import Call
+from millpond._core.tasks.edits import key_of_edits
+from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._core.tasks.status import JobInfo, State, Status, View, failure_of
+from millpond._core.tasks.waiting import job_of_edit, wait, wait_for_all
 from millpond.tasks.session import Work
 from millpond.wire.errors import OperationTimeout
 
@@ -23,9 +27,13 @@ class Job(Generic[R]):
     whose name begins with `a`.
     """
 
-    __slots__ = ("_app", "_lane", "id", "is_coming", "is_new")
+    __slots__ = ("_app", "_edits", "_lane", "id", "is_coming", "is_new")
 
-    def __init__(self, app: App, job: str, lane: str | None = None, *, is_new: bool = False) -> None:
+    def __init__(
+        self, app: App, job: str, lane: str | None = None, *, is_new: bool = False, edits: str = ""
+    ) -> None:
+        self._edits = edits
+        """For a debounced call: the key that says whether it waits for the end of this job."""
         self._app = app
         self._lane = lane
         """Where the job's message is, if this process has sent it."""
@@ -57,7 +65,17 @@ class Job(Generic[R]):
 
     def _waiting(self, timeout: Duration | None) -> Work[View]:
         until_ms = self._app.session.until_ms(timeout)
-        return lambda jobs: jobs.wait(self.id, self._lane, until_ms, is_coming=self.is_coming)
+
+        async def waiting(jobs: Jobs) -> View:
+            if self._edits and not self.is_new:
+                if (job := await job_of_edit(jobs, self._edits, self.id, until_ms)) is None:
+                    raise OperationTimeout(
+                        what=f"job {self.id}", timeout=self._app.session.seconds_of(timeout) or 0.0
+                    )
+                return await wait(jobs, job, self._lane, until_ms)
+            return await wait(jobs, self.id, self._lane, until_ms, is_coming=self.is_coming)
+
+        return waiting
 
     def _result_of(self, view: View, timeout: Duration | None) -> R:
         result: R = result_of(self._app, view.status, timeout)
@@ -91,6 +109,13 @@ class Job(Generic[R]):
 
     async def aretry(self) -> State:
         return (await self._app.session.acall(lambda jobs: jobs.retry(self.id, self._lane))).state
+
+
+def job_of(app: App, call: Call, job: Enqueued) -> Job[Any]:
+    """Return the handle of the job that stands for a call."""
+    return Job(
+        app, job.id, call.lane, is_new=job.is_new, edits=key_of_edits(call) if call.is_debounced else ""
+    )
 
 
 class Batch(Generic[R]):
@@ -139,7 +164,7 @@ class Batch(Generic[R]):
     def _waiting(self, timeout: Duration | None) -> Work[list[Status]]:
         ids, until_ms = [job.id for job in self.jobs], self._app.session.until_ms(timeout)
         options = {"collects": self._collects, "is_coming": bool(ids) and self.jobs[0].is_coming}
-        return lambda jobs: jobs.wait_for_all(ids, self._lane, until_ms, since_ms=self._since_ms, **options)
+        return lambda jobs: wait_for_all(jobs, ids, self._lane, until_ms, since_ms=self._since_ms, **options)
 
     def _results_of(self, statuses: list[Status], timeout: Duration | None) -> list[Any]:
         return [

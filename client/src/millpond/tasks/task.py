@@ -18,7 +18,7 @@ from millpond._core.durations import Duration
 from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, encode, key_of
 from millpond._core.tasks.jobs import Enqueued, Jobs, as_members
 from millpond.tasks.deferral import Deferral, Deferred, deferral_of
-from millpond.tasks.job import Batch, Job
+from millpond.tasks.job import Batch, Job, job_of
 from millpond.tasks.options import KeyLimit, TaskOptions, settings_of
 from millpond.tasks.session import Work, new_id
 from millpond.tasks.signature import Signature
@@ -91,7 +91,8 @@ class Bound(Generic[P, R]):
         priority, queue: in place of the task's.
         id: the job's id. While a job with this id is known, `enqueue` returns that one.
         debounce: a delay that begins anew with each call. A call replaces the waiting job that has the same
-            `id`, or else the same unique key, or else the same arguments.
+            `id`, or else the same unique key, or else the same arguments. If that job has begun, the task
+            runs once more.
         after_commit: True sends the job when Django's transaction has committed. For another database than
             the default one, pass its connection.
         outbox: a connection of Django, or a session or connection of SQLAlchemy. The job is stored in its
@@ -186,7 +187,7 @@ class Bound(Generic[P, R]):
         return lambda jobs: jobs.enqueue(call, is_named=self._options.id is not None)
 
     def _job(self, call: Call, job: Enqueued) -> Job[R]:
-        return Job(self._task.app, job.id, call.lane, is_new=job.is_new)
+        return job_of(self._task.app, call, job)
 
     def _deferred(self, calls: Sequence[Call], then: Call | None = None) -> Deferred:
         app = self._task.app

@@ -15,7 +15,9 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL, Call
-from millpond._core.tasks.jobs import Jobs, Known, known_of
+from millpond._core.tasks.edits import decode_edit
+from millpond._core.tasks.errands import purpose_of
+from millpond._core.tasks.jobs import UNKNOWN, Jobs, Known, known_of
 from millpond._core.tasks.port import ROUNDS_MAX, Lease, too_many_conflicts
 from millpond._core.tasks.status import Failure, Progress, Status, cancelled, has_expired, put_of
 from millpond._core.tasks.ticks import enqueue_run
@@ -24,7 +26,7 @@ from millpond.wire.errors import LeaseLost, UnknownJob
 UNFIT_MS: Final = 3_600_000
 """How long a job waits for a release that knows its task and takes its arguments."""
 UNFIT_WAIT_SECONDS: Final = (1.0, 30.0)
-"""The least and the most time between two tries of such a job."""
+"""The least and the most time between two tries of such a job, or of an errand."""
 MEMBER_SECONDS: Final = 1.0
 """How often a reminder looks whether its member has ended."""
 FAILED_MEMBER_SECONDS: Final = 60.0
@@ -129,7 +131,10 @@ class Attempts:
         raise too_many_conflicts()
 
     async def handle_other(self, call: Call, lease: Lease, due_ms: int) -> None:
-        """Handle and settle a tick that was due at this time, a watch or a reminder."""
+        """Handle and settle a tick that was due at this time, an errand, a watch or a reminder."""
+        if purpose_of(call):
+            await self._run_errand(call, lease, due_ms)
+            return
         if call.kind == "tick":
             await enqueue_run(self._jobs, call, call.task, due_ms)
         elif call.kind == "watch":
@@ -144,6 +149,17 @@ class Attempts:
             elif not status.is_forgotten(self._port.now_ms()):  # otherwise nobody can retry it
                 lease.release(FAILED_MEMBER_SECONDS if status.is_final else MEMBER_SECONDS)
                 return
+        lease.ack()
+
+    async def _run_errand(self, call: Call, lease: Lease, due_ms: int) -> None:
+        is_job = call.kind == "job"  # an earlier worker has made it one
+        if (known := await self.admit(call, lease) if is_job else UNKNOWN) is None:
+            return
+        if not await self._jobs.enqueue_edit(decode_edit(call.arguments)):
+            lease.release(_pause_after(self._port.now_ms() - (due_ms or call.enqueued_ms)))
+            return
+        if is_job:
+            await self._jobs.change(call, known, lambda status: status.ended("done", self._port.now_ms()))
         lease.ack()
 
     # --- after ------------------------------------------------------------------------------------------
@@ -183,8 +199,7 @@ class Attempts:
         if status.phase != "open" or status.call.token != ended.call.token:
             return await self._settle(ended.call, lease, status)
         if status.unfit_since_ms is not None:
-            least, most = UNFIT_WAIT_SECONDS
-            lease.release(min(most, max(least, (ended.now_ms - status.unfit_since_ms) / 4000)))
+            lease.release(_pause_after(ended.now_ms - status.unfit_since_ms))
         else:
             lease.nack(ended.wait_s or 0.0, _reason_of(status))
         return status
@@ -235,6 +250,11 @@ class Attempts:
             await self._jobs.follow_up([status])
             lease.expire() if status.phase == "expired" else lease.ack()
         return status
+
+
+def _pause_after(waited_ms: int) -> float:
+    least, most = UNFIT_WAIT_SECONDS
+    return min(most, max(least, waited_ms / 4000))
 
 
 def _reason_of(status: Status) -> str:

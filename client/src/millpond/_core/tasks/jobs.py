@@ -21,6 +21,8 @@ from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL, Call, Claim, Member, decode_call, encode, is_id
+from millpond._core.tasks.edits import NO_EDIT, Edit, Latest, latest_edit, note_edit
+from millpond._core.tasks.errands import errand_of
 from millpond._core.tasks.members import add_members, is_complete, member_ids
 from millpond._core.tasks.port import ROUNDS_MAX, Found, Outgoing, Port, Put, Stored, too_many_conflicts
 from millpond._core.tasks.status import (
@@ -40,10 +42,6 @@ from millpond._core.tasks.status import (
 )
 from millpond.wire.errors import Forbidden, InvalidRequest, MillpondError, QueueFull, UnknownJob
 
-LOOK_SECONDS: Final = (1.0, 2.0, 4.0)
-"""The times after which a waiting caller asks the queue whether it has lost the job. The last repeats."""
-OUTAGE_MS: Final = 60_000
-"""How long a caller that waits without a timeout bears with a cluster that is away."""
 REMINDER_MS: Final = 5000
 WATCH_MS: Final = (5000, 600_000)
 """The least and the most time between two looks at the members of a batch that collects errors."""
@@ -160,32 +158,83 @@ class Jobs:
         if not (is_named or is_stored or call.key):
             await self.send([call])
             return Enqueued(call.id, is_new=True)
+        if call.is_debounced:
+            return await self._debounce(call, is_named=is_named, is_stored=is_stored)
         for _ in range(ROUNDS_MAX):
-            own = await self._own(call, is_named=is_named) if is_named or is_stored else UNKNOWN
-            if is_stored and own.status is not None and _covers(own.status.call, call):
+            (other, _), claim, freed_ms = await self._rival(call, is_named=is_named, is_stored=is_stored)
+            if other is not None:
+                return Enqueued(other.call.id, is_new=False)
+            if skips_overlap and freed_ms > (call.due_ms or 0):
                 return Enqueued(call.id, is_new=False)
-            if own.status is not None and not own.status.is_forgotten(self.port.now_ms()):
-                other = UNKNOWN if call.is_debounced and own.status.is_final else own
-            else:
-                other = UNKNOWN
-            claim = Claim(own.version)
-            if call.key and other.status is None:
-                other, key_version, freed_ms = await self._holder(call.key)
-                claim = Claim(own.version, key_version)
-                for key in call.former_keys:
-                    other = (await self._holder(key)).job if other.status is None else other
-                if skips_overlap and freed_ms > (call.due_ms or 0):
-                    return Enqueued(call.id, is_new=False)
-            status = other.status
-            if status is not None and call.is_debounced and _is_replaceable(status):
-                is_outdated = is_stored and _covers(status.call, call)
-                if is_outdated or await self._replace(status.call, other.version, call):
-                    return Enqueued(status.call.id, is_new=False)
-            elif status is not None and (call.is_unique or status.call.id == call.id):
-                return Enqueued(status.call.id, is_new=False)
-            elif await self._start(call, claim):
+            if await self._start(call, claim):
                 return Enqueued(call.id, is_new=True)
         raise too_many_conflicts()
+
+    async def _rival(self, call: Call, *, is_named: bool, is_stored: bool) -> tuple[Known, Claim, int]:
+        """Return the job that has a call's id or key, the claim for a new job, and when the key was freed."""
+        own = await self._own(call, is_named=is_named) if is_named or is_stored else UNKNOWN
+        if (status := own.status) is not None:
+            is_over = status.is_final if call.is_debounced else status.is_forgotten(self.port.now_ms())
+            if not is_over or (is_stored and _covers(status.call, call)):
+                return own, Claim(own.version), 0
+        if not call.key:
+            return UNKNOWN, Claim(own.version), 0
+        other, key_version, freed_ms = await self._holder(call.key)
+        for key in call.former_keys:
+            other = (await self._holder(key)).job if other.status is None else other
+        return other, Claim(own.version, key_version), freed_ms
+
+    async def _debounce(self, given: Call, *, is_named: bool, is_stored: bool) -> Enqueued:
+        for _ in range(ROUNDS_MAX):
+            other, claim, _ = await self._rival(given, is_named=is_named, is_stored=is_stored)
+            call, rival, latest = (
+                given,
+                other.status and other.status.call,
+                await latest_edit(self.port, given),
+            )
+            if not is_stored:  # it is the latest call, whatever the clocks of other callers have said
+                after_ms = max(latest.order[0], rival.enqueued_ms if rival else 0)
+                call = replace(call, enqueued_ms=max(call.enqueued_ms, after_ms + 1))
+            elif (rival and _covers(rival, call)) or latest.order[0] > call.enqueued_ms:
+                return Enqueued(rival.id if rival else latest.job or call.id, is_new=False)
+            order = call.enqueued_ms, latest.order[1] + 1
+            if rival and _has_to_wait(call, other.status):
+                errand = errand_of("edit", self.port.new_id(), call, Edit(call, order[1]))
+                await self.send([errand])
+                await note_edit(self.port, call, Latest(order, errand=(errand.lane, errand.token)))
+                return Enqueued(rival.id, is_new=False)
+            if job := await self._replace_or_start(call, other, claim):
+                if latest != NO_EDIT:
+                    await note_edit(self.port, call, Latest(order, job.id))
+                return job
+        raise too_many_conflicts()
+
+    async def enqueue_edit(self, edit: Edit) -> bool:
+        """Enqueue an edit, or drop it for a later one. Returns False if its job has not ended yet."""
+        call, order = edit.call, (edit.call.enqueued_ms, edit.number)
+        for _ in range(ROUNDS_MAX):
+            other, claim, _ = await self._rival(call, is_named=False, is_stored=True)
+            if (await latest_edit(self.port, call)).outdates(order):  # a later job would make the claim fail
+                return True
+            if other.status is not None and _covers(other.status.call, call):
+                job: Enqueued | None = Enqueued(other.status.call.id, is_new=False)
+            elif _has_to_wait(call, other.status):
+                with suppress(UnknownJob):  # looking ends a job that its queue has lost
+                    await self.look(call.id if other.status is None else other.status.call.id)
+                return False
+            else:
+                job = await self._replace_or_start(call, other, claim)
+            if job:
+                await note_edit(self.port, call, Latest(order, job.id))
+                return True
+        raise too_many_conflicts()
+
+    async def _replace_or_start(self, call: Call, other: Known, claim: Claim) -> Enqueued | None:
+        """Give a debounced call its job. None: somebody else was quicker."""
+        if other.status is None or not _is_replaceable(other.status):
+            return Enqueued(call.id, is_new=True) if await self._start(call, claim) else None
+        old = other.status.call
+        return Enqueued(old.id, is_new=False) if await self._replace(old, other.version, call) else None
 
     async def _own(self, call: Call, *, is_named: bool) -> Known:
         """Return the job that has a call's id. An ordinary job that waits has no status, so if the id may be
@@ -496,85 +545,6 @@ class Jobs:
             return None
         return Claim(version, key_version, is_retry=True)
 
-    # --- waiting ----------------------------------------------------------------------------------------
-
-    async def wait(
-        self, job: str, lane: str | None, until_ms: int | None, *, is_coming: bool = False
-    ) -> View:
-        """Return a job when it has ended, or as it is at `until_ms`. With a `lane`, it is known to exist,
-        unless it `is_coming` from an outbox.
-        """
-        view = await self.look(job) if lane is None else None
-        version, turn, answered_ms = 0, 0, self.port.now_ms()
-        while view is None or not view.status.is_final:
-            lane = lane if view is None else view.status.call.lane
-            seconds = LOOK_SECONDS[min(turn, len(LOOK_SECONDS) - 1)]
-            left = seconds if until_ms is None else max(0.0, (until_ms - self.port.now_ms()) / 1000)
-            if left == 0 and view is not None:
-                break
-            try:
-                stored = await self.port.wait(JOB + job, version, min(seconds, left)) if left else None
-                turn += stored is None
-                status, version = (None, version) if stored is None else known_of(stored)
-                if status is not None and status.phase == "done":
-                    if status.is_forgotten(answered_ms):
-                        raise UnknownJob(id=job)
-                    return View(status)
-                view = await self.look(job, lane)
-                answered_ms = self.port.now_ms()
-            except MillpondError as error:  # a fail-over must not end a long wait
-                limit_ms = answered_ms + OUTAGE_MS if until_ms is None else until_ms
-                is_unsent = is_coming and view is None and not version and isinstance(error, UnknownJob)
-                if not (error.retriable or is_unsent) or self.port.now_ms() >= limit_ms:
-                    raise
-        return view
-
-    async def wait_for_all(
-        self,
-        jobs: Sequence[str],
-        lane: str | None,
-        until_ms: int | None,
-        *,
-        collects: bool,
-        is_coming: bool = False,
-        since_ms: int | None = None,
-    ) -> list[Status]:
-        """Return the statuses of jobs when all have ended. It ends early at a job that is unfinished at
-        `until_ms` or, unless it `collects`, has ended without a result; the list then has only that one.
-        A job whose `keep` has passed after `since_ms`, by default now, counts while its status is stored.
-        """
-        since_ms = self.port.now_ms() if since_ms is None else since_ms
-        ended: dict[str, Status] = {}
-        for start in range(0, len(jobs), TOGETHER):
-            left = list(jobs[start : start + TOGETHER])
-            while left:
-                doubtful = left[-1]
-                for job, stored in zip(left, await self._get_or_nothing(left), strict=False):
-                    status = known_of(stored).status
-                    if status is None or not status.is_final:
-                        continue
-                    is_past_keep = collects and status.is_forgotten(self.port.now_ms())
-                    if (status.phase == "done" or is_past_keep) and not status.is_forgotten(since_ms):
-                        ended[job] = status
-                    else:
-                        doubtful = job
-                if left := [job for job in left if job not in ended]:
-                    doubtful = left[-1] if doubtful in ended else doubtful
-                    view = await self.wait(doubtful, lane, until_ms, is_coming=is_coming)
-                    status = ended[doubtful] = view.status
-                    if status.phase != "done" and not (collects and status.is_final):
-                        return [status]
-                    left = [job for job in left if job != doubtful]
-        return [ended[job] for job in jobs]
-
-    async def _get_or_nothing(self, jobs: Sequence[str]) -> list[Stored]:
-        try:
-            return await self.port.get([JOB + job for job in jobs])
-        except MillpondError as error:
-            if not error.retriable:
-                raise
-            return []  # `wait` decides how long to bear with it
-
     # --- cancelling and retrying ------------------------------------------------------------------------
 
     async def cancel(self, job: str, lane: str | None = None) -> View:
@@ -582,6 +552,8 @@ class Jobs:
         for _ in range(ROUNDS_MAX):
             view = await self.look(job, lane)
             call, now_ms = view.status.call, self.port.now_ms()
+            if call.token and (latest := await latest_edit(self.port, call)).errand:
+                await note_edit(self.port, call, Latest(latest.order, job))
             if view.status.is_final:
                 return view
             await self.secure_count(call)
@@ -714,6 +686,11 @@ def _is_replaceable(status: Status) -> bool:
     """Whether a job still waits."""
     is_waiting = status.phase == "open" and not status.has_begun and status.cancel_ms is None
     return is_waiting and status.call.is_replaceable
+
+
+def _has_to_wait(call: Call, other: Status | None) -> bool:
+    """Whether a debounced call can neither replace another job nor run beside it."""
+    return other is not None and not _is_replaceable(other) and (call.is_unique or other.call.id == call.id)
 
 
 def _cancelling(status: Status, now_ms: int) -> Status:

@@ -1,0 +1,121 @@
+"""Waits until jobs have ended, also through an outage."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from millpond._core.tasks.edits import latest_in
+from millpond._core.tasks.jobs import TOGETHER, Jobs, known_of
+from millpond._core.tasks.port import Stored
+from millpond._core.tasks.status import JOB, Status, View
+from millpond.wire.errors import MillpondError, UnknownJob
+
+LOOK_SECONDS: Final = (1.0, 2.0, 4.0)
+"""The times after which a waiting caller asks the queue whether it has lost the job. The last repeats."""
+OUTAGE_MS: Final = 60_000
+"""How long a caller that waits without a timeout bears with a cluster that is away."""
+
+
+async def wait(
+    jobs: Jobs, job: str, lane: str | None, until_ms: int | None, *, is_coming: bool = False
+) -> View:
+    """Return a job when it has ended, or as it is at `until_ms`. With a `lane`, it is known to exist,
+    unless it `is_coming` from an outbox.
+    """
+    view = await jobs.look(job) if lane is None else None
+    version, turn, answered_ms = 0, 0, jobs.port.now_ms()
+    while view is None or not view.status.is_final:
+        lane = lane if view is None else view.status.call.lane
+        seconds = LOOK_SECONDS[min(turn, len(LOOK_SECONDS) - 1)]
+        left = seconds if until_ms is None else max(0.0, (until_ms - jobs.port.now_ms()) / 1000)
+        if left == 0 and view is not None:
+            break
+        try:
+            stored = await jobs.port.wait(JOB + job, version, min(seconds, left)) if left else None
+            turn += stored is None
+            status, version = (None, version) if stored is None else known_of(stored)
+            if status is not None and status.phase == "done":
+                if status.is_forgotten(answered_ms):
+                    raise UnknownJob(id=job)
+                return View(status)
+            view = await jobs.look(job, lane)
+            answered_ms = jobs.port.now_ms()
+        except MillpondError as error:  # a fail-over must not end a long wait
+            limit_ms = answered_ms + OUTAGE_MS if until_ms is None else until_ms
+            is_unsent = is_coming and view is None and not version and isinstance(error, UnknownJob)
+            if not (error.retriable or is_unsent) or jobs.port.now_ms() >= limit_ms:
+                raise
+    return view
+
+
+async def wait_for_all(
+    jobs: Jobs,
+    ids: Sequence[str],
+    lane: str | None,
+    until_ms: int | None,
+    *,
+    collects: bool,
+    is_coming: bool = False,
+    since_ms: int | None = None,
+) -> list[Status]:
+    """Return the statuses of jobs when all have ended. It ends early at a job that is unfinished at
+    `until_ms` or, unless it `collects`, has ended without a result; the list then has only that one.
+    A job whose `keep` has passed after `since_ms`, by default now, counts while its status is stored.
+    """
+    since_ms = jobs.port.now_ms() if since_ms is None else since_ms
+    ended: dict[str, Status] = {}
+    for start in range(0, len(ids), TOGETHER):
+        left = list(ids[start : start + TOGETHER])
+        while left:
+            doubtful = left[-1]
+            for job, stored in zip(left, await _get_or_nothing(jobs, left), strict=False):
+                status = known_of(stored).status
+                if status is None or not status.is_final:
+                    continue
+                is_past_keep = collects and status.is_forgotten(jobs.port.now_ms())
+                if (status.phase == "done" or is_past_keep) and not status.is_forgotten(since_ms):
+                    ended[job] = status
+                else:
+                    doubtful = job
+            if left := [job for job in left if job not in ended]:
+                doubtful = left[-1] if doubtful in ended else doubtful
+                view = await wait(jobs, doubtful, lane, until_ms, is_coming=is_coming)
+                status = ended[doubtful] = view.status
+                if status.phase != "done" and not (collects and status.is_final):
+                    return [status]
+                left = [job for job in left if job != doubtful]
+    return [ended[job] for job in ids]
+
+
+async def _get_or_nothing(jobs: Jobs, ids: Sequence[str]) -> list[Stored]:
+    try:
+        return await jobs.port.get([JOB + job for job in ids])
+    except MillpondError as error:
+        if not error.retriable:
+            raise
+        return []  # `wait` decides how long to bear with it
+
+
+async def job_of_edit(jobs: Jobs, key: str, job: str, until_ms: int | None) -> str | None:
+    """Wait until the edit under a key has its job, and return that; None at `until_ms`. Without a waiting
+    edit, it is `job`.
+    """
+    port, answered_ms = jobs.port, jobs.port.now_ms()
+    while True:
+        try:
+            (stored,) = await port.get([key])
+            if (latest := latest_in(stored.value)).errand is None:
+                return latest.job or job
+            found, answered_ms = await port.find(*latest.errand), port.now_ms()
+            if found is None or found.place in ("dead", "settled"):
+                if (await port.get([key]))[0] == stored:  # it was purged
+                    return job
+            elif until_ms is not None and answered_ms >= until_ms:
+                return None
+            else:
+                left = LOOK_SECONDS[-1] if until_ms is None else (until_ms - answered_ms) / 1000
+                await port.wait(key, stored.version, min(left, LOOK_SECONDS[-1]))
+        except MillpondError as error:
+            if not error.retriable or port.now_ms() >= (until_ms or answered_ms + OUTAGE_MS):
+                raise
