@@ -8,6 +8,7 @@ import os
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
 from weakref import WeakSet
@@ -19,10 +20,11 @@ from millpond._core.tasks.listing import list_jobs
 from millpond._core.tasks.status import JobInfo, State
 from millpond._system import at_fork
 from millpond.tasks import session as sessions
+from millpond.tasks._stored import send_prepared
 from millpond.tasks.admin import JobCalls
 from millpond.tasks.backends.names import check_app_name
 from millpond.tasks.failure import FailedAttempt
-from millpond.tasks.job import Job, job_of
+from millpond.tasks.job import Batch, Job, job_of, look_up_batch
 from millpond.tasks.options import TaskOptions
 from millpond.tasks.session import Session, Work
 from millpond.tasks.task import AsyncTask, Prepared, Task, default_name
@@ -222,6 +224,13 @@ class App:
             raise TypeError(f"the id of a job is a str, not {type(id).__name__}")
         return Job(self, id)
 
+    def batch(self, id: str) -> Batch[Any]:  # noqa: A002 - as batches call it
+        """Look up the batch with this id. Raises UnknownJob. `abatch` is the twin for coroutines."""
+        return self.session.call(partial(look_up_batch, self, id), repeats=True)
+
+    async def abatch(self, id: str) -> Batch[Any]:  # noqa: A002 - as above
+        return await self.session.acall(partial(look_up_batch, self, id), repeats=True)
+
     def jobs(
         self,
         *,
@@ -281,12 +290,7 @@ class App:
                 )
 
         async def send(jobs: Jobs) -> list[Job[Any]]:
-            for then in {each.then.id: each.then for each in prepared if each.then is not None}.values():
-                await jobs.hold(then)
-            named = {each.id for each in prepared if each.is_named}
-            found = await jobs.enqueue_many(
-                [each.call for each in prepared], is_stored=is_stored, named=named
-            )
+            found = await send_prepared(jobs, prepared, is_stored=is_stored)
             pairs = zip(found, prepared, strict=True)
             return [job_of(self, each.call, job) for job, each in pairs]
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from msgspec import json
 
 from millpond._core.durations import Duration
+from millpond._core.tasks.batches import Record, cancel_batch, count_states, find_batch, jobs_in
 from millpond._core.tasks.call import Call
 from millpond._core.tasks.edits import key_of_edits
 from millpond._core.tasks.jobs import Enqueued, Jobs
@@ -130,7 +131,14 @@ class Batch(Generic[R]):
         collects: bool,
         lane: str | None = None,
         since_ms: int | None = None,
+        record: Record | None = None,
+        is_new: bool = False,
     ) -> None:
+        self._record = record
+        self.id = record.name or record.id if record else then.id if then else ""
+        """The id, with which `app.batch` finds the batch in any process."""
+        self.is_new = is_new
+        """Whether `enqueue_many` has made this batch, and has not found it by `id=`."""
         self._since_ms = since_ms
         self._app = app
         self._collects = collects
@@ -161,6 +169,31 @@ class Batch(Generic[R]):
     async def aresults(self, timeout: Duration | None = None) -> list[R]:
         return self._results_of(await self._app.session.await_(self._waiting(timeout), timeout), timeout)
 
+    def counts(self) -> dict[str, int]:
+        """Return how many jobs are `unfinished`, `done`, `failed`, `cancelled` and `expired`, and how many
+        are `unknown`, such as after their `keep`. `acounts` is the twin for coroutines.
+        """
+        return self._app.session.call(self._count, repeats=True)
+
+    async def acounts(self) -> dict[str, int]:
+        return await self._app.session.acall(self._count, repeats=True)
+
+    def cancel(self) -> None:
+        """Cancel `then` and all unfinished jobs, except those that `unique=` has found. If this raises, call
+        it again. `acancel` is the twin for coroutines.
+        """
+        self._app.session.call(self._cancel)
+
+    async def acancel(self) -> None:
+        await self._app.session.acall(self._cancel)
+
+    async def _count(self, jobs: Jobs) -> dict[str, int]:
+        record = self._record or await find_batch(jobs.port, self.id)
+        return await count_states(jobs, record, [job.id for job in self.jobs])
+
+    async def _cancel(self, jobs: Jobs) -> None:
+        await cancel_batch(jobs, self._record or await find_batch(jobs.port, self.id))
+
     def _waiting(self, timeout: Duration | None) -> Work[list[Status]]:
         ids, until_ms = [job.id for job in self.jobs], self._app.session.until_ms(timeout)
         options = {"collects": self._collects, "is_coming": bool(ids) and self.jobs[0].is_coming}
@@ -173,6 +206,23 @@ class Batch(Generic[R]):
             else result_of(self._app, status, timeout)
             for status in statuses
         ]
+
+
+def batch_of(
+    app: App, record: Record, jobs: Sequence[Job[R]], then: Job[Any] | None = None, *, is_new: bool = False
+) -> Batch[R]:
+    """Return the handle of a batch with these jobs."""
+    then = then or (Job(app, record.id, record.lane, is_new=is_new) if record.has_then else None)
+    return Batch(app, jobs, then, collects=record.collects, lane=record.lane, record=record, is_new=is_new)
+
+
+async def look_up_batch(app: App, batch: str, jobs: Jobs) -> Batch[Any]:
+    """Return the handle of the batch with this id. Raises UnknownJob."""
+    record = await find_batch(jobs.port, batch)
+    members = [Job[Any](app, it, record.lane) for it in await jobs_in(jobs.port, record, range(record.size))]
+    for job in members:
+        job.is_coming = not (record.is_sent or record.is_cancelled)
+    return batch_of(app, record, members)
 
 
 def result_of(app: App, status: Status, timeout: Duration | None) -> Any:

@@ -10,11 +10,9 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from millpond._core.durations import Duration
+from millpond._core.tasks.ids import STATE_PARTITIONS, placed
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.status import JOB
 from millpond._core.timestamps import seconds
-from millpond.tasks.backends.names import STATE_PARTITIONS
-from millpond.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
     from millpond.tasks.app import App
@@ -25,7 +23,6 @@ T = TypeVar("T")
 Work: TypeAlias = Callable[[Jobs], Coroutine[Any, Any, T]]
 
 TURN_MS: Final = 20
-_ENDS: Final = tuple(b"%02x" % number for number in range(256))
 
 in_tests: Callable[[App], Session] | None = None
 """While the fixture `millpond_tasks` is in use: gives each app its session in memory."""
@@ -48,12 +45,7 @@ def new_id() -> str:
 
     Those two place the job's status in the partition whose turn it is.
     """
-    start, wanted = f"{time.time_ns():016x}{os.urandom(7).hex()}", partition_in_turn(STATE_PARTITIONS)
-    key = (JOB + start).encode()
-    for end in _ENDS:
-        if partition_for(key + end, STATE_PARTITIONS) == wanted:
-            return start + end.decode()
-    return f"{start}00"
+    return placed(f"{time.time_ns():016x}{os.urandom(7).hex()}", partition_in_turn(STATE_PARTITIONS))
 
 
 def worker_name() -> str:

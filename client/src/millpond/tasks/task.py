@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import cached_property, update_wrapper
@@ -15,15 +14,16 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, ParamSpec, TypeV
 from msgspec import Struct, json, structs
 
 from millpond._core.durations import Duration
+from millpond._core.tasks.batches import Planned, Record, enqueue_batch, plan
 from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, encode, key_of
-from millpond._core.tasks.jobs import Enqueued, Jobs, as_members
+from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond.tasks.deferral import Deferral, Deferred, deferral_of
-from millpond.tasks.job import Batch, Job, job_of
+from millpond.tasks.job import Batch, Job, batch_of, job_of
 from millpond.tasks.options import KeyLimit, TaskOptions, settings_of
 from millpond.tasks.session import Work, new_id
 from millpond.tasks.signature import Signature
 from millpond.wire.companions import Priority
-from millpond.wire.errors import InvalidArguments, InvalidConfig, MillpondError
+from millpond.wire.errors import InvalidArguments, InvalidConfig
 
 if TYPE_CHECKING:
     from millpond.tasks.app import App
@@ -48,6 +48,7 @@ class Prepared(Struct, frozen=True):
     """The continuation of the job's batch. Each member has it, since any of them may be sent first."""
     is_named: bool = False
     """Whether the caller has chosen the id, which another job may have."""
+    batch: Record | None = None
 
     @property
     def id(self) -> str:
@@ -89,7 +90,8 @@ class Bound(Generic[P, R]):
         delay, at: when the job is due: after this time, or at an aware datetime.
         ttl: how long after that the job expires, unless it is running or has ended.
         priority, queue: in place of the task's.
-        id: the job's id. While a job with this id is known, `enqueue` returns that one.
+        id: the job's id. While a job with this id is known, `enqueue` returns that one. For `enqueue_many`,
+            it is the id of the batch.
         debounce: a delay that begins anew with each call. A call replaces the waiting job that has the same
             `id`, or else the same unique key, or else the same arguments. If that job has begun, the task
             runs once more.
@@ -154,13 +156,14 @@ class Bound(Generic[P, R]):
         errors: with "wait", a job that ends without a result holds up `then` until a retry is done. With
             "collect", it counts as finished.
 
-        If this raises an error of the cluster, some of the jobs may run, and `then` does not. `aenqueue_many`
-        is the twin for coroutines.
+        If this raises an error of the cluster, some of the jobs may run, and `then` only if all were sent.
+        With `using(id=…)`, the call can be repeated, and sends what is missing. `aenqueue_many` is the twin
+        for coroutines.
         """
-        checked, held = self._checked_many(calls, then, errors)
+        planned = self._planned(calls, then, errors)
         if self._deferral is None:
-            return self._task.app.session.call(self._submit_many(checked, held, errors))
-        deferred, batch = self._deferred_many(checked, held, errors)
+            return self._task.app.session.call(self._submit_many(planned))
+        deferred, batch = self._deferred_many(planned)
         if deferred.prepared:
             self._deferral.add(deferred)
         return batch
@@ -168,18 +171,18 @@ class Bound(Generic[P, R]):
     async def aenqueue_many(
         self, calls: Iterable[Arguments], *, then: Prepared | None = None, errors: Errors = "wait"
     ) -> Batch[R]:
-        checked, held = self._checked_many(calls, then, errors)
+        planned = self._planned(calls, then, errors)
         if self._deferral is None:
-            return await self._task.app.session.acall(self._submit_many(checked, held, errors))
-        deferred, batch = self._deferred_many(checked, held, errors)
+            return await self._task.app.session.acall(self._submit_many(planned))
+        deferred, batch = self._deferred_many(planned)
         if deferred.prepared:
             await self._deferral.aadd(deferred)
         return batch
 
-    def _call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
+    def _call(self, args: Sequence[Any], kwargs: Mapping[str, Any], job: str = "") -> Call:
         task = self._task
         arguments = task.signature.encode(args, kwargs)
-        call = call_of(task.info, arguments, self._options, new_id(), task.app.session.now_ms())
+        call = call_of(task.info, arguments, self._options, job or new_id(), task.app.session.now_ms())
         task.slot_of(call)  # a template that does not fit is refused here, and not by the worker
         return call
 
@@ -189,58 +192,45 @@ class Bound(Generic[P, R]):
     def _job(self, call: Call, job: Enqueued) -> Job[R]:
         return job_of(self._task.app, call, job)
 
-    def _deferred(self, calls: Sequence[Call], then: Call | None = None) -> Deferred:
-        app = self._task.app
-        prepared = [Prepared(app.name, call, then, self._options.id is not None) for call in calls]
-        is_coming = self._deferral is not None and self._deferral.is_outbox
-        return Deferred(app, prepared, is_coming=is_coming)
+    def _deferred(
+        self, calls: Sequence[Call], then: Call | None = None, batch: Record | None = None
+    ) -> Deferred:
+        app, is_named = self._task.app, self._options.id is not None and batch is None
+        prepared = [Prepared(app.name, call, then, is_named, batch) for call in calls]
+        return Deferred(app, prepared, is_coming=self._deferral is not None and self._deferral.is_outbox)
 
-    def _deferred_many(
-        self, calls: list[Call], held: Call | None, errors: Errors
-    ) -> tuple[Deferred, Batch[R]]:
-        collects, last = errors == "collect", None
-        if held is None:
-            deferred = self._deferred(calls)
-        else:
-            held = structs.replace(held, batch_size=len(calls))
-            alone = self._deferred([held])  # what is sent if there are no members
-            deferred = self._deferred(as_members(calls, held.id, collects=collects), held) if calls else alone
-            last = alone.jobs[0]
-        lane = calls[0].lane if calls else None
-        return deferred, Batch(
-            self._task.app, deferred.jobs[: len(calls)], last, collects=collects, lane=lane
-        )
+    def _deferred_many(self, planned: Planned) -> tuple[Deferred, Batch[R]]:
+        record, calls, then = planned
+        alone = self._deferred([then] if then else [], None, record)  # what is sent if there are no members
+        deferred = self._deferred(calls, then, record) if calls else alone
+        last = alone.jobs[0] if then else None
+        return deferred, batch_of(self._task.app, record, deferred.jobs[: len(calls)], last, is_new=True)
 
-    def _checked_many(
-        self, given: Iterable[Arguments], then: Prepared | None, errors: Errors
-    ) -> tuple[list[Call], Call | None]:
-        """Return the calls of a batch, and that of its continuation."""
+    def _planned(self, given: Iterable[Arguments], then: Prepared | None, errors: Errors) -> Planned:
         app = self._task.app
         if errors not in ("wait", "collect"):
             raise InvalidConfig(key="errors", reason=f"{errors!r} is not 'wait' or 'collect'")
-        if self._options.id is not None or self._options.debounce is not None:
-            raise InvalidConfig(key="using", reason="id= and debounce= are for single jobs")
+        if self._options.debounce is not None:
+            raise InvalidConfig(key="using", reason="debounce= is for single jobs")
         if then is not None and not (
             isinstance(then, Prepared) and then.app_name == app.name and not then.call.key
         ):
             raise InvalidConfig(key="then", reason=f"must be `task.later(…)` of a task of app {app.name}")
-        calls = [self._call(*self._split(each, index)) for index, each in enumerate(given)]
-        # The same `then` may be given again, so it gets a new id.
-        return calls, None if then is None else structs.replace(then.call, id=new_id())
+        calls = [self._call(*self._split(each, index), "member") for index, each in enumerate(given)]
+        return plan(
+            calls,
+            then.call if then else None,
+            name=self._options.id or "",
+            collects=errors == "collect",
+            token=new_id(),
+            now_ms=app.session.now_ms(),
+        )
 
-    def _submit_many(self, calls: list[Call], held: Call | None, errors: Errors) -> Work[Batch[R]]:
-        app, collects, lane = self._task.app, errors == "collect", calls[0].lane if calls else None
-
+    def _submit_many(self, planned: Planned) -> Work[Batch[R]]:
         async def submit(jobs: Jobs) -> Batch[R]:
-            if held is None:
-                found, last = await jobs.enqueue_many(calls), None
-            else:
-                last = Job[Any](app, held.id, held.lane, is_new=True)
-                found = await _cancelling_at_error(
-                    jobs, held, jobs.enqueue_batch(calls, held, collects=collects)
-                )
-            members = [Job[R](app, each.id, lane, is_new=each.is_new) for each in found]
-            return Batch(app, members, last, collects=collects, lane=lane)
+            app, (record, found) = self._task.app, await enqueue_batch(jobs, planned)
+            members = [Job[R](app, each.id, record.lane, is_new=each.is_new) for each in found]
+            return batch_of(app, record, members, is_new=record.token == planned.record.token)
 
         return submit
 
@@ -251,19 +241,6 @@ class Bound(Generic[P, R]):
             reason = f"item {index} is {type(given).__name__}, not a tuple such as (value,) or a dict"
             raise InvalidArguments(task=self._task.name, reason=reason)
         return given, {}
-
-
-async def _cancelling_at_error(
-    jobs: Jobs, held: Call, sending: Coroutine[Any, Any, list[Enqueued]]
-) -> list[Enqueued]:
-    """Cancel the continuation of a batch that the backend has refused in part, such as for a full queue."""
-    try:
-        return await sending
-    except MillpondError as error:
-        if not isinstance(error, TimeoutError):  # a cluster that is away must not delay the error
-            with suppress(MillpondError):
-                await jobs.cancel(held.id, held.lane)
-        raise
 
 
 class Task(Bound[P, R]):

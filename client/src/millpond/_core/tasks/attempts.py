@@ -6,7 +6,7 @@ follows from it, and does not run.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple
@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from millpond._core.tasks.call import NULL, Call
 from millpond._core.tasks.edits import decode_edit
 from millpond._core.tasks.errands import purpose_of
+from millpond._core.tasks.guards import Guards
 from millpond._core.tasks.jobs import UNKNOWN, Jobs, Known, known_of
 from millpond._core.tasks.port import ROUNDS_MAX, Lease, too_many_conflicts
 from millpond._core.tasks.status import Failure, Progress, Status, cancelled, has_expired, put_of
@@ -27,10 +28,6 @@ UNFIT_MS: Final = 3_600_000
 """How long a job waits for a release that knows its task and takes its arguments."""
 UNFIT_WAIT_SECONDS: Final = (1.0, 30.0)
 """The least and the most time between two tries of such a job, or of an errand."""
-MEMBER_SECONDS: Final = 1.0
-"""How often a reminder looks whether its member has ended."""
-FAILED_MEMBER_SECONDS: Final = 60.0
-"""How often a reminder looks whether a member that has failed was retried."""
 
 
 class Ending(NamedTuple):
@@ -91,10 +88,12 @@ def needs_status(call: Call, lease: Lease) -> bool:
 class Attempts:
     """Decides whether the messages of one worker run, and stores how they end."""
 
-    def __init__(self, jobs: Jobs, worker: str) -> None:
+    def __init__(self, jobs: Jobs, worker: str, tell: Callable[[Status], None] = lambda _: None) -> None:
+        """`tell` gets each continuation that expires, because its batch cannot be completed."""
         self._jobs = Jobs(jobs.port, is_worker=True)
         self._port = jobs.port
         self._worker = worker
+        self._guards = Guards(self._jobs, tell)
 
     # --- before -----------------------------------------------------------------------------------------
 
@@ -137,18 +136,9 @@ class Attempts:
             return
         if call.kind == "tick":
             await enqueue_run(self._jobs, call, call.task, due_ms)
-        elif call.kind == "watch":
-            await self._jobs.check_watched(call)
-        elif call.member is not None:
-            try:
-                status: Status | None = (await self._jobs.look(call.id)).status
-            except UnknownJob:  # its `keep` has passed. The status of a done job is the first to go
-                status = (await self._jobs.read(call.id)).status
-            if status is None or status.phase == "done" or (status.is_final and call.member.collects):
-                await self._jobs.count_members([call])
-            elif not status.is_forgotten(self._port.now_ms()):  # otherwise nobody can retry it
-                lease.release(FAILED_MEMBER_SECONDS if status.is_final else MEMBER_SECONDS)
-                return
+        elif (again_s := await self._guards.handle(call)) is not None:
+            lease.release(again_s)
+            return
         lease.ack()
 
     async def _run_errand(self, call: Call, lease: Lease, due_ms: int) -> None:

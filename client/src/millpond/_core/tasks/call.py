@@ -72,7 +72,7 @@ class Call(Struct, frozen=True, omit_defaults=True):
     keep_ms: int
     kind: Literal["job", "tick", "reminder", "watch"] = "job"
     """A tick makes a job of a periodic task. A reminder counts the job `id` for its batch once it ends.
-    A watch finds the members of a batch that have ended without a worker; its arguments list them.
+    With a `batch_size`, it is the guard of that job's batch. A watch guards the members that it lists.
     """
     token: str = ""
     """The key of the message, if the job can have several. Only the one that its status names counts."""

@@ -17,13 +17,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from msgspec import Raw, Struct, json
+from msgspec import Struct, json
 from msgspec.structs import replace
 
-from millpond._core.tasks.call import NULL, Call, Claim, Member, decode_call, encode, is_id
+from millpond._core.tasks.call import NULL, Call, Claim, decode_call, encode, is_id, queue_of
 from millpond._core.tasks.edits import NO_EDIT, Edit, Latest, latest_edit, note_edit
 from millpond._core.tasks.errands import errand_of
-from millpond._core.tasks.members import add_members, is_complete, member_ids
+from millpond._core.tasks.members import add_members, guards_of, is_complete, member_ids
 from millpond._core.tasks.port import ROUNDS_MAX, Found, Outgoing, Port, Put, Stored, too_many_conflicts
 from millpond._core.tasks.status import (
     DONE_MS_MIN,
@@ -43,8 +43,6 @@ from millpond._core.tasks.status import (
 from millpond.wire.errors import Forbidden, InvalidRequest, MillpondError, QueueFull, UnknownJob
 
 REMINDER_MS: Final = 5000
-WATCH_MS: Final = (5000, 600_000)
-"""The least and the most time between two looks at the members of a batch that collects errors."""
 TOGETHER: Final = 1000
 """The most jobs in one step of a call for many."""
 _UNIQUE: Final = "unique:"
@@ -85,7 +83,6 @@ class _Holder(NamedTuple):
 
 
 _decode_key: Final = json.Decoder(_Key).decode
-_decode_watched: Final = json.Decoder(list[tuple[str, Member]]).decode
 _decode_progress: Final = json.Decoder(Progress).decode
 
 
@@ -97,6 +94,11 @@ def progress_key(job: str, attempt: int) -> str:
 def start_key(job: str, attempt: int) -> str:
     """Return the key of when an attempt began. Only attempts that take some time have it."""
     return f"start:{attempt}:{job}"
+
+
+def found_key(job: str, enqueued_ms: int) -> str:
+    """Return the key that says which other job a call has found. The call itself leaves no status."""
+    return f"found:{enqueued_ms}:{job}"
 
 
 def known_of(stored: Stored) -> Known:
@@ -252,47 +254,43 @@ class Jobs:
         return own
 
     async def enqueue_many(
-        self, calls: Sequence[Call], *, is_stored: bool = False, named: Container[str] = ()
+        self, calls: Sequence[Call], *, is_stored: bool = False, named: Container[str] = (), noted_ms: int = 0
     ) -> list[Enqueued]:
-        """Enqueue jobs, in steps that are not atomic. `named` has the ids that callers have chosen."""
+        """Enqueue jobs, in steps that are not atomic. `named` has the ids that callers have chosen.
+        `noted_ms`: how long to remember which other job stands for a call.
+        """
         found: list[Enqueued] = []
+        one = partial(self._enqueue_one, is_stored=is_stored, noted_ms=noted_ms or is_stored * DONE_MS_MIN)
         for start in range(0, len(calls), TOGETHER):
             part = calls[start : start + TOGETHER]
             if is_stored or any(call.key or call.id in named for call in part):
-                works = [self._enqueue_one(it, is_named=it.id in named, is_stored=is_stored) for it in part]
-                found += await self.port.together(works)
+                found += await self.port.together([one(call, is_named=call.id in named) for call in part])
             else:
                 await self.send(part)
                 found += [Enqueued(call.id, is_new=True) for call in part]
-            watched = zip(found[start:], part, strict=True)
-            if members := [(job.id, it.member) for job, it in watched if it.member and it.member.collects]:
-                now_ms = self.port.now_ms()
-                await self._watch(Call(part[0].id, part[0].task, part[0].queue, NULL, now_ms, 0), members)
         return found
 
-    async def _enqueue_one(self, call: Call, *, is_named: bool, is_stored: bool) -> Enqueued:
-        # A stored call that finds another job leaves no status, so a note tells its repeats which job it was.
-        note = f"found:{call.enqueued_ms}:{call.id}"
-        is_noted = is_stored and bool(call.key or (is_named and not call.is_debounced))
-        noted = (await self.port.get([note]))[0].value if is_noted else None
+    async def _enqueue_one(self, call: Call, *, is_named: bool, is_stored: bool, noted_ms: int) -> Enqueued:
+        note = found_key(call.id, call.enqueued_ms)
+        noted = (await self.port.get([note]))[0].value if is_stored and (call.key or is_named) else None
         if noted is not None:
             job = Enqueued(noted.decode(), is_new=False)
         else:
             job = await self.enqueue(call, is_named=is_named, is_stored=is_stored)
-            if is_noted and not job.is_new and (job.id != call.id or not call.is_debounced):
-                await self.port.put([Put(note, job.id.encode(), None, max(call.keep_ms, DONE_MS_MIN))])
+            # Two debounced calls may have the same id and millisecond.
+            is_other = job.id != call.id or (is_named and not job.is_new and not call.is_debounced)
+            if noted_ms and is_other:
+                await self.port.put([Put(note, job.id.encode(), None, noted_ms + call.keep_ms)])
         if job.id != call.id and call.member is not None:  # the other job does not know this batch
             await self._remind(replace(call, id=job.id), 0)
             if (known := await self.read(job.id)).status is not None and not known.status.is_adopted:
                 await self.change(known.status.call, known, partial(replace, is_adopted=True))
         return job
 
-    async def enqueue_batch(self, calls: Sequence[Call], then: Call, *, collects: bool) -> list[Enqueued]:
-        """Enqueue jobs, and a continuation that is held until they have finished."""
-        await self.hold(replace(then, batch_size=len(calls)))
-        if not calls:
-            await self._continue(then.id)
-        return await self.enqueue_many(as_members(calls, then.id, collects=collects))
+    async def send_guards(self, then: Call, lane: str) -> None:
+        """Send the guards of a continuation, before it is held."""
+        with suppress(Forbidden):  # those of another principal are still scheduled
+            await self.send(guards_of(then, queue_of(lane), self.port.now_ms()))
 
     async def hold(self, then: Call) -> None:
         """Store a continuation, unless it is known. That has to happen before any of its members is sent."""
@@ -389,6 +387,10 @@ class Jobs:
             value = encode(_Key(freed_ms=freed_ms))
             await self.port.put([Put(_UNIQUE + key, value, version, 24 * DONE_MS_MIN)])
 
+    async def continue_if_complete(self, then: Call) -> None:
+        if await is_complete(self.port, then.id, then.batch_size or 0):
+            await self._continue(then.id)
+
     async def _continue(self, batch: str) -> None:
         """Send the message of a held continuation. Of several such messages, one wins the claim."""
         for _ in range(ROUNDS_MAX):
@@ -406,34 +408,6 @@ class Jobs:
         """Make sure that a batch learns of a member's end, although the member's message is about to go."""
         if call.member is not None and call.member.collects:
             await self._remind(call, REMINDER_MS)
-
-    async def _watch(self, watch: Call, members: list[tuple[str, Member]]) -> None:
-        """Schedule a look at members. Unlike a message that waits in its queue, it survives a purge."""
-        now_ms, (least, most) = self.port.now_ms(), WATCH_MS
-        due_ms = now_ms + min(most, max(least, now_ms - watch.enqueued_ms))
-        arguments, token = Raw(encode(members)), self.port.new_id()
-        await self.send([replace(watch, kind="watch", arguments=arguments, token=token, due_ms=due_ms)])
-
-    async def check_watched(self, watch: Call) -> None:
-        """Count the members that have ended, such as by a purge, and go on watching the others."""
-        members = _decode_watched(watch.arguments)
-        stored = await self.port.get([JOB + job for job, _ in members])
-        ended: list[Call] = []
-        left: list[tuple[str, Member]] = []
-        for (job, member), (status, _) in zip(members, map(known_of, stored), strict=True):
-            has_ended = status is not None and status.is_final
-            if not (has_ended or left):  # one unfinished member is reason enough to come back
-                try:
-                    has_ended = (await self.look(job)).status.is_final
-                except UnknownJob:  # its `keep` has passed
-                    has_ended = True
-            if has_ended:
-                ended.append(replace(watch, id=job, member=member))
-            else:
-                left.append((job, member))
-        await self.count_members(ended)
-        if left:
-            await self._watch(watch, left)
 
     async def _remind(self, call: Call, delay_ms: int) -> None:
         now_ms, token = self.port.now_ms(), self.port.new_id()
@@ -638,10 +612,10 @@ class Jobs:
         call = status.call
         if status.phase == "done":
             raise InvalidRequest(reason=f"job {call.id} is done, and does not run again; enqueue a new one")
-        if call.batch_size is not None and not call.token:  # it was cancelled while it waited for its batch
+        if call.batch_size is not None and not call.token:  # it has ended while it waited for its batch
+            await self.send_guards(call, call.lane)
             await self.write(Status(call, "held"), version)
-            if await is_complete(self.port, call.id, call.batch_size):
-                await self._continue(call.id)
+            await self.continue_if_complete(call)
             return
         for _ in range(ROUNDS_MAX):
             claim = await self._claim_for_retry(call, version)
@@ -655,11 +629,6 @@ class Jobs:
             if (await self.read(call.id)).version != version:  # somebody else has retried it
                 return
         raise too_many_conflicts()
-
-
-def as_members(calls: Sequence[Call], batch: str, *, collects: bool) -> list[Call]:
-    """Give calls their places in a batch."""
-    return [replace(it, member=Member(batch, index, len(calls), collects)) for index, it in enumerate(calls)]
 
 
 def call_in(found: Found) -> Call | None:

@@ -12,14 +12,19 @@ from math import ceil
 from typing import Final
 
 from msgspec import json
+from msgspec.structs import replace
 
-from millpond._core.tasks.call import Call, encode
+from millpond._core.tasks.call import NULL, Call, Member, encode
 from millpond._core.tasks.port import ROUNDS_MAX, Port, Put, Stored, too_many_conflicts
 
 CHUNK: Final = 128
 """The members in one key. A member that finishes alone rewrites about 3 KB."""
 COUNTED_MS: Final = 365 * 86_400_000
 """How long a member stays counted. Another may run late, and then wait a month for each of its retries."""
+GUARD_MS: Final = (5000, 600_000)
+"""The least and the most time between two looks of a guard."""
+SPARE_GUARD_MS: Final = 3_600_000
+"""How often a second guard looks. A purge takes the first one if that waits in the queue just then."""
 
 _decode: Final = json.Decoder(dict[int, str]).decode
 
@@ -48,6 +53,37 @@ async def is_complete(port: Port, batch: str, size: int) -> bool:
     """Whether all members of a batch have been counted."""
     (root,) = await port.get([f"batch:{batch}"])
     return len(_members_in(root)) == ceil(size / CHUNK)
+
+
+async def first_uncounted(port: Port, batch: str, size: int) -> list[int]:
+    """Return the members to count in the first chunk that is not listed as complete."""
+    complete = _members_in((await port.get([f"batch:{batch}"]))[0])
+    for number in range(ceil(size / CHUNK)):
+        if number not in complete:
+            counted = _members_in((await port.get([_chunk_key(batch, number)]))[0])
+            indexes = range(number * CHUNK, min(size, (number + 1) * CHUNK))
+            if left := [index for index in indexes if index not in counted]:
+                return left
+            await _unite(port, {f"batch:{batch}": {number: ""}})
+    return []
+
+
+def guards_of(then: Call, queue: str, now_ms: int) -> list[Call]:
+    """Return the two guards of a continuation. The workers of 6b4fd346 take them for reminders of another
+    batch, and so keep them until the continuation has ended.
+    """
+    key = f"guard-{then.id}"
+    guard = Call(then.id, then.task, queue, NULL, now_ms, 0, "reminder", key, now_ms + GUARD_MS[0])
+    guard = replace(guard, member=Member("guards", 0, 1, collects=True), batch_size=then.batch_size)
+    return [
+        guard,
+        replace(guard, token=spare_key(then.id), due_ms=now_ms + SPARE_GUARD_MS, notes={"spare": True}),
+    ]
+
+
+def spare_key(batch: str) -> str:
+    """Return the key of the second guard's first message."""
+    return f"spare-{batch}"
 
 
 async def member_ids(port: Port, batch: str, size: int) -> list[str]:

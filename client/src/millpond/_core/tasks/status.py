@@ -97,7 +97,8 @@ class Status(Struct, frozen=True, omit_defaults=True):
         """
         if self.finished_ms is None or not self.is_final or self.phase == "failed":
             return False
-        if self.phase != "done" and self.call.member is not None and not self.call.member.collects:
+        is_awaited = self.is_adopted or (self.call.member is not None and not self.call.member.collects)
+        if self.phase != "done" and is_awaited:
             return False
         return now_ms >= self.finished_ms + self.call.keep_ms
 

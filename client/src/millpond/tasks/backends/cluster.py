@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 from millpond import Write
 from millpond._core.producer.accumulator import Preferred
 from millpond._core.tasks.call import headers_of
+from millpond._core.tasks.ids import STATE_PARTITIONS
 from millpond._core.tasks.port import (
     ABSENT,
     Found,
@@ -34,7 +35,7 @@ from millpond.tasks.backends.base import (
     stored_after,
     stored_of,
 )
-from millpond.tasks.backends.names import LANE, STATE_PARTITIONS, lane_in, prefix_of
+from millpond.tasks.backends.names import LANE, lane_in, prefix_of
 from millpond.tasks.session import partition_in_turn
 from millpond.wire.companions import Priority
 from millpond.wire.errors import Forbidden, OperationTimeout, PartialDelivery, UnknownGroup, UnknownTopic

@@ -7,8 +7,6 @@ from typing import Final
 
 from millpond.wire.errors import InvalidConfig
 
-STATE_PARTITIONS: Final = 6
-"""Few enough for results to share batches, and enough to rebuild an index of a million keys in a second."""
 LANE: Final = "queue-"
 """The prefix of a lane's topic or directory. With it, no lane is taken for a priority or for dead letters."""
 

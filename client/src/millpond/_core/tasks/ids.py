@@ -1,0 +1,36 @@
+"""The ids that are made for jobs and batches: 32 hexadecimal digits."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Final
+
+from millpond._core.tasks.status import JOB
+from millpond.wire.partitioner import partition_for
+
+STATE_PARTITIONS: Final = 6
+"""Few enough for results to share batches, and enough to rebuild an index of a million keys in a second."""
+NEIGHBOURS: Final = 1000
+"""How many members of a batch in a row have their statuses in one partition."""
+
+_ENDS: Final = tuple(b"%02x" % number for number in range(256))
+
+
+def placed(start: str, partition: int) -> str:
+    """Add two digits to an id, which place the job's status in this partition."""
+    key = (JOB + start).encode()
+    for end in _ENDS:
+        if partition_for(key + end, STATE_PARTITIONS) == partition:
+            return start + end.decode()
+    return f"{start}00"
+
+
+def id_of_named_batch(name: str) -> str:
+    """Return the id behind the one that a caller has given to a batch."""
+    return "b" + hashlib.blake2b(name.encode(), digest_size=16).hexdigest()[1:]
+
+
+def id_of_member(batch: str, index: int) -> str:
+    """Return the id of a batch's job. It is not stored, so this must never change."""
+    number = int(batch[:30], 16) + 1
+    return placed(f"{number + index:030x}", (number + index // NEIGHBOURS) % STATE_PARTITIONS)

@@ -1,0 +1,30 @@
+"""Sends prepared jobs: those of `app.send`, of an outbox, and those that have waited for a commit."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import groupby
+
+from millpond._core.tasks.batches import Planned, enqueue_batch, relay_part
+from millpond._core.tasks.jobs import Enqueued, Jobs
+from millpond.tasks.task import Prepared
+
+
+async def send_prepared(jobs: Jobs, prepared: Sequence[Prepared], *, is_stored: bool) -> list[Enqueued]:
+    """Return the job for each. Those that were stored may come twice, and without the rest of their batch."""
+    found: list[Enqueued] = []
+    for (record, then), group in groupby(prepared, lambda each: (each.batch, each.then)):
+        part = list(group)
+        calls = [each.call for each in part]
+        if record is None:
+            if then is not None:  # 6b4fd346 has stored it
+                await jobs.hold(then)
+            found += await jobs.enqueue_many(
+                calls, is_stored=is_stored, named={it.id for it in part if it.is_named}
+            )
+            continue
+        planned = Planned(record, calls, then) if record.size else Planned(record, [], calls[0])
+        sent = await relay_part(jobs, planned) if is_stored else (await enqueue_batch(jobs, planned))[1]
+        # The batch that has this name may have another size.
+        found += [*sent, *(Enqueued(it.id, not record.size) for it in calls[len(sent) :])][: len(calls)]
+    return found
