@@ -15,7 +15,9 @@ this package loads neither gRPC nor asyncio.
 from millpond._core.durations import Backoff
 from millpond._core.tasks.call import Parameter, TaskInfo
 from millpond._core.tasks.jobs import Enqueued
+from millpond._core.tasks.schedules import ScheduleInfo
 from millpond._core.tasks.status import STATES, JobError, JobInfo, Progress, State
+from millpond.tasks._schedules import Schedules
 from millpond.tasks.admin import TaskAdmin, list_apps
 from millpond.tasks.app import App
 from millpond.tasks.backends.names import app_in, app_of_queue
@@ -45,6 +47,8 @@ __all__ = [
     "Prepared",
     "Progress",
     "ScannedJob",
+    "ScheduleInfo",
+    "Schedules",
     "Snooze",
     "State",
     "Task",

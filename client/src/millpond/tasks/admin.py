@@ -6,17 +6,26 @@ import logging
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from millpond._core.durations import Duration
 from millpond._core.scans import Cursor, Scan
-from millpond._core.tasks.call import Options, TaskInfo, call_of, checked_arguments
+from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, checked_arguments
 from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._core.tasks.listing import count_jobs, list_jobs
 from millpond._core.tasks.releases import declared_tasks, task_named
+from millpond._core.tasks.schedules import (
+    ScheduleInfo,
+    find_schedules,
+    list_schedules,
+    pause_schedule,
+    remove_schedule,
+    set_schedule,
+)
 from millpond._core.tasks.status import JobInfo, State
 from millpond._core.tasks.waiting import wait
 from millpond.tasks.backends.names import app_in, check_app_name
+from millpond.tasks.options import ScheduleOptions, schedule_of
 from millpond.tasks.scans import Action, JobScans, ScannedJob
 from millpond.tasks.session import Session
 from millpond.wire.companions import Priority
@@ -113,10 +122,41 @@ class JobCalls:
         Only the names are checked here; the worker checks the values. Raises InvalidArguments, and
         UnknownTask unless a worker has declared the task.
         """
-        options, port = Options(delay, at, ttl, priority, queue, id, debounce), self._jobs.port
-        info = task_named(await self.tasks(), task)
-        call = call_of(info, checked_arguments(info, arguments), options, port.new_id(), port.now_ms())
+        call = await self._call(task, arguments, Options(delay, at, ttl, priority, queue, id, debounce))
         return await self._jobs.enqueue(call, is_named=id is not None)
+
+    async def _call(self, task: str, arguments: Mapping[str, Any], options: Options) -> Call:
+        info, port = task_named(await self.tasks(), task), self._jobs.port
+        return call_of(info, checked_arguments(info, arguments), options, port.new_id(), port.now_ms())
+
+    async def set_schedule(
+        self, schedule: str, task: str, arguments: Mapping[str, Any], /, **times: Unpack[ScheduleOptions]
+    ) -> ScheduleInfo:
+        """Make or replace a schedule, as `Schedules.set` does. Task and arguments are those of `enqueue`."""
+        call = await self._call(task, arguments, Options())
+        return await set_schedule(self._jobs.port, schedule, schedule_of(call, times))
+
+    async def schedule(self, schedule: str, /) -> ScheduleInfo | None:
+        """Describe the schedule with this id, if there is one."""
+        return next(iter(await find_schedules(self._jobs.port, [schedule])), None)
+
+    async def schedules(
+        self, *, prefix: str = "", after: str | None = None, limit: int = 100
+    ) -> list[ScheduleInfo]:
+        """List the schedules that were made at run time, as `Schedules.list` does."""
+        return await list_schedules(self._jobs.port, prefix=prefix, after=after, limit=limit)
+
+    async def pause_schedule(self, schedule: str, /) -> bool:
+        """Pause a schedule. Returns False if there is none."""
+        return await pause_schedule(self._jobs.port, schedule, is_paused=True)
+
+    async def resume_schedule(self, schedule: str, /) -> bool:
+        """Resume a schedule. Returns False if there is none."""
+        return await pause_schedule(self._jobs.port, schedule, is_paused=False)
+
+    async def remove_schedule(self, schedule: str, /) -> bool:
+        """Remove a schedule. Returns False if there was none."""
+        return await remove_schedule(self._jobs.port, schedule)
 
 
 class TaskAdmin(JobCalls):

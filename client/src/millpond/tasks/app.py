@@ -20,6 +20,7 @@ from millpond._core.tasks.listing import list_jobs
 from millpond._core.tasks.status import JobInfo, State
 from millpond._system import at_fork
 from millpond.tasks import session as sessions
+from millpond.tasks._schedules import Schedules
 from millpond.tasks._stored import send_prepared
 from millpond.tasks.admin import JobCalls
 from millpond.tasks.backends.names import check_app_name
@@ -230,6 +231,11 @@ class App:
 
     async def abatch(self, id: str) -> Batch[Any]:  # noqa: A002 - as above
         return await self.session.acall(partial(look_up_batch, self, id), repeats=True)
+
+    @property
+    def schedules(self) -> Schedules:
+        """The schedules that are made at run time."""
+        return Schedules(self)
 
     def jobs(
         self,

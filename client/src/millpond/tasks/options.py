@@ -12,11 +12,14 @@ from millpond._core.schedule_times import when_of
 from millpond._core.tasks.call import (
     ALL_ARGUMENTS,
     NAME_CHARACTERS_MAX,
+    Call,
     TaskInfo,
     check_queue_name,
     checked_ms,
     fields_of,
 )
+from millpond._core.tasks.port import Repeated
+from millpond._core.tasks.schedules import Schedule
 from millpond.wire.companions import Priority, companion
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.key_rates import RATE_MAX, RATE_MIN
@@ -28,7 +31,16 @@ KEEP_SECONDS: Final = 86_400.0
 TIME_LIMIT_SECONDS: Final = 3600.0
 
 
-class TaskOptions(TypedDict, total=False):
+class ScheduleOptions(TypedDict, total=False):
+    """When a task runs again and again; `App.task` describes them."""
+
+    cron: str
+    every: Duration
+    timezone: str | tzinfo
+    overlap: Literal["allow", "skip"]
+
+
+class TaskOptions(ScheduleOptions, total=False):
     """The options of `@app.task`; `App.task` describes them."""
 
     name: str
@@ -45,10 +57,6 @@ class TaskOptions(TypedDict, total=False):
     limit: int | tuple[int, str]
     rate: float | tuple[float, str]
     fair: str
-    cron: str
-    every: Duration
-    timezone: str | tzinfo
-    overlap: Literal["allow", "skip"]
 
 
 class KeyLimit(NamedTuple):
@@ -141,21 +149,35 @@ def _schedule_of(signature: inspect.Signature, options: TaskOptions) -> tuple[st
         for name in options.keys() & {"timezone", "overlap"}:
             raise InvalidConfig(key=name, reason="needs cron= or every=")
         return None, None, "UTC"
-    if cron is not None and every is not None:
-        raise InvalidConfig(key="every", reason="cannot be combined with cron=")
-    if (overlap := options.get("overlap", "allow")) not in ("allow", "skip"):
-        raise InvalidConfig(key="overlap", reason=f"{overlap!r} is not 'allow' or 'skip'")
     try:
         signature.bind()
     except TypeError as error:
         reason = f"a periodic task is called without arguments: {error}"
         raise InvalidConfig(key="every" if cron is None else "cron", reason=reason) from None
+    return _times_of(options)
+
+
+def schedule_of(call: Call, options: ScheduleOptions) -> Schedule:
+    """Check the options of a schedule for this call. Raises InvalidConfig, TypeError and ValueError."""
+    for name in options.keys() - ScheduleOptions.__annotations__.keys():
+        raise TypeError(f"a schedule has no option {name!r}")
+    if options.get("cron") is None and options.get("every") is None:
+        raise InvalidConfig(key="cron", reason="a schedule needs cron= or every=")
+    return Schedule(call, _times_of(options), options.get("overlap") == "skip")
+
+
+def _times_of(options: ScheduleOptions) -> Repeated:
+    cron, every = options.get("cron"), options.get("every")
+    if cron is not None and every is not None:
+        raise InvalidConfig(key="every", reason="cannot be combined with cron=")
+    if (overlap := options.get("overlap", "allow")) not in ("allow", "skip"):
+        raise InvalidConfig(key="overlap", reason=f"{overlap!r} is not 'allow' or 'skip'")
     when = when_of(
         delay=None, at=None, cron=cron, every=every, timezone=options.get("timezone", "UTC"), ttl=None
     )
     if cron is not None and len(when.cron.split()) != 5:
         raise InvalidConfig(key="cron", reason=f"{cron!r} does not have five fields")
-    return None if cron is None else when.cron, in_seconds(every), when.timezone
+    return Repeated(None if cron is None else when.cron, in_seconds(every), when.timezone)
 
 
 def _limit_of(signature: inspect.Signature, limit: object) -> KeyLimit | None:

@@ -20,6 +20,7 @@ from millpond._core.tasks.errands import purpose_of
 from millpond._core.tasks.guards import Guards
 from millpond._core.tasks.jobs import UNKNOWN, Jobs, Known, known_of
 from millpond._core.tasks.port import ROUNDS_MAX, Lease, too_many_conflicts
+from millpond._core.tasks.schedules import run_schedule
 from millpond._core.tasks.status import Failure, Progress, Status, cancelled, has_expired, put_of
 from millpond._core.tasks.ticks import enqueue_run
 from millpond.wire.errors import LeaseLost, UnknownJob
@@ -145,7 +146,14 @@ class Attempts:
         is_job = call.kind == "job"  # an earlier worker has made it one
         if (known := await self.admit(call, lease) if is_job else UNKNOWN) is None:
             return
-        if not await self._jobs.enqueue_edit(decode_edit(call.arguments)):
+        match purpose_of(call):
+            case "edit":
+                is_done = await self._jobs.enqueue_edit(decode_edit(call.arguments))
+            case "schedule":
+                is_done = await run_schedule(self._jobs, call, due_ms)
+            case _:  # it is for a later millpond
+                is_done = False
+        if not is_done:
             lease.release(_pause_after(self._port.now_ms() - (due_ms or call.enqueued_ms)))
             return
         if is_job:

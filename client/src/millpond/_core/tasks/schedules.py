@@ -1,0 +1,256 @@
+"""Schedules that programs make at run time. Each is a key, and a repeated errand that makes its jobs.
+
+Scheduling has no conditions, so each change of the times gets an errand of its own, which counts once the
+key names it. It is scheduled before that, and any other errand removes itself when it comes. So callers that
+die or stall cannot stop a schedule, or bring one back.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import zlib
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final, Literal
+
+from msgspec import Struct, json
+from msgspec.structs import replace
+
+from millpond._core.as_dict import AsDict
+from millpond._core.tasks.call import VALUE_BYTES_MAX, Call, encode, is_id
+from millpond._core.tasks.errands import errand_of
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.port import (
+    ROUNDS_MAX,
+    Outgoing,
+    Port,
+    Put,
+    Repeated,
+    Stored,
+    too_many_conflicts,
+    update,
+)
+from millpond._core.tasks.status import FAILED_MS, time_of
+from millpond._core.tasks.ticks import enqueue_run, next_run
+from millpond.wire.errors import Forbidden, InvalidConfig, InvalidRequest
+
+ID_CHARACTERS_MAX: Final = 150
+LIST_MAX: Final = 10_000
+INDEX_KEYS: Final = 256
+"""How many keys list the ids. Together they take over a million of the longest ASCII ids."""
+CALLER_MS: Final = 60_000
+"""How long an errand waits for its caller to name it."""
+
+
+class Schedule(Struct, frozen=True, omit_defaults=True):
+    """What is stored about a schedule."""
+
+    call: Call
+    when: Repeated
+    skips_overlap: bool = False
+    is_paused: bool = False
+    token: str = ""
+    """That of its errand, and of its entry in the index."""
+    active_ms: int = 0
+    """When it was made or resumed."""
+    changed_ms: int = 0
+    """When it got this errand. Up to then, the runs of earlier errands count."""
+
+    @property
+    def ticks(self) -> object:
+        """All that its errand depends on."""
+        return self.when, self.is_paused, self.call.queue, self.call.priority, self.call.fair
+
+
+class _Errand(Struct, frozen=True):
+    schedule: str
+    token: str
+    version: int
+    """The version of the key on which the caller's write depends."""
+    made_ms: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScheduleInfo(AsDict):
+    """A schedule that was made at run time. `arguments` are JSON values by name, and `every` is seconds.
+    `next_at` is None while it is paused.
+    """
+
+    id: str
+    task: str
+    queue: str
+    arguments: Any
+    cron: str | None
+    every: float | None
+    timezone: str
+    overlap: Literal["allow", "skip"]
+    is_paused: bool
+    next_at: datetime | None
+
+
+_decode: Final[Callable[[bytes], Schedule | None]] = json.Decoder(Schedule | None).decode
+_decode_errand: Final = json.Decoder(_Errand).decode
+_decode_index: Final = json.Decoder(dict[str, str]).decode
+
+
+async def set_schedule(port: Port, name: str, new: Schedule) -> ScheduleInfo:
+    """Make or replace a schedule. A paused one stays paused. Raises InvalidConfig and InvalidRequest."""
+    next_run(new.when, port.now_ms())  # no broker checks the times of a paused one
+    old = await _change(port, name, lambda old: replace(new, is_paused=old is not None and old.is_paused))
+    return _info_of(name, replace(new, is_paused=old is not None and old.is_paused), port.now_ms())
+
+
+async def pause_schedule(port: Port, name: str, *, is_paused: bool) -> bool:
+    """Pause or resume a schedule. Returns whether it exists."""
+    return await _change(port, name, lambda old: old and replace(old, is_paused=is_paused)) is not None
+
+
+async def remove_schedule(port: Port, name: str) -> bool:
+    """Remove a schedule. Returns whether it existed."""
+    return await _change(port, name, lambda _: None) is not None
+
+
+async def find_schedules(port: Port, names: list[str]) -> list[ScheduleInfo]:
+    """Describe those of these schedules that exist."""
+    found = zip(names, map(_schedule_in, await port.get(list(map(_key_of, names)))), strict=True)
+    return [_info_of(name, each, port.now_ms()) for name, each in found if each is not None]
+
+
+async def list_schedules(port: Port, *, prefix: str, after: str | None, limit: int) -> list[ScheduleInfo]:
+    """Describe schedules, in the order of their ids. Raises InvalidConfig."""
+    if type(limit) is not int or not 1 <= limit <= LIST_MAX:
+        raise InvalidConfig(key="limit", reason=f"must be from 1 to {LIST_MAX}, not {limit!r}")
+    index = await port.get([f"schedules:{number}" for number in range(INDEX_KEYS)])
+    listed = (name for value, _ in index for name in _decode_index(value or b"{}").values())
+    names = sorted({name for name in listed if name.startswith(prefix) and name > (after or "")})
+    found: list[ScheduleInfo] = []
+    while names and (room := limit - len(found)):
+        found += await find_schedules(port, names[:room])
+        del names[:room]
+    return found
+
+
+async def run_schedule(jobs: Jobs, call: Call, due_ms: int) -> bool:
+    """Handle an errand that was due at this time. Returns False if it has to come again."""
+    port, errand = jobs.port, _decode_errand(call.arguments)
+    (stored,) = await port.get([key := _key_of(errand.schedule)])
+    if stored.version == errand.version:
+        if port.now_ms() - errand.made_ms < CALLER_MS:
+            return False
+        (stored,) = await port.put(
+            [_put_of(key, _schedule_in(stored), stored.version)]
+        )  # it stops that caller
+    schedule = _schedule_in(stored)
+    is_named = schedule is not None and schedule.token == errand.token
+    if (
+        schedule
+        and not schedule.is_paused
+        and (is_named or schedule.active_ms < due_ms <= schedule.changed_ms)
+    ):
+        job = schedule.call
+        if schedule.skips_overlap and not job.is_unique:
+            job = replace(job, key=hashlib.blake2b(key.encode(), digest_size=16).hexdigest(), is_unique=True)
+        await enqueue_run(jobs, job, f"schedule-{errand.schedule}", due_ms)
+    if not is_named:
+        await _drop(port, errand.schedule, call.queue, errand.token)
+    return True
+
+
+async def _change(
+    port: Port, name: str, change: Callable[[Schedule | None], Schedule | None]
+) -> Schedule | None:
+    """Change a schedule, and return what it was before."""
+    (stored,) = await port.get([key := _key_of(name)])
+    for _ in range(ROUNDS_MAX):
+        new = change(old := _schedule_in(stored))
+        if new is None and old is None:
+            return None
+        if new is not None:
+            new = await _prepared(port, name, old, new, stored.version)
+        write = _put_of(key, new, stored.version)
+        (stored,) = await port.put([write])
+        current = _schedule_in(stored)
+        for each in (old, new):
+            if each is not None and (current is None or current.token != each.token):
+                await _drop(port, name, each.call.queue, each.token)
+        if stored.value == write.value:
+            return old
+    raise too_many_conflicts()
+
+
+async def _prepared(port: Port, name: str, old: Schedule | None, new: Schedule, version: int) -> Schedule:
+    """Give a schedule its errand and its entry in the index."""
+    if old is not None and old.ticks == new.ticks:
+        new = replace(new, token=old.token, active_ms=old.active_ms, changed_ms=old.changed_ms)
+        with suppress(Forbidden):  # it exists, and is another principal's
+            await _repeat(port, name, new, -1)  # in case it was cancelled by hand
+        return new
+    new = replace(new, token=port.new_id())
+    await _repeat(port, name, new, version)
+
+    def added(value: bytes | None) -> bytes:
+        if len(value or b"") > VALUE_BYTES_MAX and old is None:
+            raise InvalidRequest(reason="the app has too many schedules; remove some")
+        return encode(_decode_index(value or b"{}") | {new.token: name})
+
+    await update(port, _index_key(name), added)
+    now_ms = port.now_ms()
+    return replace(
+        new, active_ms=now_ms if old is None or old.is_paused else old.active_ms, changed_ms=now_ms
+    )
+
+
+async def _repeat(port: Port, name: str, schedule: Schedule, version: int) -> None:
+    if not schedule.is_paused:
+        token = schedule.token
+        errand = errand_of("schedule", token, schedule.call, _Errand(name, token, version, port.now_ms()))
+        await port.repeat(
+            Outgoing(errand.lane, f"schedule-{token}", encode(errand), errand.priority), schedule.when
+        )
+
+
+async def _drop(port: Port, name: str, queue: str, token: str) -> None:
+    """Remove an errand that will never count again."""
+
+    def without(value: bytes | None) -> bytes | None:
+        entries = _decode_index(value or b"{}")
+        return None if entries.pop(token, None) is None else encode(entries)
+
+    await update(port, _index_key(name), without)
+    with suppress(Forbidden):  # that of another principal goes on, and makes no jobs
+        await port.unschedule(queue, f"schedule-{token}")
+
+
+def _key_of(name: str) -> str:
+    if not is_id(name) or len(name) > ID_CHARACTERS_MAX:
+        raise InvalidConfig(
+            key="id", reason=f"must be 1 to {ID_CHARACTERS_MAX} printable characters, not {name!r}"
+        )
+    return f"schedule:{name}"
+
+
+def _index_key(name: str) -> str:
+    return f"schedules:{zlib.crc32(name.encode()) % INDEX_KEYS}"
+
+
+def _schedule_in(stored: Stored) -> Schedule | None:
+    return _decode(stored.value or b"null")
+
+
+def _put_of(key: str, schedule: Schedule | None, version: int) -> Put:
+    return Put(key, encode(schedule), version, FAILED_MS if schedule is None else None)
+
+
+def _info_of(name: str, schedule: Schedule, now_ms: int) -> ScheduleInfo:
+    return ScheduleInfo(
+        id=name,
+        task=schedule.call.task,
+        queue=schedule.call.queue,
+        arguments=json.decode(schedule.call.arguments),
+        overlap="skip" if schedule.skips_overlap else "allow",
+        is_paused=schedule.is_paused,
+        next_at=None if schedule.is_paused else time_of(next_run(schedule.when, now_ms)),
+        **schedule.when._asdict(),
+    )
