@@ -162,8 +162,11 @@ class Jobs:
             return Enqueued(call.id, is_new=True)
         if call.is_debounced:
             return await self._debounce(call, is_named=is_named, is_stored=is_stored)
-        for _ in range(ROUNDS_MAX):
-            (other, _), claim, freed_ms = await self._rival(call, is_named=is_named, is_stored=is_stored)
+        for turn in range(ROUNDS_MAX):
+            # A claim that seems lost may have won, if the job has got another message since.
+            (other, _), claim, freed_ms = await self._rival(
+                call, is_named=is_named, is_stored=is_stored or turn > 0
+            )
             if other is not None:
                 return Enqueued(other.call.id, is_new=False)
             if skips_overlap and freed_ms > (call.due_ms or 0):
@@ -187,7 +190,9 @@ class Jobs:
         return other, Claim(own.version, key_version), freed_ms
 
     async def _debounce(self, given: Call, *, is_named: bool, is_stored: bool) -> Enqueued:
-        for _ in range(ROUNDS_MAX):
+        for turn in range(ROUNDS_MAX):
+            if turn and not is_named and (await self.read(given.id)).version:  # as in `enqueue`
+                return Enqueued(given.id, is_new=not is_stored)
             other, claim, _ = await self._rival(given, is_named=is_named, is_stored=is_stored)
             call, rival, latest = (
                 given,
@@ -373,7 +378,7 @@ class Jobs:
         if members:
             await self.count_members(members)
         if keys := {each.call.key for each in statuses if each.call.key}:
-            await self.port.together([self._free(key) for key in keys])
+            await self.port.together([self._free(key) for key in sorted(keys)])
 
     async def count_members(self, calls: Sequence[Call]) -> None:
         """Count jobs as finished, and continue the batches that are then complete."""
