@@ -118,12 +118,20 @@ class Attempts:
             elif not is_own or status.phase != "open":
                 await self._settle(call, lease, status)
                 return None
+            elif status.holder is not None and status.holder[:2] > (lease.is_redriven, lease.attempt):
+                lease.nack(
+                    0.0, "a later attempt has begun"
+                )  # if the lease is valid, the queue has lost count
+                return None
             elif status.cancel_ms is not None:
                 await jobs.write(cancelled(status, now_ms, may_have_run=lease.may_have_run), known.version)
             elif has_expired(call, now_ms) and not lease.is_redriven:
                 await jobs.write(status.ended("expired", now_ms), known.version)
-            elif call.is_replaceable and not status.has_begun:
-                known = await jobs.write(begun := replace(status, has_begun=True), known.version)
+            elif call.is_replaceable:
+                holder = lease.is_redriven, lease.attempt, self._port.new_id()
+                known = await jobs.write(
+                    begun := replace(status, has_begun=True, holder=holder), known.version
+                )
                 if known.status == begun:
                     return known
             else:
@@ -196,7 +204,9 @@ class Attempts:
         assert status is not None, "it was written, or another was found"
         if status.phase != "open" or status.call.token != ended.call.token:
             return await self._settle(ended.call, lease, status)
-        if status.unfit_since_ms is not None:
+        if _is_overtaken(ended, status):
+            lease.release(UNFIT_WAIT_SECONDS[0])
+        elif status.unfit_since_ms is not None:
             lease.release(_pause_after(ended.now_ms - status.unfit_since_ms))
         else:
             lease.nack(ended.wait_s or 0.0, _reason_of(status))
@@ -204,6 +214,8 @@ class Attempts:
 
     def _after(self, ended: Ended, status: Status) -> Status:
         """Return the status of an unfinished job after an attempt."""
+        if _is_overtaken(ended, status):
+            return status
         ending, now_ms, kind = ended.ending, ended.now_ms, ended.ending.kind
         has_run = ending.started_ms is not None or kind in ("error", "fail")
         attempts = max(status.attempts, status.earlier_attempts + ended.lease.attempt - (not has_run))
@@ -248,6 +260,11 @@ class Attempts:
             await self._jobs.follow_up([status])
             lease.expire() if status.phase == "expired" else lease.ack()
         return status
+
+
+def _is_overtaken(ended: Ended, status: Status) -> bool:
+    """Whether another worker has begun the job since this attempt began."""
+    return ended.known.status is not None and status.holder not in (None, ended.known.status.holder)
 
 
 def _pause_after(waited_ms: int) -> float:

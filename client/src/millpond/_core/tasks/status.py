@@ -86,6 +86,10 @@ class Status(Struct, frozen=True, omit_defaults=True):
     """Since when workers have not known the task, or have refused its arguments."""
     is_adopted: bool = False
     """Whether a batch has found this unique job, and counts it as a member."""
+    holder: tuple[bool, int, str] | None = None
+    """The latest delivery that has begun: whether it was redriven, its attempt, and an id. Only that one may
+    end the job, and so free its key or id for another.
+    """
 
     @property
     def is_final(self) -> bool:
