@@ -58,7 +58,7 @@ GRPCIO_NEWEST := grpcio<2
 STUBS := client/src/millpond/v1 broker/src/millpond_broker/v1
 
 .DELETE_ON_ERROR:
-.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank task-kills soak stalled bench bench-kafka bench-queues bench-cloud bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems console-check console-picture console-libraries chromium wine-check clean
+.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster sim-tasks failover upgrade bank task-kills soak stalled bench bench-kafka bench-queues bench-cloud bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems console-check console-picture console-libraries chromium wine-check clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "%-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -93,7 +93,7 @@ proofs-real: $(VENV)/.installed-dev ## only the others
 search: $(VENV)/.installed-dev ## new cases for all that is random, before a release or after a larger change: SEARCH_SEEDS=n for each simulation
 	@first=$(if $(filter file,$(origin FIRST)),$$(($$(date +%s) * 1000)),$(FIRST)); failed=; \
 	try() { echo "== make $$*"; $(MAKE) --no-print-directory "$$@" || failed="$$failed\n  make $$*"; }; \
-	for simulation in sim sim-cluster 'sim-cluster GROUP=1' 'sim-cluster QUEUE=1' fuzz; do \
+	for simulation in sim sim-cluster 'sim-cluster GROUP=1' 'sim-cluster QUEUE=1' sim-tasks fuzz; do \
 		try $$simulation FIRST=$$first SEEDS=$(SEARCH_SEEDS); done; \
 	try search-tests FIRST=$$first; \
 	try storage-fuzz EXAMPLES=$$((10 * $(SEARCH_SEEDS))); \
@@ -168,6 +168,9 @@ sim: $(VENV)/.installed-dev ## SEEDS=n runs of the mixed world, where all featur
 
 sim-cluster: $(VENV)/.installed-dev ## likewise of replication, judged on the wire; GROUP=1, QUEUE=1: each with a consumer group, a work queue
 	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.cluster $(if $(COVERAGE),--coverage) $(if $(GROUP),--group) $(if $(QUEUE),--queue) $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
+
+sim-tasks: $(VENV)/.installed-dev ## likewise of the rules of tasks, with callers and workers of several releases
+	$(BIN)/python -m tests.sim.tasks $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
 
 failover: $(VENV)/.installed-dev ## KILLS=n times SIGKILL of a leader: until the next acknowledged write, and is all read
 	$(BIN)/python -m bench.failover --kills $(KILLS)

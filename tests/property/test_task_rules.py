@@ -1,0 +1,28 @@
+"""The simulation of tasks is clean, repeats itself, and finds each planted bug."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sim.tasks.mutants import MUTANTS
+from tests.sim.tasks.run import run
+
+pytestmark = pytest.mark.simulated
+
+
+@pytest.mark.parametrize("first", range(0, 200, 50))
+def test_every_promise_holds_whoever_dies_or_stalls_when(first):
+    assert [report[:2] for report in map(run, range(first, first + 50)) if report.broken] == []
+
+
+def test_a_seed_gives_the_same_run_again():
+    for seed in range(5):
+        assert (run(seed, first := []), first) == (run(seed, second := []), second)
+
+
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_planted_bug_breaks_its_invariant(name):
+    with MUTANTS[name].planted():
+        found = next((it for it in map(run, range(600)) if it.broken[:1] == (MUTANTS[name].invariant,)), None)
+    assert found is not None
+    assert not run(found.seed).broken

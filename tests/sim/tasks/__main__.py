@@ -1,0 +1,41 @@
+"""The rules of tasks under faults: `python -m tests.sim.tasks --seeds 1000`, or `make sim-tasks`."""
+
+from __future__ import annotations
+
+import argparse
+import multiprocessing
+import sys
+from collections import Counter
+
+from tests.sim.tasks.run import run
+from tests.support.results import print_result
+
+
+def main() -> int:
+    """0: all clean."""
+    parser = argparse.ArgumentParser(prog="python -m tests.sim.tasks", description=__doc__)
+    parser.add_argument("--seeds", type=int, default=1000, help="how many")
+    parser.add_argument("--first", type=int, default=0, help="the first of them")
+    parser.add_argument("--replay", type=int, metavar="SEED", help="this seed alone, with all its calls")
+    parser.add_argument("--processes", type=int, help="as many as there are cores if not given")
+    options = parser.parse_args()
+    if options.replay is not None:
+        report = run(options.replay, trace := [])
+        print(*trace, report.broken or "clean", sep="\n")
+        return int(bool(report.broken))
+    seeds, counts, failed = range(options.first, options.first + options.seeds), Counter(), 0
+    with multiprocessing.get_context("spawn").Pool(options.processes) as pool:
+        for report in pool.imap(run, seeds, 10):
+            counts.update(report.counts)
+            if report.broken:
+                failed += 1
+                print(f"seed {report.seed}:", *report.broken, flush=True)
+    print(", ".join(f"{what} {count}" for what, count in sorted(counts.items())))
+    print_result(
+        f"sim-tasks SEEDS={len(seeds)} ({seeds[0]}-{seeds[-1]}) {f'FAILED ({failed})' if failed else 'clean'}"
+    )
+    return int(failed > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,213 @@
+"""The invariants. The judge sees each write of a key, each body, and what callers were told."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from contextlib import contextmanager
+
+from msgspec import json
+
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.schedules import list_schedules
+from millpond._core.tasks.status import JOB, decode_status
+from millpond._core.tasks.ticks import RECENT_MS
+from millpond.errors import UnknownJob
+from tests.sim.tasks.programs import EVERY, LIMIT
+
+ENDS = "every job ends"
+ONE_END = "a job has one final state"
+LIMITS = "limits hold"
+UNIQUE = "uniqueness holds"
+THEN = "then is enqueued once"
+RUNS = "no planned run is missed"
+REMOVED = "a removed schedule stops"
+EDITS = "the last edit runs last"
+
+
+class Broken(Exception):
+    """Its arguments are the invariant, and what was seen."""
+
+
+def require(holds, invariant, *seen):
+    if not holds:
+        raise Broken(invariant, *seen)
+
+
+class Judge:
+    def __init__(self, world):
+        self._world, world.watch = world, self._written
+        self.statuses = {}
+        self.told, self.records, self.batches = [], [], {}
+        self.retried, self.cancelled = set(), set()
+        self.unguarded = set()
+        """The batches of earlier callers, whose continuations may wait for ever."""
+        self.is_purged = False
+        self._ends, self._tokens = defaultdict(set), defaultdict(set)
+        self._bodies, self._ran, self._unfenced = [], set(), set()
+        self._edits = defaultdict(list)
+        self._continued = {}
+        """For each continuation that has run: the final states that all jobs had had by then."""
+        self._declared_ms, self._schedules = defaultdict(list), {}
+
+    def _written(self, key, value):
+        if key.startswith("schedule:"):
+            schedule, name, now_ms = (
+                json.decode(value),
+                key.removeprefix("schedule:"),
+                self._world.clock.now_ms,
+            )
+            if schedule is None or schedule.get("is_paused"):
+                self._schedules[name] = None if schedule is None else []
+            else:
+                self._schedules[name] = [*(self._schedules.get(name) or ()), (now_ms, schedule["when"][1])]
+        if not key.startswith(JOB):
+            return
+        new = decode_status(value)
+        job, old = new.call.id, self.statuses.get(new.call.id)
+        self.statuses[job] = new
+        if old is not None and old.is_final:
+            is_retry = job in self.retried and old.phase != "done"
+            is_revived = (old.phase, new.phase) == ("expired", "held") and job.startswith("b")
+            is_another = new.call.token != old.call.token and (new.call.is_debounced or not new.call.keep_ms)
+            invariant = THEN if new.call.task == "then" else ONE_END
+            require(
+                not new.is_final and (is_retry or is_revived or is_another),
+                invariant,
+                job,
+                old.phase,
+                new.phase,
+            )
+        if new.is_final:
+            self._ends[job].add(new.phase)
+            self._world.counts[new.phase] += 1
+        if new.phase == "done" and new.call.keep_ms:
+            require(job in self._ran, ENDS, job, "is done, and never ran")
+        if new.phase == "expired" and new.call.task != "then":
+            require(new.call.expires_ms or self.is_purged, ENDS, job, "was lost")
+        if new.call.task == "then" and new.call.token:
+            self._tokens[job].add(new.call.token)
+            require(len(self._tokens[job]) == 1, THEN, job, "has two messages")
+            self._continued.setdefault(job, {it: set(ends) for it, ends in self._ends.items()})
+        if new.call.is_unique and not new.is_final:
+            others = [
+                it
+                for it, each in self.statuses.items()
+                if each.call.key == new.call.key and not each.is_final
+            ]
+            require(others == [job], UNIQUE, others, "are unfinished")
+
+    def leased(self, lease):
+        if lease.process.is_earlier:  # such a worker ends a job also after it has lost its lease
+            self._unfenced.add(lease.message.sent.key)
+
+    @contextmanager
+    def running(self, call, lease, before):
+        """`before`: the job's status when the lease began."""
+        self._ran.add(call.id)
+        arguments = json.decode(call.arguments)
+        if lease.is_valid:
+            self._check_start(call, arguments, before)
+        self._bodies.append(body := (call, arguments.get("key"), lease))
+        try:
+            yield
+        finally:
+            self._bodies.remove(body)
+
+    def _check_start(self, call, arguments, before):
+        self._world.counts["bodies"] += 1
+        if before is not None and before.call.token == call.token:
+            require(
+                before.phase not in ("done", "cancelled", "expired"), ONE_END, call.id, "runs after its end"
+            )
+        if not (call.is_debounced or call.id in self.retried):
+            self._tokens[call.id].add(call.token)
+            require(len(self._tokens[call.id]) == 1, ONE_END, call.id, "runs from two messages")
+        beside = [it for it, key, lease in self._bodies if lease.is_valid and key == arguments.get("key")]
+        if call.task in ("limited", "renamed"):
+            require(sum(it.task in ("limited", "renamed") for it in beside) < LIMIT, LIMITS, call.id)
+        elif call.task in ("unique", "unique_index", "index"):
+            for other in beside:
+                is_excused = self._unfenced & {call.message_key, other.message_key}
+                require(other.task != call.task or is_excused, UNIQUE, call.id, "runs beside", other.id)
+
+    def begin_edit(self, task):
+        self._edits[task].append([self._world.clock.now_ms, None])
+        return len(self._edits[task]) - 1
+
+    def end_edit(self, task, version):
+        self._edits[task][version][1] = self._world.clock.now_ms
+
+    def enqueued_batch(self, then, ids, *, collects):
+        self.batches[then] = ids, collects
+
+    def declared(self, worker):
+        for task in EVERY.keys() & worker.app.tasks.keys():
+            if not worker.is_earlier:
+                self._declared_ms[task].append(self._world.clock.now_ms)
+
+    # --- at the end -------------------------------------------------------------------------------------
+
+    async def check_schedules(self, periodic, until_ms):
+        """`periodic`: the tasks that the last workers have."""
+        port = self._world.port
+        for task in periodic if not self.is_purged else ():
+            declared = self._declared_ms[task]
+            for due_ms in _runs(EVERY[task], declared[0], until_ms):
+                # Of runs that no worker with the task has seen for minutes, only the latest is made up.
+                is_seen = sum(due_ms < at_ms < due_ms + RECENT_MS - 30_000 for at_ms in declared) > 1
+                is_owed = is_seen or (task in ("steady", "sweep") and not self._unfenced)
+                require(f"{task}-{due_ms}" in self.statuses or not is_owed, RUNS, task, due_ms)
+                self._world.counts["planned runs"] += is_owed
+        active = {name: changes for name, changes in self._schedules.items() if changes}
+        for name, changes in active.items() if not self.is_purged else ():
+            runs = {*_runs(80, changes[0][0], until_ms), *_runs(changes[-1][1], changes[-1][0], until_ms)}
+            for due_ms in runs:  # both of the possible intervals have a run every 80 s
+                require(f"schedule-{name}-{due_ms}" in self.statuses, RUNS, name, due_ms)
+        keys = sorted(key if key.startswith("periodic") else "schedule" for _, key in port._repeated)
+        wanted = sorted([f"periodic-{task}" for task in periodic] + ["schedule"] * len(active))
+        require(keys == wanted, REMOVED if len(keys) > len(wanted) else RUNS, keys)
+        listed = [it.id for it in await list_schedules(port, prefix="", after=None, limit=9)]
+        require(
+            listed == sorted(it for it, each in self._schedules.items() if each is not None), RUNS, listed
+        )
+
+    async def check_jobs(self):
+        for then, (ids, collects) in self.batches.items():  # before anybody looks, which could help
+            if then in self.cancelled or (self.is_purged and then in self.unguarded):
+                continue
+            if then in self._continued:
+                ends = [self._continued[then].get(it, ()) for it in ids or ()]
+                require(
+                    all("done" in it or (collects and it) for it in ends) or self.is_purged,
+                    THEN,
+                    then,
+                    "ran early",
+                )
+            else:
+                is_due = collects or (ids is not None and all("done" in self._ends[it] for it in ids))
+                require(not is_due or then in self.unguarded, THEN, then, "is not enqueued")
+        for job in dict.fromkeys([*self.told, *self.statuses]):
+            try:
+                status = (await Jobs(self._world.port).look(job)).status
+                require(status.is_final or status.phase == "held", ENDS, job, status.phase)
+            except UnknownJob:
+                require(job in self.statuses or self.is_purged, ENDS, job, "is unknown")
+        for task, edits in self._edits.items() if not self.is_purged else ():
+            if acknowledged := [began_ms for began_ms, ended_ms in edits if ended_ms]:
+                calls = [it.call for it in self.statuses.values() if it.call.task == task]
+                require(calls, EDITS, task, "never ran")
+                _, ended_ms = edits[version := json.decode(calls[-1].arguments)["version"]]
+                require(ended_ms is None or ended_ms >= max(acknowledged), EDITS, task, version, edits)
+
+    def check_nothing_waits(self):
+        for job, status in self.statuses.items():
+            require(status.phase != "held" or job in self.unguarded, ENDS, job, "is held for ever")
+        for (_, key), message in self._world.port.messages.items():
+            require(message.place in ("dead", "settled"), ENDS, key, "never goes", message.sent.value)
+
+
+def _runs(every, after_ms, until_ms):
+    step = round(1000 * every)
+    return range(
+        ((after_ms + 1000) // step + 1) * step, until_ms, step
+    )  # clocks differ by less than a second

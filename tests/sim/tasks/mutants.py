@@ -1,0 +1,60 @@
+"""Planted bugs: the product's code with one thing wrong, and the invariant that each has to break."""
+
+from __future__ import annotations
+
+import inspect
+import textwrap
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from millpond._core.tasks import attempts, schedules, ticks
+from millpond._core.tasks.deploys import Deploys
+from millpond._core.tasks.guards import Guards
+from millpond._core.tasks.jobs import Jobs
+from millpond.tasks import Task
+from tests.sim.tasks import judge
+
+
+class Mutant(NamedTuple):
+    invariant: str
+    function: object
+    right: str
+    wrong: str
+
+    def planted(self):
+        source, made = textwrap.dedent(inspect.getsource(self.function)), {}
+        assert source.count(self.right) == 1, f"{self.function.__qualname__} has changed"
+        exec(source.replace(self.right, self.wrong), self.function.__globals__, made)
+        return _code_replaced(self.function, made[self.function.__name__].__code__)
+
+
+@contextmanager
+def _code_replaced(function, code):
+    usual, function.__code__ = function.__code__, code
+    try:
+        yield
+    finally:
+        function.__code__ = usual
+
+
+MUTANTS = {
+    "a dead caller is never given up": Mutant(
+        judge.ENDS, Guards._check, "await self._give_up(record)", "False"
+    ),
+    "an ending overwrites a final state": Mutant(judge.ONE_END, Jobs.change, "status.is_final or ", ""),
+    "a stored id is not looked for in the queues": Mutant(
+        judge.ONE_END, Jobs._own, "and is_named", "and False"
+    ),
+    "a renamed task has another limit": Mutant(judge.LIMITS, Task.slot_of, "self.name)[0]", "self.name)[-1]"),
+    "a claim does not need its key": Mutant(judge.UNIQUE, Jobs.claim, "if has_key", "if True"),
+    "a lost lease ends its job": Mutant(judge.UNIQUE, attempts._is_overtaken, "return ", "return False and "),
+    "a continuation is sent again": Mutant(
+        judge.THEN, Jobs._continue, 'status.phase != "held"', "status.is_final"
+    ),
+    "no run is made up": Mutant(judge.RUNS, ticks.make_up, "in runs:", "in ():"),
+    "any worker removes a schedule": Mutant(
+        judge.RUNS, Deploys.decide, "elif not plan.releases and ", "elif True or "
+    ),
+    "a forsaken errand stays": Mutant(judge.REMOVED, schedules.run_schedule, "if not is_named:", "if False:"),
+    "an outdated edit runs": Mutant(judge.EDITS, Jobs.enqueue_edit, ".outdates(order)", " is None"),
+}

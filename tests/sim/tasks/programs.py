@@ -1,0 +1,67 @@
+"""The releases of one app, and the two versions of millpond's rules that run them."""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+from functools import cache
+from importlib import import_module
+from pathlib import Path
+from types import SimpleNamespace
+
+from millpond.tasks import App
+from millpond.tasks.app import apps
+from tests.upgrade.cluster import unpack
+
+EARLIER = "6b4fd346"
+MODULES = ("attempts", "call", "jobs", "members", "releases")
+EVERY = {"steady": 70, "dropped": 100, "added": 110, "sweep": 90}
+LIMIT = 1
+
+
+@cache
+def app_of(release):
+    """Release "two" renames a task, drops a periodic one and adds another. "images" is another kind."""
+    app = App("shop")
+    apps.discard(app)  # fixtures of other tests would run its schedules
+
+    def task(name, **options):
+        def body(key: int = 0, version: int = 0) -> None: ...
+
+        app.task(name=name, retries=[3, 8], **options, **({"every": EVERY[name]} if name in EVERY else {}))(
+            body
+        )
+
+    if release == "images":
+        task("sweep", queue="images")
+        return app
+    for name in ("plain", "then", "index", "report", "steady", "dropped" if release == "one" else "added"):
+        task(name)
+    task("brief", keep=1)
+    task("unique", unique="{key}")
+    task("unique_index", unique="{key}")
+    name, *aliases = ["limited"] if release == "one" else ["renamed", "limited"]
+    task(name, aliases=aliases, limit=(LIMIT, "{key}"))
+    return app
+
+
+@cache
+def rules_of(*, is_earlier):
+    """Today's modules, or those of the last release, which are loaded from git under another name."""
+    if not is_earlier:
+        modules = {name: import_module(f"millpond._core.tasks.{name}") for name in MODULES}
+        return SimpleNamespace(handling=import_module("millpond.tasks.handling"), **modules)
+    with tempfile.TemporaryDirectory() as directory:
+        root = Path(directory)
+        assert unpack(EARLIER, root), f"this clone lacks commit {EARLIER}"
+        source, package = root / "client/src/millpond", root / "earlier_rules"
+        package.mkdir()
+        for path in (*source.glob("_core/tasks/*.py"), source / "tasks/handling.py"):
+            (package / path.name).write_text(path.read_text().replace("millpond._core.tasks", package.name))
+        sys.path.append(directory)
+        try:
+            return SimpleNamespace(
+                **{it: import_module(f"{package.name}.{it}") for it in (*MODULES, "handling")}
+            )
+        finally:
+            sys.path.remove(directory)

@@ -1,0 +1,145 @@
+"""One run: minutes of calls, deploys, rollbacks and faults, then calm, and then two months in large steps."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import closing
+from typing import NamedTuple
+from unittest.mock import patch
+
+from millpond._core.tasks import batches, members, releases, schedules
+from tests.sim.tasks.actors import Caller, Worker
+from tests.sim.tasks.judge import Broken, Judge
+from tests.sim.tasks.programs import EVERY, app_of, rules_of
+from tests.sim.tasks.world import Lease, Sleep, World
+
+FAULTS_MS = 150_000
+CALM_MS = 330_000
+ACTS = ["enqueue", "enqueue", "enqueue", "ask", "store", "edit", "batch", "batch"]
+EARLIER_ACTS = ("enqueue", "ask", "batch")
+
+
+class Report(NamedTuple):
+    seed: int
+    broken: tuple
+    """The invariant and what was seen; empty if the run was clean."""
+    counts: Counter
+
+
+class Run:
+    def __init__(self, world):
+        self.world, self.random, self.judge = world, world.random, Judge(world)
+        self.has_earlier = self.random.random() < 0.25
+        """Whether release "one" runs on the last released millpond, until the faults end."""
+        self.declares = self.random.random() < 0.35
+        """Whether there are schedules. Runs without them are shorter, and have more calls."""
+        self.acts = self.random.sample(ACTS, self.random.choice([1, 2, 3, 8])) + ["schedule"] * self.declares
+        self.release, self.workers = "one", []
+
+    def _start(self, kind, release, *, may_be_earlier=True):
+        is_earlier = self.has_earlier and release == "one" and may_be_earlier
+        return kind(self.world, self.judge, release, is_earlier=is_earlier)
+
+    async def hand_out(self):
+        world = self.world
+        while True:
+            world.post_ticks()
+            while (message := world.port.take()) is not None:
+                if able := [it for it in self.workers if it.is_awake and it.queue == message.sent.lane]:
+                    self.judge.leased(lease := Lease(worker := self.random.choice(able), message))
+                    world.start(worker.handle(lease), worker)
+                else:
+                    world.port.move(message, "waiting", 3000)
+            await Sleep(self.random.randrange(600 if world.fault_rate else 4000))
+
+    async def supervise(self):
+        """Keep two workers of the current release and one of the other kind, and end the rest by and by."""
+        while True:
+            self.workers = [it for it in self.workers if not it.is_dead]
+            for release, wanted in (
+                (self.release, 2 if self.world.fault_rate else 1),
+                ("images", self.declares),
+            ):
+                if sum(it.release == release and not it.is_stopping for it in self.workers) < wanted:
+                    self.workers.append(worker := self._start(Worker, release))
+                    if self.declares:
+                        self.world.start(worker.live(), worker)
+            for worker in self.workers:
+                is_outdated = (
+                    worker.release not in (self.release, "images") or worker.is_earlier > self.has_earlier
+                )
+                if is_outdated and (self.random.random() < 0.3 or not self.world.fault_rate):
+                    worker.is_stopping = True
+                    if self.random.random() < 0.3 or not self.declares:
+                        worker.die()
+            await Sleep(5000)
+
+    async def use(self):
+        world, purges = self.world, self.random.random() < 0.1
+        while world.fault_rate:
+            what, draw = self.random.choice(self.acts), self.random.random()
+            what = "cancel_batch" if what == "batch" and draw > 0.85 else what
+            caller = self._start(
+                Caller, self.random.choice(["one", "two"]), may_be_earlier=what in EARLIER_ACTS
+            )
+            world.start(caller.act(what), caller)
+            if draw < 0.1:
+                self.release = "two" if self.release == "one" else "one"
+                world.counts["deploys" if self.release == "two" else "rollbacks"] += 1
+            elif draw < 0.2 and purges:
+                self.judge.is_purged = True
+                world.note("purge")
+                for message in world.port.messages.values():
+                    message.place = "settled" if message.place in ("ready", "waiting") else message.place
+            longest_ms = (30_000 if self.declares else 8000) * (3 if what == "batch" else 1)
+            await Sleep(self.random.randrange(self.random.choice([50, 3000, longest_ms])))
+
+    def _now(self, check):
+        self.world.start(check)
+        self.world.run(0)
+
+    def _leap(self, ms, times):
+        for _ in range(times):
+            self.world.clock.now_ms += ms
+            self.world.run(5000)
+            while self.world.leases:
+                self.world.run(5000)
+
+    def play(self):
+        world, judge = self.world, self.judge
+        for work in (self.supervise(), self.hand_out(), self.use()):
+            world.start(work)
+        world.run(FAULTS_MS if self.declares else FAULTS_MS // 3)
+        world.fault_rate, self.has_earlier = 0, False
+        world.run(CALM_MS if self.declares else CALM_MS // 2)
+        periodic = ["sweep", *(it for it in EVERY if it in app_of(self.release).tasks)]
+        if self.declares:
+            self._now(judge.check_schedules(periodic, world.clock.now_ms - 20_000))
+        world.post_ticks = lambda: None
+        for worker in self.workers:
+            worker.declares = False
+        self._leap(1_800_000, 6)
+        self._now(judge.check_jobs())
+        for message in world.port.messages.values():  # dead letters go before their statuses do
+            message.place = "settled" if message.place == "dead" else message.place
+        self._leap(11 * 86_400_000, 7)
+        judge.check_nothing_waits()
+
+
+def run(seed, trace=None):
+    with (
+        patch.object(members, "CHUNK", 2),
+        patch.object(rules_of(is_earlier=True).members, "CHUNK", 2),
+        patch.object(batches, "TOGETHER", 2),
+        patch.object(schedules, "INDEX_KEYS", 1),
+        patch.object(releases, "AGAIN_MS", 100_000),
+        closing(World(seed, trace)) as world,
+    ):
+        try:
+            Run(world).play()
+        except Broken as broken:
+            return Report(seed, broken.args, world.counts)
+        except Exception as error:
+            error.add_note(f"in seed {seed}")
+            raise
+        return Report(seed, (), world.counts)

@@ -1,0 +1,205 @@
+"""Processes that take turns on one port in memory, with leases that they can lose."""
+
+from __future__ import annotations
+
+import inspect
+import random
+from collections import Counter
+from functools import partial
+from heapq import heappop, heappush
+from itertools import count
+
+from millpond._core.tasks.port import Port
+from millpond.errors import LeaseLost, OperationTimeout
+from millpond.tasks.backends.memory import Clock, MemoryPort
+
+START_MS = 1_800_000_000_000
+LEASE_MS = 10_000
+CALLS = [name for name, it in vars(Port).items() if inspect.iscoroutinefunction(it) and name != "together"]
+
+
+class Sleep:
+    def __init__(self, ms):
+        self.ms = ms
+
+    def __await__(self):
+        yield self.ms
+
+
+class World:
+    """`watch` is told of each write of a key. With a `trace`, all calls are appended to it."""
+
+    def __init__(self, seed, trace=None):
+        self.random = random.Random(seed)
+        self.clock = Clock(START_MS)
+        self.port = MemoryPort(self.clock, None)
+        self.fault_rate = self.random.choice([0.004, 0.015, 0.04])
+        self.leases = []
+        """The valid ones."""
+        self.counts = Counter()
+        self.watch = None
+        self.trace = trace
+        self._due, self._numbers = [], count()
+
+    def note(self, *words):
+        if self.trace is not None:
+            self.trace.append(" ".join(map(str, ((self.clock.now_ms - START_MS) / 1000, *words))))
+
+    def start(self, work, process=None, after_ms=0):
+        heappush(self._due, (self.clock.now_ms + after_ms, next(self._numbers), work, process))
+
+    def run(self, ms):
+        until_ms = self.clock.now_ms + ms
+        while self._due and self._due[0][0] <= until_ms:
+            at_ms, _, work, process = heappop(self._due)
+            self.clock.now_ms = max(at_ms, self.clock.now_ms)
+            if process is not None and process.is_dead:
+                work.close()
+            elif process is not None and process.wakes_ms > self.clock.now_ms:
+                self.start(work, process, process.wakes_ms - self.clock.now_ms)
+            else:
+                try:
+                    self.start(work, process, work.send(None))
+                except StopIteration:
+                    continue
+        self.clock.now_ms = until_ms
+
+    def close(self):
+        for _, _, work, _ in self._due:
+            work.close()
+
+    def post_ticks(self):
+        for message, due_ms in self.port.ticks():
+            message.sent = message.sent._replace(key=f"{message.sent.key} {due_ms}")
+            message.planned_ms = due_ms
+            self.port.messages[message.sent.lane, message.sent.key] = message
+            self.port.move(message, "ready")
+
+
+class Process:
+    """A caller or a worker. It is its own port: others run before and after each call, and faults come."""
+
+    def __init__(self, world, name):
+        self.world, self.name = world, name
+        self.is_dead, self.wakes_ms = False, 0
+        self._skew_ms = world.random.choice([0, 0, -700, 700])
+        for call in CALLS:
+            setattr(self, call, partial(self._call, call))
+
+    @property
+    def is_awake(self):
+        return not self.is_dead and self.wakes_ms <= self.world.clock.now_ms
+
+    def now_ms(self):
+        return self.world.clock.now_ms + self._skew_ms
+
+    def new_id(self):
+        return f"1{self.world.random.getrandbits(124):031x}"
+
+    async def together(self, works):
+        order = self.world.random.sample(range(len(works)), len(works))
+        results = dict(zip(order, await self.world.port.together([works[at] for at in order]), strict=True))
+        return [results[at] for at in sorted(results)]
+
+    async def _call(self, name, *given):
+        world = self.world
+        await self.pause()
+        before = await world.port.get([it.key for it in given[0]]) if name == "put" else ()
+        result = await getattr(world.port, name)(*given)
+        world.note(self.name, name, *given, "->", result)
+        for at, old in enumerate(before):
+            if result[at].version != old.version:
+                world.watch(given[0][at].key, result[at].value)
+        await self.pause()
+        return result
+
+    def pause(self, *, may_raise=True):
+        world, draw = self.world, self.world.random.random()
+        if draw < world.fault_rate:
+            fault = world.random.choice(["death", "stall", "stall", "lag", "lag", "error", "error"])
+            world.counts[fault] += 1
+            world.note(self.name, fault)
+            if fault == "error" and may_raise:
+                raise OperationTimeout(what="a call", timeout=4)
+            if fault == "death":
+                self.die()
+            elif fault == "stall":
+                self.wakes_ms = world.clock.now_ms + world.random.choice(
+                    [3000, 12_000, 14_000, 30_000, 140_000]
+                )
+                world.start(self._lose_leases(), None, LEASE_MS)
+            return Sleep(world.random.randrange(4000))
+        return Sleep(int(draw * 40))
+
+    def die(self):
+        self.is_dead = True
+        self.world.start(self._lose_leases(), None, self.world.random.choice([100, LEASE_MS]))
+
+    async def _lose_leases(self):
+        for lease in [it for it in self.world.leases if it.process is self and not self.is_awake]:
+            self.world.counts["lost leases"] += 1
+            lease.end("nack", 1.0, "lost")
+
+
+class Lease:
+    """A message at a worker, which is never told that it has lost it. An outcome may not arrive."""
+
+    def __init__(self, process, message):
+        self.process, self.message, self._world = process, message, process.world
+        self.attempt, self.may_have_run, self.is_redriven = (
+            message.attempt,
+            message.may_have_run,
+            message.is_redriven,
+        )
+        self.outcome = self.slot = None
+        self._world.leases.append(self)
+        self._world.note(process.name, "leases", message.sent.key, self.attempt)
+
+    @property
+    def is_valid(self):
+        return self in self._world.leases
+
+    @property
+    def is_cancelled(self):
+        return self.is_valid and self.message.is_cancelled
+
+    def end(self, outcome, *given):
+        if self.is_valid:
+            self._world.leases.remove(self)
+            self._world.note(self.process.name, outcome, self.message.sent.key, *given)
+            getattr(self.message, outcome)(*given)
+
+    def _settle(self, outcome, *given):
+        async def send():
+            await self.process.pause(may_raise=False)
+            self.end(outcome, *given)
+
+        if self.outcome is None:
+            self.outcome = outcome
+            self._world.start(send(), self.process)
+
+    def take_slot(self, limit, key, _rate=None):
+        if sum(each.slot == key for each in self._world.leases) >= limit:
+            self.release(2.0)
+            return False
+        self.slot = key
+        return True
+
+    def ack(self):
+        self._settle("ack")
+
+    def expire(self):
+        self._settle("expire")
+
+    def nack(self, delay, reason):
+        self._settle("nack", delay, reason)
+
+    def release(self, delay):
+        self._settle("release", max(delay, 4.0))  # polling less often makes runs quicker
+
+    async def reject(self, reason):
+        self.outcome = "reject"
+        await self.process.pause(may_raise=False)
+        if not self.is_valid:
+            raise LeaseLost(id=self.message.sent.key)
+        self.end("reject", reason)
