@@ -6,6 +6,7 @@ So a job's result says which of its runs was stored.
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 import uuid
 from collections.abc import Iterator
@@ -17,6 +18,9 @@ from tests.chaos.tasks.journal import note
 app = App("kills")
 RETRIES = [0.1] * 100
 """More than a job can lose to kills."""
+IS_NEW = os.environ.get("RELEASE") == "new"
+"""The new release renames a task, and drops a schedule."""
+EVERY_SECONDS = 2
 
 
 @contextmanager
@@ -27,7 +31,7 @@ def _run(**facts: object) -> Iterator[str]:
     note("ended", id=job_id, token=token)
 
 
-@app.task(retries=RETRIES)
+@app.task(retries=RETRIES, name="renamed" if IS_NEW else "in_thread", aliases=["in_thread"] * IS_NEW)
 def in_thread(seconds: float) -> str:
     with _run() as token:
         time.sleep(seconds)
@@ -82,3 +86,13 @@ def member(batch: str, number: int, seconds: float) -> str:
 def continuation(batch: str) -> str:
     with _run(continues=batch) as token:
         return token
+
+
+@app.task(retries=RETRIES, every=EVERY_SECONDS)
+def planned(schedule: str = "steady") -> None:
+    note("planned", schedule=schedule, due=current().due.timestamp())
+
+
+@app.task(retries=RETRIES, **({} if IS_NEW else {"every": EVERY_SECONDS}))
+def dropped() -> None:
+    planned("dropped")

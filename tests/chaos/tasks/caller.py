@@ -66,7 +66,11 @@ def _fan_in(draw: Random) -> None:
     """Nobody looks at these jobs before the end, since looking might repair them."""
     name = uuid.uuid4().hex
     calls = [(name, number, draw.uniform(0, 0.1)) for number in range(MEMBERS)]
-    tasks.member.enqueue_many(calls, then=tasks.continuation.later(name))
+    is_named = draw.random() < 0.5
+    for _ in range(1 + is_named):
+        tasks.member.using(id=name if is_named else None).enqueue_many(
+            calls, then=tasks.continuation.later(name)
+        )
     note("batch", name=name)
 
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Final
 
+from tests.chaos.tasks.app import EVERY_SECONDS
 from tests.chaos.tasks.caller import MEMBERS
 from tests.chaos.tasks.journal import Event
 
@@ -71,6 +72,23 @@ class Judge:
         jobs = [job.id for job in self.jobs if not job.of("ended") and not job.of("cancelling")]
         return jobs + sorted(self._batches - {job.fact("continues") for job in self.jobs})
 
+    def missed_runs(self) -> list[str]:
+        """The runs from each deploy until its rollback that the dropped schedule lacks, and the other
+        schedules if they have not run since. Those may merge runs while a broker fails over.
+        """
+        dues, missed = defaultdict(set), []
+        for event in self._events:
+            if event["what"] == "planned":
+                dues[event["schedule"]].add(event["due"])
+        for event in self._events:
+            if event["what"] == "rolled back":
+                times = range(round(event["since"]), round(event["until"]))
+                missed += [
+                    f"dropped at {at}" for at in times if not at % EVERY_SECONDS and at not in dues["dropped"]
+                ]
+                missed += [it for it in ("steady", "made") if max(dues[it], default=0) < event["until"]]
+        return missed
+
     def counts(self) -> Counter[str]:
         """What has happened, to show that the checks had something to judge."""
         counts = Counter(f"jobs {job.state}" for job in self.jobs)
@@ -81,6 +99,7 @@ class Judge:
         counts["calls that found their key taken"] = sum(
             not each.get("is_new", True) for each in self._events
         )
+        counts["planned runs"] = sum(event["what"] == "planned" for event in self._events)
         counts["fan-ins"] = len(self._batches)
         return counts
 

@@ -1,6 +1,7 @@
 """One run: two callers, two workers and three brokers, of which some get SIGKILL again and again.
 
 The brokers have the cloud profile. Also, a machine vanishes, and a disk becomes 100 times slower.
+Another release is deployed, and rolled back.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from unittest.mock import patch
 
 from millpond.errors import MillpondError
 from tests.chaos.tasks import caller, journal
-from tests.chaos.tasks.app import app
+from tests.chaos.tasks.app import EVERY_SECONDS, app, planned
 from tests.chaos.tasks.judge import Judge
 from tests.support.awake import awake
 from tests.support.cloud import SYNC_MS, CloudCluster
@@ -50,6 +51,7 @@ class Run:
         self._random = Random(seed)
         self._journal = journal.Reader(directory / "journal")
         self._processes: dict[tuple[str, int], subprocess.Popen[bytes]] = {}
+        self._release = "old"
         self._kills = Counter[str]()
         self._at_rest: Judge | None = None
         """The journal at a moment when all its jobs were final. A job of a killed caller may begin later."""
@@ -61,12 +63,14 @@ class Run:
                 self._start(kind, 0)
                 self._start(kind, 1)
             block_until(lambda: all(self._judge().counts()[each] for each in NEEDED), "jobs of all kinds")
+            block_until(_has_made_schedule)
             end = awake() + seconds
             while awake() < end or not self._kills:
                 for victims in self._random.sample(STRIKES, len(STRIKES)):
                     self._until_jobs_end()
                     self._strike(victims)
                 self._slow_down_a_disk()
+                self._deploy_and_roll_back()
             self._kill("caller", 0)
             self._kill("caller", 1)
             self._finish()
@@ -95,6 +99,7 @@ class Run:
                 stdout=log,
                 stderr=log,
                 cwd=ROOT,
+                env=os.environ | {"RELEASE": self._release if kind == "worker" else "old"},
                 process_group=0,
             )
         journal.note("started", kind=kind, started=process.pid, after=started_at)
@@ -121,6 +126,30 @@ class Run:
         if "broker" in victims:
             self._until_jobs_end()
             self._cluster.restart(broker)
+
+    def _deploy_and_roll_back(self) -> None:
+        self._kills["deploys and rollbacks"] += 1
+        removals = self._removals()
+        self._replace_workers("new")
+        block_until(lambda: self._removals() > removals, "a worker logs that it has removed a schedule")
+        since = time.time()
+        self._strike(("caller", "broker"))
+        self._replace_workers("old")
+        journal.note("rolled back", since=since, until=time.time())
+        # A worker that could not say that it leaves counts for two more minutes.
+        block_until(lambda: not self._judge().missed_runs(), "no planned run is missed", seconds=180)
+
+    def _removals(self) -> int:
+        return sum(log.read_bytes().count(b"was removed") for log in self._directory.glob("worker-*.log"))
+
+    def _replace_workers(self, release: str) -> None:
+        self._release = release
+        for number in range(2):
+            process = self._processes["worker", number]
+            process.terminate()
+            block_until(lambda process=process: process.poll() is not None, "a worker stops")
+            self._start("worker", number)
+            self._until_jobs_end()
 
     def _slow_down_a_disk(self) -> None:
         self._kills["slow disks"] += 1
@@ -171,6 +200,12 @@ def _look(job_id: str) -> None:
         return False
 
     block_until(has_looked)
+
+
+def _has_made_schedule() -> bool:
+    with suppress(MillpondError):
+        return bool(app.schedules.set("made", planned.prepare("made"), every=EVERY_SECONDS))
+    return False
 
 
 def _is_free(key: str) -> bool:
