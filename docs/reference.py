@@ -124,6 +124,8 @@ PAGES: Final = (
             Part("tasks.task.Bound", "task", title="Task"),
             Part("tasks.job.Job", "job"),
             Part("tasks.job.Batch", "batch"),
+            Part("tasks._schedules.Schedules", "app.schedules"),
+            Part("_core.tasks.schedules.ScheduleInfo"),
             Part("tasks.task.Prepared", "prepared", shows=("id", "from_bytes")),
             Part("tasks.context.Current", "current()"),
             Part("tasks.context.Fail"),

@@ -146,7 +146,7 @@ def test_tasks_export_exactly_this() -> None:
     assert sorted(tasks.__all__) == sorted(
         "App Backoff Batch Bound Current Enqueued Fail InvalidArguments Job JobError JobFailed JobInfo"
         " Parameter Prepared Progress STATES Snooze State Task TaskAdmin TaskInfo UnknownJob UnknownTask"
-        " ScannedJob app_in app_of_queue current list_apps".split()
+        " ScannedJob ScheduleInfo Schedules app_in app_of_queue current list_apps".split()
     )
 
 

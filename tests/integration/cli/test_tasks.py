@@ -54,6 +54,18 @@ def finish(cli, directory, *words):
     return out.decode()
 
 
+def test_schedules_are_listed_paused_and_removed(cli: Cli, shop, name):
+    add, _ = shop
+    add.app.schedules.set("sum-7", add.prepare(7, 1), cron="@yearly")
+    assert cli.text("tasks", "schedule", "pause", name, "sum-7") == "sum-7 is paused\n"
+    assert cli.text("tasks", "schedules", name).split()[5:] == "sum-7 shop.add 0 0 1 1 * UTC paused".split()
+    cli.text("tasks", "schedule", "resume", name, "sum-7")
+    (listed,) = cli.json("tasks", "schedules", name)
+    assert (listed["arguments"], listed["is_paused"]) == ({"a": 7, "b": 1}, False)
+    cli.text("tasks", "schedule", "remove", name, "sum-7")
+    assert add.app.schedules.list() == []
+
+
 def test_jobs_are_run_listed_shown_retried_and_cancelled(cli: Cli, shop, name, tmp_path):
     add, paint = shop
     (tmp_path / "broken").touch()

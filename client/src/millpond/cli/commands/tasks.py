@@ -24,7 +24,7 @@ from millpond.cli.values import LEVELS, address_of, seconds_of
 
 if TYPE_CHECKING:
     from millpond.client import Client
-    from millpond.tasks import App, JobInfo, Progress, State
+    from millpond.tasks import App, JobInfo, Progress
     from millpond.tasks.admin import JobCalls
 
 T = TypeVar("T")
@@ -185,7 +185,7 @@ def _app_and_id(
     _context: click.Context, _parameter: click.Parameter, words: tuple[str, ...]
 ) -> tuple[str | None, str]:
     if len(words) > 2:
-        raise click.BadParameter("takes an app and the id of one job")
+        raise click.BadParameter("takes an app and one id")
     return (None if len(words) == 1 else words[0]), words[-1]
 
 
@@ -311,8 +311,57 @@ def retry(common: CommonOptions, job: tuple[str | None, str]) -> None:
     _print_state(common, name, _with_jobs(common, app, lambda tasks: tasks.retry(name)))
 
 
-def _print_state(common: CommonOptions, name: str, state: State) -> None:
+def _print_state(common: CommonOptions, name: str, state: str) -> None:
     if common.as_objects:
         common.print_object({"id": name, "state": state})
     else:
         print(f"{printable(name)} is {state}")
+
+
+@command.command("schedules")
+@click.argument("app", required=False)
+@click.option("--prefix", default="", metavar="TEXT", help="Only those whose id begins with this.")
+@click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="How many.")
+@click.option("--after", metavar="ID", help="Only those after this one: the next page.")
+@common
+def list_schedules(common: CommonOptions, app: str | None, **wanted: Any) -> None:
+    """List the schedules that APP has made at run time.
+
+    Examples:
+      millpond tasks schedules shop --prefix report-
+    """
+    found = _with_jobs(common, app, lambda tasks: tasks.schedules(**wanted))
+    if common.as_objects:
+        for each in found:
+            common.print_object(each.as_dict())
+        return
+    rows = [
+        (it.id, it.task, it.cron or f"every {it.every:g} s", it.timezone, _time_text(it.next_at) or "paused")
+        for it in found
+    ]
+    print_table("ID TASK WHEN TIMEZONE NEXT".split(), rows)
+
+
+@command.command("schedule")
+@click.argument("action", type=click.Choice(("pause", "resume", "remove")))
+@_job
+@common
+def change_schedule(common: CommonOptions, action: str, job: tuple[str | None, str]) -> None:
+    """Pause, resume or remove a schedule that was made at run time.
+
+    Examples:
+      millpond tasks schedule pause shop report-7
+    """
+    app, name = job
+
+    async def change(tasks: JobCalls) -> bool:
+        calls = {
+            "pause": tasks.pause_schedule,
+            "resume": tasks.resume_schedule,
+            "remove": tasks.remove_schedule,
+        }
+        return await calls[action](name)
+
+    if not _with_jobs(common, app, change):
+        raise click.ClickException(f"there is no schedule {name!r}; `millpond tasks schedules` lists them")
+    _print_state(common, name, f"{action}d")
