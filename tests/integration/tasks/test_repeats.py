@@ -56,3 +56,25 @@ def test_a_waiting_edit_is_cancelled_with_its_job(world, by):
         world.memory.advance(60)
         world.memory.drain()
     assert ran == [1]
+
+
+@pytest.mark.parametrize("world", ["memory"], indirect=True)
+def test_only_its_own_handles_cancel_an_edit(world):
+    later = []
+    edit, ran = indexer(world, "unique", lambda: later.append((edit(2), ended.cancel())[0]))
+    (ended := edit(0)).result()
+    edit(1).result()
+    assert later[0].result() == later[0].info().result == 2
+    assert ran == [0, 1, 2]
+
+
+@pytest.mark.parametrize("world", ["memory"], indirect=True)
+def test_an_edit_that_commits_after_a_later_one_has_run_repeats_that_one_once(world):
+    ran = []
+    index = world.app.task(lambda version: ran.append(version) or version).using(id="index", debounce=1)
+    slow = index.prepare(1)
+    world.memory.advance(1)
+    world.app.send(index.prepare(2)).result()
+    for _ in range(2):
+        assert world.app.send(slow).result() == 2
+    assert ran == [2, 2]

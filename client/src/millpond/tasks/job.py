@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from msgspec import json
@@ -10,7 +10,7 @@ from msgspec import json
 from millpond._core.durations import Duration
 from millpond._core.tasks.batches import Record, cancel_batch, count_states, find_batch, jobs_in
 from millpond._core.tasks.call import Call
-from millpond._core.tasks.edits import key_of_edits
+from millpond._core.tasks.edits import key_of_edits, latest_in
 from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._core.tasks.status import JobInfo, State, Status, View, failure_of
 from millpond._core.tasks.waiting import job_of_edit, wait, wait_for_all
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from millpond.tasks.app import App
 
 R = TypeVar("R")
+T = TypeVar("T")
 
 
 class Job(Generic[R]):
@@ -82,12 +83,22 @@ class Job(Generic[R]):
         result: R = result_of(self._app, view.status, timeout)
         return result
 
+    def _doing(self, step: Callable[[Jobs, str, str | None], Awaitable[T]]) -> Work[T]:
+        async def work(jobs: Jobs) -> T:
+            job = self.id
+            if self._edits and not self.is_new:  # the call may have got a job of its own by now
+                latest = latest_in((await jobs.port.get([self._edits]))[0].value)
+                job = latest.job if latest.job and latest.after == job else job
+            return await step(jobs, job, self._lane)
+
+        return work
+
     def info(self) -> JobInfo:
         """Return the job's state, attempts, errors, progress and times."""
-        return self._app.session.call(lambda jobs: jobs.info(self.id, self._lane), repeats=True)
+        return self._app.session.call(self._doing(Jobs.info), repeats=True)
 
     async def ainfo(self) -> JobInfo:
-        return await self._app.session.acall(lambda jobs: jobs.info(self.id, self._lane), repeats=True)
+        return await self._app.session.acall(self._doing(Jobs.info), repeats=True)
 
     def cancel(self) -> State:
         """Cancel the job, and return the state that resulted.
@@ -95,10 +106,10 @@ class Job(Generic[R]):
         That is `cancelled`, or the final state that the job already had. It is `running` if the body has not
         stopped within two seconds; the job is then cancelled when it does.
         """
-        return self._app.session.call(lambda jobs: jobs.cancel(self.id, self._lane)).state
+        return self._app.session.call(self._doing(Jobs.cancel)).state
 
     async def acancel(self) -> State:
-        return (await self._app.session.acall(lambda jobs: jobs.cancel(self.id, self._lane))).state
+        return (await self._app.session.acall(self._doing(Jobs.cancel))).state
 
     def retry(self) -> State:
         """Run a failed, cancelled or expired job again, with its id and all its retries. Returns its state.
@@ -106,10 +117,10 @@ class Job(Generic[R]):
         An unfinished job is left alone. Raises InvalidRequest if the job is done, or if another unfinished
         job has its unique key.
         """
-        return self._app.session.call(lambda jobs: jobs.retry(self.id, self._lane)).state
+        return self._app.session.call(self._doing(Jobs.retry)).state
 
     async def aretry(self) -> State:
-        return (await self._app.session.acall(lambda jobs: jobs.retry(self.id, self._lane))).state
+        return (await self._app.session.acall(self._doing(Jobs.retry))).state
 
 
 def job_of(app: App, call: Call, job: Enqueued) -> Job[Any]:

@@ -162,6 +162,8 @@ class Attempts:
             case _:  # it is for a later millpond
                 is_done = False
         if not is_done:
+            if known.status is not None and known.status.unfit_since_ms:  # or it would fail after an hour
+                await self._jobs.change(call, known, partial(replace, unfit_since_ms=None))
             lease.release(_pause_after(self._port.now_ms() - (due_ms or call.enqueued_ms)))
             return
         if is_job:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from msgspec import Struct, json
+from msgspec.structs import replace
 
 from millpond._core.tasks.call import Call, encode
 from millpond._core.tasks.port import Port, update
@@ -31,6 +32,8 @@ class Latest(Struct, frozen=True):
     """The job that stands for it. It is empty while the edit waits."""
     errand: tuple[str, str] | None = None
     """The lane and the key of its message, while it waits."""
+    after: str = ""
+    """The job for whose end it waits, or has waited."""
 
     def outdates(self, order: tuple[int, int]) -> bool:
         return (self.order, bool(self.job)) > (order, False)
@@ -61,6 +64,8 @@ async def note_edit(port: Port, call: Call, edit: Latest) -> None:
     ttl_ms = FAILED_MS + max(0, call.last_due_ms - port.now_ms())
 
     def later(value: bytes | None) -> bytes | None:
-        return None if latest_in(value).outdates(edit.order) else encode(edit)
+        known = latest_in(value)
+        after = edit.after or (known.after if known.errand else "")
+        return None if known.outdates(edit.order) else encode(replace(edit, after=after))
 
     await update(port, key_of_edits(call), later, ttl_ms=ttl_ms)

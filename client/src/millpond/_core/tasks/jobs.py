@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
+import zlib
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -180,7 +181,8 @@ class Jobs:
         own = await self._own(call, is_named=is_named) if is_named or is_stored else UNKNOWN
         if (status := own.status) is not None:
             is_over = status.is_final if call.is_debounced else status.is_forgotten(self.port.now_ms())
-            if not is_over or (is_stored and _covers(status.call, call)):
+            is_repeat = not (is_named or call.is_debounced) or _covers(status.call, call)
+            if not is_over or (is_stored and is_repeat):
                 return own, Claim(own.version), 0
         if not call.key:
             return UNKNOWN, Claim(own.version), 0
@@ -191,7 +193,9 @@ class Jobs:
 
     async def _debounce(self, given: Call, *, is_named: bool, is_stored: bool) -> Enqueued:
         for turn in range(ROUNDS_MAX):
-            if turn and not is_named and (await self.read(given.id)).version:  # as in `enqueue`
+            if (
+                (turn or is_stored) and not is_named and (await self.read(given.id)).version
+            ):  # as in `enqueue`
                 return Enqueued(given.id, is_new=not is_stored)
             other, claim, _ = await self._rival(given, is_named=is_named, is_stored=is_stored)
             call, rival, latest = (
@@ -202,13 +206,20 @@ class Jobs:
             if not is_stored:  # it is the latest call, whatever the clocks of other callers have said
                 after_ms = max(latest.order[0], rival.enqueued_ms if rival else 0)
                 call = replace(call, enqueued_ms=max(call.enqueued_ms, after_ms + 1))
-            elif (rival and _covers(rival, call)) or latest.order[0] > call.enqueued_ms:
-                return Enqueued(rival.id if rival else latest.job or call.id, is_new=False)
+            elif latest.errand and latest.order[0] > call.enqueued_ms:
+                return Enqueued(latest.after, is_new=False)
+            elif other.status and _covers(later := other.status.call, call):
+                if _is_replaceable(other.status) or later.enqueued_ms == call.enqueued_ms:
+                    return Enqueued(later.id, is_new=False)
+                # A later call's job has begun, perhaps before this call's transaction had committed.
+                call = replace(call, arguments=later.arguments, enqueued_ms=later.enqueued_ms + 1)
             order = call.enqueued_ms, latest.order[1] + 1
             if rival and _has_to_wait(call, other.status):
                 errand = errand_of("edit", self.port.new_id(), call, Edit(call, order[1]))
                 await self.send([errand])
-                await note_edit(self.port, call, Latest(order, errand=(errand.lane, errand.token)))
+                await note_edit(
+                    self.port, call, Latest(order, after=rival.id, errand=(errand.lane, errand.token))
+                )
                 return Enqueued(rival.id, is_new=False)
             if job := await self._replace_or_start(call, other, claim):
                 if latest != NO_EDIT:
@@ -277,14 +288,14 @@ class Jobs:
 
     async def _enqueue_one(self, call: Call, *, is_named: bool, is_stored: bool, noted_ms: int) -> Enqueued:
         note = found_key(call.id, call.enqueued_ms)
+        if is_edit := is_named and call.is_debounced:  # two of them may have the same millisecond
+            note += f":{zlib.crc32(call.arguments)}"
         noted = (await self.port.get([note]))[0].value if is_stored and (call.key or is_named) else None
         if noted is not None:
             job = Enqueued(noted.decode(), is_new=False)
         else:
             job = await self.enqueue(call, is_named=is_named, is_stored=is_stored)
-            # Two debounced calls may have the same id and millisecond.
-            is_other = job.id != call.id or (is_named and not job.is_new and not call.is_debounced)
-            if noted_ms and is_other:
+            if noted_ms and (is_edit or job.id != call.id or (is_named and not job.is_new)):
                 await self.port.put([Put(note, job.id.encode(), None, noted_ms + call.keep_ms)])
         if job.id != call.id and call.member is not None:  # the other job does not know this batch
             await self._remind(replace(call, id=job.id), 0)
@@ -531,7 +542,8 @@ class Jobs:
         for _ in range(ROUNDS_MAX):
             view = await self.look(job, lane)
             call, now_ms = view.status.call, self.port.now_ms()
-            if call.token and (latest := await latest_edit(self.port, call)).errand:
+            latest = await latest_edit(self.port, call) if call.token else NO_EDIT
+            if latest.errand and latest.after == job:
                 await note_edit(self.port, call, Latest(latest.order, job))
             if view.status.is_final:
                 return view
@@ -664,7 +676,11 @@ def _is_replaceable(status: Status) -> bool:
 
 def _has_to_wait(call: Call, other: Status | None) -> bool:
     """Whether a debounced call can neither replace another job nor run beside it."""
-    return other is not None and not _is_replaceable(other) and (call.is_unique or other.call.id == call.id)
+    return (
+        other is not None
+        and not (other.is_final or _is_replaceable(other))
+        and (call.is_unique or other.call.id == call.id)
+    )
 
 
 def _cancelling(status: Status, now_ms: int) -> Status:

@@ -9,7 +9,7 @@ from millpond._core.tasks.edits import latest_in
 from millpond._core.tasks.jobs import TOGETHER, Jobs, known_of
 from millpond._core.tasks.port import Stored
 from millpond._core.tasks.status import JOB, Status, View
-from millpond.wire.errors import MillpondError, UnknownJob
+from millpond.wire.errors import JobFailed, MillpondError, UnknownJob
 
 LOOK_SECONDS: Final = (1.0, 2.0, 4.0)
 """The times after which a waiting caller asks the queue whether it has lost the job. The last repeats."""
@@ -102,20 +102,23 @@ async def job_of_edit(jobs: Jobs, key: str, job: str, until_ms: int | None) -> s
     edit, it is `job`.
     """
     port, answered_ms = jobs.port, jobs.port.now_ms()
+    seen_ms = answered_ms
     while True:
         try:
             (stored,) = await port.get([key])
             if (latest := latest_in(stored.value)).errand is None:
                 return latest.job or job
             found, answered_ms = await port.find(*latest.errand), port.now_ms()
-            if found is None or found.place in ("dead", "settled"):
-                if (await port.get([key]))[0] == stored:  # it was purged
-                    return job
-            elif until_ms is not None and answered_ms >= until_ms:
+            if found is not None and found.place != "settled":
+                seen_ms = answered_ms
+            elif (first := (await jobs.read(latest.after)).status) is not None and not first.is_final:
+                seen_ms = answered_ms  # an earlier worker may have turned the errand into a job
+            elif answered_ms - seen_ms > OUTAGE_MS:  # it was purged
+                raise JobFailed(id=job, task="" if first is None else first.call.task, state="expired")
+            if until_ms is not None and answered_ms >= until_ms:
                 return None
-            else:
-                left = LOOK_SECONDS[-1] if until_ms is None else (until_ms - answered_ms) / 1000
-                await port.wait(key, stored.version, min(left, LOOK_SECONDS[-1]))
+            left = LOOK_SECONDS[-1] if until_ms is None else (until_ms - answered_ms) / 1000
+            await port.wait(key, stored.version, min(left, LOOK_SECONDS[-1]))
         except MillpondError as error:
             if not error.retriable or port.now_ms() >= (until_ms or answered_ms + OUTAGE_MS):
                 raise
