@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from millpond._core.tasks import batches
+from millpond._core.tasks.call import Options
 from millpond._core.tasks.jobs import Jobs
 from millpond.errors import InvalidRequest, OperationTimeout
-from millpond.tasks import JobFailed, UnknownJob, current
+from millpond.tasks import Bound, JobFailed, Prepared, UnknownJob, current
 
 in_memory = pytest.mark.parametrize("world", ["memory"], indirect=True)
 FIVE = [(number,) for number in range(5)]
@@ -110,3 +113,27 @@ def test_then_waits_a_month_for_a_retry_and_expires_after_that(world, is_found, 
         with pytest.raises(JobFailed, match="expired"):
             batch.then.result(86_400)
         assert 99 not in ran
+
+
+@in_memory
+@pytest.mark.parametrize("calls", [FIVE, []])
+def test_a_batch_that_an_outbox_relays_again_days_later_runs_once(world, calls):
+    bill, then, ran = shop(world)
+    for _ in range(5):
+        rows = []
+        outbox = SimpleNamespace(
+            is_outbox=True, add=lambda jobs, rows=rows: rows.extend(map(bytes, jobs.prepared))
+        )
+        Bound(bill, Options(id="january"), outbox).enqueue_many(calls, then=then)
+        for row in reversed(rows):
+            world.app.send(Prepared.from_bytes(row))
+        let_pass(world, days=2)
+    assert sorted(ran) == [*range(len(calls)), 99]
+
+
+@in_memory
+def test_purged_jobs_count_as_expired(world):
+    batch = shop(world)[0].using(id="january").enqueue_many(FIVE)
+    for message in world.app.session.port.messages.values():
+        message.place = "settled"
+    assert batch.counts()["expired"] == 5

@@ -59,6 +59,8 @@ class Record(Struct, frozen=True, omit_defaults=True):
     given_up: int = 0
     """How often a guard has taken the caller for dead. That caller must not go on."""
     is_cancelled: bool = False
+    guarded_ms: int = 0
+    """When a relay has sent the guards, or one of those has last kept this record from expiring."""
 
 
 class Planned(NamedTuple):
@@ -98,17 +100,19 @@ def plan(
         is_unique=any(call.key for call in calls),
         sent_ms=now_ms,
     )
+    repeats_until_ms = now_ms + FAILED_MS if name else 0  # for so long, a repeat has to find all statuses
     members = [
         replace(
             call,
             id=id_of_member(batch, index),
             enqueued_ms=now_ms,
             member=Member(batch, index, size, collects) if then else None,
-            former_due_ms=now_ms + FAILED_MS if name else 0,  # for so long, a repeat may send it again
+            former_due_ms=repeats_until_ms,
         )
         for index, call in enumerate(calls)
     ]
-    return Planned(record, members, then and replace(then, id=batch, batch_size=size))
+    then = then and replace(then, id=batch, batch_size=size, former_due_ms=repeats_until_ms)
+    return Planned(record, members, then)
 
 
 # --- records --------------------------------------------------------------------------------------------
@@ -161,7 +165,7 @@ async def enqueue_batch(jobs: Jobs, planned: Planned) -> tuple[Record, list[Enqu
     if not (own.name or own.has_then):  # nothing depends on its record
         with suppress(Forbidden):
             await change_record(port, replace(own, is_sent=True), replace, ABSENT)
-        return own, await jobs.enqueue_many(planned.calls, noted_ms=KNOWN_MS_MIN)
+        return replace(own, is_sent=True), await jobs.enqueue_many(planned.calls, noted_ms=KNOWN_MS_MIN)
 
     def begun(record: Record) -> Record:
         return record if _is_closed(record) else replace(record, sent_ms=port.now_ms())
@@ -175,7 +179,7 @@ async def enqueue_batch(jobs: Jobs, planned: Planned) -> tuple[Record, list[Enqu
         return record, found
     _check_resumable(record, own)
     try:
-        return record, found + await _send_rest(jobs, record, planned)
+        return replace(record, is_sent=True), found + await _send_rest(jobs, record, planned)
     except MillpondError as error:
         if not (own.name or isinstance(error, TimeoutError)):  # a cluster that is away must not delay it
             with suppress(MillpondError):  # nobody can send the rest; a guard would find that out later
@@ -219,9 +223,10 @@ async def relay_part(jobs: Jobs, part: Planned) -> list[Enqueued]:
             return [Enqueued(it.id, is_new=False) for it in part.calls]
         _check_resumable(record, own)
         record = await change_record(port, record, partial(replace, is_relayed=True))
-    if part.then is not None and (record.given_up or (await jobs.read(record.id)).status is None):
+    if part.then is not None and (record.given_up or not record.guarded_ms):
         await jobs.send_guards(part.then, record.lane)
         await _hold(jobs, part.then, is_again=record.given_up > 0)
+        await change_record(port, record, lambda it: replace(it, guarded_ms=it.guarded_ms or port.now_ms()))
     calls = [replace(it, enqueued_ms=record.enqueued_ms) for it in part.calls]
     found = await jobs.enqueue_many(calls, is_stored=True, noted_ms=2 * FAILED_MS)
     if (await read_record(port, record.id) or record).is_cancelled:
@@ -271,25 +276,33 @@ async def _cancel_all(jobs: Jobs, record: Record, ids: Sequence[str]) -> None:
 
     if record.has_then:
         await cancel(record.id)
-    for start in range(0, len(ids), AT_ONCE):
+    for start in reversed(range(0, len(ids), AT_ONCE)):  # from the front, it would only follow the workers
         await jobs.port.together([cancel(job) for job in ids[start : start + AT_ONCE]])
 
 
 async def count_states(jobs: Jobs, record: Record, ids: Sequence[str]) -> dict[str, int]:
     """Count the jobs of a batch by their final state, the `unfinished` ones, and those that are `unknown`."""
 
-    async def state_of(job: str, stored: Stored) -> str:
-        status = known_of(stored).status
-        if status is None and (record.is_cancelled or jobs.port.now_ms() >= record.kept_ms):
-            try:
-                status = (await jobs.look(job, record.lane)).status
-            except UnknownJob:
-                return "unknown"
-        return status.phase if status is not None and status.is_final else "unfinished"
+    async def look(job: str) -> str:
+        try:
+            status = (await jobs.look(job, record.lane)).status
+        except UnknownJob:
+            is_coming = not (record.is_sent or record.is_cancelled) and jobs.port.now_ms() < record.kept_ms
+            return "unfinished" if is_coming else "unknown"
+        return status.phase if status.is_final else "unfinished"
 
-    counts = Counter(dict.fromkeys(("unfinished", *FINAL, "unknown"), 0))
-    for start in range(0, len(ids), AT_ONCE):
-        part = ids[start : start + AT_ONCE]
-        stored = await jobs.port.get([JOB + job for job in part])
-        counts.update(await jobs.port.together(list(map(state_of, part, stored))))
+    counts, others = Counter(dict.fromkeys(("unfinished", *FINAL, "unknown"), 0)), list[str]()
+    for start in range(0, len(ids), TOGETHER):
+        part = ids[start : start + TOGETHER]
+        for job, stored in zip(part, await jobs.port.get([JOB + job for job in part]), strict=True):
+            if (status := known_of(stored).status) is not None and status.is_final:
+                counts[status.phase] += 1
+            else:
+                others.append(job)
+    # Only the queue knows of a purge. Asking it costs much more, so that ends at the first unfinished job.
+    while others and not counts["unfinished"]:
+        step = min(AT_ONCE, 1 + counts["expired"] + counts["unknown"])
+        counts.update(await jobs.port.together([look(job) for job in others[:step]]))
+        del others[:step]
+    counts["unfinished"] += len(others)
     return dict(counts)

@@ -63,8 +63,10 @@ class Guards:
 
     async def _check(self, record: Record, then: Status, version: int) -> bool:
         """Look at one chunk of members. Returns whether to go on at once."""
-        if record.is_sent and self._port.now_ms() - record.sent_ms > FAILED_MS:  # keep it from expiring
-            await change_record(self._port, record, lambda it: replace(it, sent_ms=self._port.now_ms()))
+        if self._port.now_ms() - max(record.sent_ms, record.guarded_ms) > FAILED_MS:
+            record = await change_record(
+                self._port, record, lambda it: replace(it, guarded_ms=self._port.now_ms())
+            )
         if not (indexes := await first_uncounted(self._port, record.id, record.size)):
             await self._jobs.continue_if_complete(then.call)
             return False
