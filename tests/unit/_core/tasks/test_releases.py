@@ -125,3 +125,20 @@ async def test_a_rollback_does_not_repeat_what_ran_at_another_time(shop):
     await shop.stop(new)
     await shop.wait(60)
     assert shop.runs("bill") == [120]
+
+
+async def test_neither_fewer_workers_nor_an_outage_is_taken_for_a_rollback(shop):
+    await shop.start(task("bill", every=10))
+    _, *speakers = [await shop.start(task("bill")) for _ in range(SPEAKERS + 1)]
+    for worker in speakers:
+        await shop.stop(worker)
+    await shop.wait(60)
+    shop.clock.now_ms += 2 * GONE_MS
+    await shop.wait(60)
+    assert shop.runs("bill") == []
+
+
+async def test_a_queue_for_each_host_makes_no_further_releases(shop):
+    for host in range(50):
+        await shop.start(task("bill", every=10), queues=["q", f"host-{host}"])
+    assert len((await shop.port.get(["deploys"]))[0].value) < 1000

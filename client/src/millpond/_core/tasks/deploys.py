@@ -98,6 +98,10 @@ class Deploys(Struct, omit_defaults=True):
     def hear(self, name: str, queues: list[str] | None, worker: str, now_ms: int, *, is_start: bool) -> bool:
         """Note that a worker lives. Returns whether it speaks for its release."""
         speakers = self.releases.setdefault(name, Release(queues)).speakers
+        heard = [at_ms for each in self.releases.values() for at_ms in each.speakers.values()]
+        if not is_start and now_ms - max(heard, default=0) > GONE_MS - 2 * BEAT_MS:  # the cluster was away
+            for each in self.releases.values():
+                each.speakers |= dict.fromkeys(each.speakers, now_ms - GONE_MS + 2 * BEAT_MS)
         if worker not in speakers and len(speakers) >= SPEAKERS:
             quietest = min(speakers, key=speakers.__getitem__)
             if not is_start and now_ms - speakers[quietest] < 2 * BEAT_MS:
@@ -112,6 +116,11 @@ class Deploys(Struct, omit_defaults=True):
         for gone in [it for it, each in self.releases.items() if not each.speakers][:-RELEASES_MAX]:
             del self.releases[gone]
         return True
+
+    def leave(self, name: str, worker: str, now_ms: int) -> None:
+        """Note that a worker has stopped. Others of its release, who have not spoken, get time to do so."""
+        if name in self.releases and worker in (speakers := self.releases[name].speakers):
+            speakers[worker] = now_ms - GONE_MS + (BEAT_MS if len(speakers) >= SPEAKERS else -BEAT_MS)
 
     def decide(self, release: str, served: Sequence[TaskInfo], now_ms: int) -> None:
         """Make the changes that are up to this release."""

@@ -12,7 +12,7 @@ from millpond._core.tasks.deploys import BEAT_MS, GONE_MS, Deploys, first_name
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import Port, Put, update
 from millpond._core.tasks.ticks import MISSED_MS, key_of_ticks, make_up, repeat
-from millpond.wire.errors import UnknownTask
+from millpond.wire.errors import Forbidden, UnknownTask
 
 LOOK_MS: Final = 5000
 """How often a worker calls `declare`."""
@@ -57,7 +57,7 @@ class Declarer:
     ) -> None:
         self._port = port
         self._queues = None if queues is None else sorted(queues)
-        self._release = ",".join([code, *(self._queues or ())])
+        self._code, self._release = code, ""
         self._worker = port.new_id()
         self._tasks = tasks
         self._served = [task for task in tasks if queues is None or task.queue in queues]
@@ -66,11 +66,14 @@ class Declarer:
 
     async def declare(self) -> None:
         """Say that this worker lives, and bring the schedules that it answers for up to date."""
-        port, name, is_start = self._port, self._release, not self._has_declared
-        if is_start:  # others read it as soon as they see this release
-            await self._store_own_tasks()
+        port, is_start = self._port, not self._has_declared
         stored, by_earlier = await port.get([_DEPLOYS, _EARLIER])
         earlier = _decode_earlier(by_earlier.value or b"{}")
+        name = self._release or self._name_release(
+            [*_decode_deploys(stored.value or b"{}").wanted, *earlier.current]
+        )
+        if is_start:  # others read it as soon as they see this release
+            await self._store_own_tasks()
 
         def decide(value: bytes | None) -> bytes | None:
             known, now_ms = _decode_deploys(value or b"{}"), port.now_ms()
@@ -89,13 +92,20 @@ class Declarer:
             await self._apply(known)
         self._has_declared = True
 
+    def _name_release(self, schedules: list[str]) -> str:
+        """Queues without tasks or schedules do not count, since each host may have its own."""
+        if self._queues is not None:
+            used = {task.queue for task in self._tasks} | {name.partition("/")[0] for name in schedules}
+            self._queues = [queue for queue in self._queues if queue in used]
+        self._release = self._code if self._queues is None else f"{self._code}:{','.join(self._queues)}"
+        return self._release
+
     async def leave(self) -> None:
         """Say that this worker stops, so that the others need not wait for its silence."""
 
         def without_this(value: bytes | None) -> bytes:
             known = _decode_deploys(value or b"{}")
-            if self._release in known.releases:
-                known.releases[self._release].speakers.pop(self._worker, None)
+            known.leave(self._release, self._worker, self._port.now_ms())
             return encode(known)
 
         await update(self._port, _DEPLOYS, without_this)
@@ -145,13 +155,14 @@ class Declarer:
 
     async def _remove(self, known: Deploys, queue: str, key: str) -> None:
         has_moved = any(key == key_of_ticks(it) for task in self._served for it in (task.name, *task.aliases))
-        if (has_moved or known.releases[self._release].serves(queue)) and await self._port.unschedule(
-            queue, key
-        ):
-            why = (
-                "the newest release has changed the task" if has_moved else "no worker has the task any more"
-            )
-            self._warn(f"the schedule {key} of queue {queue} was removed, because {why}")
+        if not (has_moved or known.releases[self._release].serves(queue)):
+            return
+        why = "the newest release has changed the task" if has_moved else "no worker has the task any more"
+        try:
+            if await self._port.unschedule(queue, key):
+                self._warn(f"the schedule {key} of queue {queue} was removed, because {why}")
+        except Forbidden as error:
+            self._warn(f"the schedule {key} of queue {queue} cannot be removed, although {why}: {error}")
 
     async def _store_own_tasks(self) -> None:
         await self._port.put([Put(f"{_TASKS}:{self._release}", encode(self._tasks), None, MISSED_MS)])
