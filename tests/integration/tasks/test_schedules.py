@@ -81,3 +81,14 @@ def test_a_full_index_refuses_only_new_schedules(millpond_tasks, monkeypatch):
     millpond_tasks.advance(minutes=2)
     millpond_tasks.drain()
     assert (len(runs(1)), runs(2)) == (2, [])
+
+
+def test_a_run_has_the_options_of_the_current_release_unless_they_were_chosen(millpond_tasks):
+    app = App("shop")
+
+    def report() -> None: ...
+
+    app.schedules.set("a", app.task(report).using(priority="low").prepare(), every=60)
+    app.task(queue="reports", priority="high")(report)
+    millpond_tasks.advance(60)
+    assert [(job.queue, job.priority) for job in millpond_tasks.drain().done] == [("reports", "low")]

@@ -5,6 +5,8 @@ from __future__ import annotations
 import builtins
 from typing import TYPE_CHECKING, Unpack
 
+from msgspec.structs import replace
+
 from millpond._core.tasks.schedules import ScheduleInfo, set_schedule
 from millpond.tasks.admin import JobCalls
 from millpond.tasks.options import ScheduleOptions, schedule_of
@@ -43,6 +45,10 @@ class Schedules:
         if job.is_named or job.call.due_ms is not None:
             raise InvalidConfig(key="using", reason="id=, delay=, at= and debounce= are for single jobs")
         schedule = schedule_of(job.call, times)
+        if (task := self._app.find_info(job.call.task)) is not None:
+            queue = None if job.call.queue == task.queue else job.call.queue
+            priority = None if job.call.priority == task.priority else job.call.priority
+            schedule = replace(schedule, queue=queue, priority=priority)
         return lambda jobs: set_schedule(jobs.port, name, schedule)
 
     def get(self, schedule: str, /) -> ScheduleInfo | None:

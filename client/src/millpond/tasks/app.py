@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypedDict, Ty
 from weakref import WeakSet
 
 from millpond._core.durations import Duration
-from millpond._core.tasks.call import checked_ms
+from millpond._core.tasks.call import TaskInfo, checked_ms
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.listing import list_jobs
 from millpond._core.tasks.status import JobInfo, State
@@ -181,6 +181,10 @@ class App:
             for find in self.finders:
                 find(name)
         return self._by_any_name.get(name)
+
+    def find_info(self, name: str) -> TaskInfo | None:
+        # For the rules in `_core`, which know tasks only by their descriptions.
+        return None if (task := self.find_task(name)) is None else task.info
 
     def lifespan(self, hook: F) -> F:
         """Run a hook in each process that runs jobs: up to its `yield` before the first job, and the rest at

@@ -99,7 +99,7 @@ class Dispatch:
         self.overruns = Overruns(grace_s)
         self._metrics = metrics
         self._port = jobs.port
-        self._attempts = Attempts(jobs, worker_name())
+        self._attempts = Attempts(jobs, worker_name(), find=app.find_info)
         self._user = LoopUser(loop)
         self._loop = asyncio.get_running_loop()
         self._logs_jobs = logs_jobs

@@ -209,7 +209,7 @@ class _MemorySession(Session):
         self.jobs = Jobs(port)
         self.is_alive = False
         """Whether its lifespans have begun."""
-        self._attempts = Attempts(self.jobs, "test")
+        self._attempts = Attempts(self.jobs, "test", find=app.find_info)
         self._loop = loop
         self._outboxes: dict[Outbox, None] = {}
 

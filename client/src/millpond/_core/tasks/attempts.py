@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, NamedTuple
 from msgspec import Raw
 from msgspec.structs import replace
 
-from millpond._core.tasks.call import NULL, Call
+from millpond._core.tasks.call import NULL, Call, TaskInfo
 from millpond._core.tasks.edits import decode_edit
 from millpond._core.tasks.errands import purpose_of
 from millpond._core.tasks.guards import Guards
@@ -89,8 +89,16 @@ def needs_status(call: Call, lease: Lease) -> bool:
 class Attempts:
     """Decides whether the messages of one worker run, and stores how they end."""
 
-    def __init__(self, jobs: Jobs, worker: str, tell: Callable[[Status], None] = lambda _: None) -> None:
-        """`tell` gets each continuation that expires, because its batch cannot be completed."""
+    def __init__(
+        self,
+        jobs: Jobs,
+        worker: str,
+        *,
+        find: Callable[[str], TaskInfo | None] = lambda _: None,
+        tell: Callable[[Status], None] = lambda _: None,
+    ) -> None:
+        """`find` describes the worker's task of a name. `tell` gets each continuation that expires."""
+        self._find = find
         self._jobs = Jobs(jobs.port, is_worker=True)
         self._port = jobs.port
         self._worker = worker
@@ -158,7 +166,7 @@ class Attempts:
             case "edit":
                 is_done = await self._jobs.enqueue_edit(decode_edit(call.arguments))
             case "schedule":
-                is_done = await run_schedule(self._jobs, call, due_ms)
+                is_done = await run_schedule(self._jobs, call, due_ms, self._find)
             case _:  # it is for a later millpond
                 is_done = False
         if not is_done:

@@ -19,7 +19,7 @@ from msgspec import Struct, json
 from msgspec.structs import replace
 
 from millpond._core.as_dict import AsDict
-from millpond._core.tasks.call import VALUE_BYTES_MAX, Call, encode, is_id
+from millpond._core.tasks.call import VALUE_BYTES_MAX, Call, Options, TaskInfo, call_of, encode, is_id
 from millpond._core.tasks.errands import errand_of
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import (
@@ -34,7 +34,8 @@ from millpond._core.tasks.port import (
 )
 from millpond._core.tasks.status import FAILED_MS, time_of
 from millpond._core.tasks.ticks import enqueue_run, next_run
-from millpond.wire.errors import Forbidden, InvalidConfig, InvalidRequest
+from millpond.wire.companions import Priority
+from millpond.wire.errors import Forbidden, InvalidArguments, InvalidConfig, InvalidRequest
 
 ID_CHARACTERS_MAX: Final = 150
 LIST_MAX: Final = 10_000
@@ -57,6 +58,19 @@ class Schedule(Struct, frozen=True, omit_defaults=True):
     """When it was made or resumed."""
     changed_ms: int = 0
     """When it got this errand. Up to then, the runs of earlier errands count."""
+    queue: str | None = None
+    priority: Priority | None = None
+    """This and `queue` are set if the caller has chosen others than the task's."""
+
+    def call_for(self, task: TaskInfo | None) -> Call:
+        """Return the call with the options that its task has now, such as a rate that a deploy has added."""
+        call = self.call
+        if task is not None:
+            with suppress(InvalidArguments):  # the job will say so
+                options = Options(queue=self.queue, priority=self.priority)
+                made = call_of(task, bytes(call.arguments), options, call.id, call.enqueued_ms)
+                return replace(made, expires_ms=call.expires_ms, notes=call.notes)
+        return call
 
     @property
     def ticks(self) -> object:
@@ -132,7 +146,7 @@ async def list_schedules(port: Port, *, prefix: str, after: str | None, limit: i
     return found
 
 
-async def run_schedule(jobs: Jobs, call: Call, due_ms: int) -> bool:
+async def run_schedule(jobs: Jobs, call: Call, due_ms: int, find: Callable[[str], TaskInfo | None]) -> bool:
     """Handle an errand that was due at this time. Returns False if it has to come again."""
     port, errand = jobs.port, _decode_errand(call.arguments)
     (stored,) = await port.get([key := _key_of(errand.schedule)])
@@ -149,7 +163,7 @@ async def run_schedule(jobs: Jobs, call: Call, due_ms: int) -> bool:
         and not schedule.is_paused
         and (is_named or schedule.active_ms < due_ms <= schedule.changed_ms)
     ):
-        job = schedule.call
+        job = schedule.call_for(find(schedule.call.task))
         if schedule.skips_overlap and not job.is_unique:
             job = replace(job, key=hashlib.blake2b(key.encode(), digest_size=16).hexdigest(), is_unique=True)
         await enqueue_run(jobs, job, f"schedule-{errand.schedule}", due_ms)
