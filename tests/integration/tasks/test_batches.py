@@ -88,7 +88,10 @@ def test_another_process_looks_a_batch_up_and_cancels_its_own_jobs(world, has_th
 def test_then_expires_if_the_caller_has_died_and_a_repeat_revives_it(world):
     bill, then, ran = shop(world, keep=1)
     enqueue_in_part(bill.using(id="january"), then)
+    told = []
+    world.app.on_failure(told.append)
     let_pass(world, seconds=20)
+    assert [(it.type, it.is_final) for it in told] == [("BatchIncomplete", True)]
     info = world.app.batch("january").then.info()
     assert (info.state, info.errors[0].type) == ("expired", "BatchIncomplete")
     let_pass(world, days=1)

@@ -11,6 +11,8 @@ from typing import Any, Final
 from msgspec import json
 
 from millpond._core.tasks.attempts import Ended, Ending
+from millpond._core.tasks.call import Call
+from millpond._core.tasks.status import Status
 from millpond._core.worker.messages import RemoteFailure
 from millpond._transport.runner.job import finished, is_from_signal, needs_awaiting
 from millpond.tasks.failure import FailedAttempt
@@ -34,15 +36,21 @@ def failures_of(app: str, ended: Ended, attempt: int) -> Iterator[tuple[FailedAt
     earlier, stored = (0, 0) if status is None else (status.earlier_attempts, status.attempts)
     number = earlier + attempt - (kind == "lost")
     for lost in range(stored + 1, number):
-        yield _event(app, ended, _LOST, lost, is_final=False)
+        yield _event(app, ended.call, _LOST, lost, is_final=False)
     if kind in ("error", "fail", "lost") or (kind == "unfit" and is_final):
-        yield _event(app, ended, ended.ending, number, is_final=is_final)
+        yield _event(app, ended.call, ended.ending, number, is_final=is_final)
+
+
+def failure_of_batch(app: str, then: Status) -> tuple[FailedAttempt, Context]:
+    """Return the event of a continuation that has expired, because its batch cannot be completed."""
+    ending = Ending("fail", error=(then.errors[-1].type, then.errors[-1].message, ""))
+    return _event(app, then.call, ending, 0, is_final=True)
 
 
 def _event(
-    app: str, ended: Ended, ending: Ending, attempt: int, *, is_final: bool
+    app: str, call: Call, ending: Ending, attempt: int, *, is_final: bool
 ) -> tuple[FailedAttempt, Context]:
-    call, (name, message, trace) = ended.call, ending.error
+    name, message, trace = ending.error
     exception, context = ending.raised or (RemoteFailure(f"{name}: {message}"), Context())
     if ending.raised is None and trace:
         exception.add_note(trace)

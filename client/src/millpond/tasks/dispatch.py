@@ -13,6 +13,7 @@ import random
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextvars import Context
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -29,13 +30,14 @@ from millpond.runner import Runner
 from millpond.tasks import body
 from millpond.tasks._abandoned import REMARK, stand_in
 from millpond.tasks._budgets import Gate
-from millpond.tasks._failures import failures_of
+from millpond.tasks._failures import failure_of_batch, failures_of
 from millpond.tasks._listeners import Listeners
 from millpond.tasks._metrics import Metrics
 from millpond.tasks._overruns import Overruns
 from millpond.tasks._spans import in_span
 from millpond.tasks.app import App
 from millpond.tasks.context import Current
+from millpond.tasks.failure import FailedAttempt
 from millpond.tasks.handling import attempt
 from millpond.tasks.hooks import LoopUser
 from millpond.tasks.session import worker_name
@@ -99,7 +101,12 @@ class Dispatch:
         self.overruns = Overruns(grace_s)
         self._metrics = metrics
         self._port = jobs.port
-        self._attempts = Attempts(jobs, worker_name(), find=app.find_info)
+        self._attempts = Attempts(
+            jobs,
+            worker_name(),
+            find=app.find_info,
+            tell=lambda then: self._tell(*failure_of_batch(app.name, then)),
+        )
         self._user = LoopUser(loop)
         self._loop = asyncio.get_running_loop()
         self._logs_jobs = logs_jobs
@@ -301,8 +308,11 @@ class Dispatch:
 
     def _tell_failures(self, ended: Ended) -> None:
         for failure, context in failures_of(self._app.name, ended, ended.lease.attempt):
-            self._metrics.count_failure(failure)
-            self._listeners.tell(failure, context)
+            self._tell(failure, context)
+
+    def _tell(self, failure: FailedAttempt, context: Context) -> None:
+        self._metrics.count_failure(failure)
+        self._listeners.tell(failure, context)
 
     async def _store_the_rest(self) -> None:
         with suppress(TimeoutError):

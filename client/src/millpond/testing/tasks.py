@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, closing
-from contextvars import ContextVar, copy_context
+from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
@@ -21,10 +21,11 @@ from millpond._core.tasks.port import Put
 from millpond._core.tasks.releases import declare_alone
 from millpond._core.tasks.status import JOB, JobInfo, Progress, Status, time_of
 from millpond.tasks import body, session
-from millpond.tasks._failures import call_async, call_plain, failures_of, log_failure
+from millpond.tasks._failures import call_async, call_plain, failure_of_batch, failures_of, log_failure
 from millpond.tasks.app import App, apps
 from millpond.tasks.backends.memory import Clock, MemoryMessage, MemoryPort
 from millpond.tasks.context import Current
+from millpond.tasks.failure import FailedAttempt
 from millpond.tasks.handling import attempt
 from millpond.tasks.hooks import LoopUser, enter_lifespans, manager_of
 from millpond.tasks.outbox import ROWS_MAX, Outbox, send_rows, settle_rows
@@ -209,7 +210,8 @@ class _MemorySession(Session):
         self.jobs = Jobs(port)
         self.is_alive = False
         """Whether its lifespans have begun."""
-        self._attempts = Attempts(self.jobs, "test", find=app.find_info)
+        self._expired: list[Status] = []
+        self._attempts = Attempts(self.jobs, "test", find=app.find_info, tell=self._expired.append)
         self._loop = loop
         self._outboxes: dict[Outbox, None] = {}
 
@@ -263,6 +265,8 @@ class _MemorySession(Session):
         call = decode_call(message.sent.value)
         if call.kind != "job":
             await self._attempts.handle_other(call, message, 0)
+            if self._expired:
+                await self._tell(*failure_of_batch(self.app.name, self._expired.pop()))
             return None
         ended = await attempt(
             self.app, self._attempts, call, message, run=self._run, report=self._report, now_ms=self.now_ms
@@ -272,13 +276,16 @@ class _MemorySession(Session):
         number = message.attempt
         await self._attempts.finish([ended])
         for failure, context in failures_of(self.app.name, ended, number):
-            context.run(log_failure, failure)
-            for hook in self.app.failure_hooks:
-                if _is_awaited.get():
-                    await call_async(hook, failure)
-                else:
-                    call_plain(hook, failure, self._loop())
+            await self._tell(failure, context)
         return call.id
+
+    async def _tell(self, failure: FailedAttempt, context: Context) -> None:
+        context.run(log_failure, failure)
+        for hook in self.app.failure_hooks:
+            if _is_awaited.get():
+                await call_async(hook, failure)
+            else:
+                call_plain(hook, failure, self._loop())
 
     async def _run(self, task: Task[Any, Any], job: Current, call: Call) -> Ending:
         if not task.is_async:
