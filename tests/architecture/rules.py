@@ -184,11 +184,6 @@ CROSSINGS: Final = (
         reason="an app with a directory keeps its jobs in embedded queues, and loads them only then",
     ),
     Crossing(
-        "millpond.tasks.backends.memory",
-        lazy=True,
-        reason="schedules in tests fire exactly when brokers would fire them",
-    ),
-    Crossing(
         "millpond._local",
         "millpond_broker.config",
         lazy=True,
