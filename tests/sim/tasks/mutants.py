@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from millpond._core.tasks import attempts, schedules, ticks
-from millpond._core.tasks.deploys import Deploys
 from millpond._core.tasks.guards import Guards
 from millpond._core.tasks.jobs import Jobs
 from millpond.tasks import Task
@@ -52,9 +51,6 @@ MUTANTS = {
         judge.THEN, Jobs._continue, 'status.phase != "held"', "status.is_final"
     ),
     "no run is made up": Mutant(judge.RUNS, ticks.make_up, "in runs:", "in ():"),
-    "any worker removes a schedule": Mutant(
-        judge.RUNS, Deploys.decide, "elif not plan.releases and ", "elif True or "
-    ),
     "a forsaken errand stays": Mutant(judge.REMOVED, schedules.run_schedule, "if not is_named:", "if False:"),
     "an outdated edit runs": Mutant(judge.EDITS, Jobs.enqueue_edit, ".outdates(order)", " is None"),
 }

@@ -139,7 +139,7 @@ def run(seed, trace=None):
             Run(world).play()
         except Broken as broken:
             return Report(seed, broken.args, world.counts)
-        except Exception as error:
+        except Exception as error:  # raised again, with its seed
             error.add_note(f"in seed {seed}")
             raise
         return Report(seed, (), world.counts)
