@@ -13,7 +13,7 @@ from millpond.celery.chords import Chord
 from millpond.celery.session import session_of
 from millpond.errors import ClientClosed, InvalidConfig
 from tests.integration.celery.project import make_app
-from tests.support.waiting import block_until
+from tests.support.waiting import WAIT_SECONDS, block_until
 
 
 @pytest.fixture
@@ -124,11 +124,11 @@ def test_a_member_that_dies_before_it_starts_the_body_does_so_when_it_comes_agai
         assert chord.join("a", 0, b"A") is None
         assert chord.join("b", 1, b"B") == [b"A", b"B"]
 
-    session_of(Address.parse(url)).with_table("results", check)
+    session_of(Address.parse(url, WAIT_SECONDS)).with_table("results", check)
 
 
 def test_a_child_of_the_pool_closes_its_client_before_it_ends(url):
-    session = session_of(Address.parse(url))
+    session = session_of(Address.parse(url, WAIT_SECONDS))
     signals.worker_process_shutdown.send(sender=None, pid=0, exitcode=0)
     with pytest.raises(ClientClosed):
         session.client.admin.list_topics()

@@ -13,6 +13,7 @@ from celery import signals
 from celery.app.backends import BACKEND_ALIASES
 from kombu.transport import TRANSPORT_ALIASES
 
+from millpond.celery import _outages
 from millpond.celery.address import SCHEME
 from millpond.celery.session import disconnect
 
@@ -59,6 +60,9 @@ def _end_child(**_: Any) -> None:
 
 TRANSPORT_ALIASES[SCHEME] = "millpond.celery.transport:Transport"
 BACKEND_ALIASES[SCHEME] = "millpond.celery.backend:Backend"
+_outages.watch_sends()
+signals.beat_init.connect(_outages.note_unattended)
+signals.worker_ready.connect(_outages.note_unattended)
 signals.worker_init.connect(_allow_mingle)
 signals.worker_init.connect(_count_lost_members)
 signals.worker_process_shutdown.connect(_end_child)

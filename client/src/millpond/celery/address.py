@@ -13,6 +13,8 @@ from millpond.errors import InvalidConfig
 
 SCHEME: Final = "millpond"
 FORM: Final = "millpond://[user:password@ or :token@]host:port[,host:port][/namespace][?option=value]"
+TIMEOUT_SECONDS: Final = 4.0
+"""As for `millpond.tasks`: a request that sends a task fails well before its web server kills it."""
 
 _URL: Final = re.compile(rf"(?:{SCHEME}://)?(?:([^:/?]*):([^/?]*)@)?([^@/?]*)(?:/([^@?]*))?(?:\?(.*))?")
 _NAMESPACE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,49}")
@@ -63,28 +65,33 @@ class Address:
     certificate: str | None = None
     key: str | None = None
     token_file: str | None = None
-    timeout: float = 30.0
+    timeout: float = TIMEOUT_SECONDS
     most_urgent: int = 9
     """Which end of the priorities goes first: 9 as on RabbitMQ, or 0 as on Redis."""
     fair: str | None = None
     """The header of tasks by whose values they take turns."""
 
     @classmethod
-    def parse(cls, url: str) -> Address:
-        """Read a URL. Raises InvalidConfig, which never repeats the credentials."""
+    def parse(cls, url: str, connect_timeout: float | None = None) -> Address:
+        """Read a URL. Raises InvalidConfig, which never repeats the credentials.
+
+        A project that has given connections more time gives it to calls too, unless the URL has a `timeout`.
+        """
         if (found := _URL.fullmatch(url)) is None:
             raise InvalidConfig(key="url", reason=f"must have the form {FORM}")
         user, secret, bootstrap, namespace, query = found.groups("")
         if not _NAMESPACE.fullmatch(namespace := namespace.strip("/") or cls.namespace):
             reason = f"{namespace!r} is not a letter or digit, followed by up to 49 of a-z A-Z 0-9 _ -"
             raise InvalidConfig(key="namespace", reason=reason)
+        options = {name: _option(name, text) for name, text in parse_qsl(query, keep_blank_values=True)}
+        options.setdefault("timeout", max(TIMEOUT_SECONDS, float(connect_timeout or 0)))
         return cls(
             bootstrap=bootstrap,
             namespace=namespace,
             user=unquote(user),
             secret=unquote(secret),
             query=query,
-            **{name: _option(name, text) for name, text in parse_qsl(query, keep_blank_values=True)},
+            **options,
         )
 
     def url(self, mask: str | None = None) -> str:

@@ -16,17 +16,10 @@ from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from millpond import ABSENT, Entry, VersionConflict
+from millpond.celery._outages import OUTAGE_SECONDS, for_caller, waiting
 from millpond.celery.address import Address
 from millpond.celery.chords import Chord
-from millpond.celery.session import (
-    OUTAGE_SECONDS,
-    TEMPORARY_ERRORS,
-    Table,
-    is_in_task,
-    log,
-    patient,
-    session_of,
-)
+from millpond.celery.session import TEMPORARY_ERRORS, Table, log, session_of
 from millpond.errors import MillpondError, PartialDelivery, RecordTooLarge
 
 T = TypeVar("T")
@@ -50,7 +43,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
 
     def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
         super().__init__(app, url=url, **options)
-        self._address = Address.parse(url or "")
+        self._address = Address.parse(url or "", app.conf.broker_connection_timeout)
 
     def as_uri(self, include_password: bool = False) -> str:
         return self._address.url(None if include_password else "**")
@@ -70,19 +63,18 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
 
     # --- keys -------------------------------------------------------------------------------------------
 
+    @waiting()
     def _with_table(self, call: Callable[[Table], T]) -> T:
-        return session_of(self._address).with_table("results", call)
+        """Call once. In a task, this waits out an outage: a chord's members are sent only after it."""
+        return session_of(for_caller(self._address)).with_table("results", call)
 
-    def _write(self, call: Callable[[Table], object]) -> None:
-        """Write once. In a task, this waits out an outage: a chord's members are sent only after it."""
-        session_of(patient(self._address) if is_in_task() else self._address).with_table("results", call)
-
+    @waiting()
     def _patiently(self, call: Callable[[Table], T]) -> T:
         """Repeat a call through an outage. It has to bear being repeated after it has taken effect."""
         until = time.monotonic() + OUTAGE_SECONDS
         while True:
             try:
-                return self._with_table(call)
+                return session_of(for_caller(self._address)).with_table("results", call)
             except _REPEATED as error:
                 if time.monotonic() >= until:
                     raise
@@ -100,7 +92,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
         return [None if entry is None else entry.value for entry in entries]
 
     def set(self, key: bytes, value: bytes | str) -> None:
-        self._write(lambda table: table.set(ensure_bytes(key), ensure_bytes(value), ttl=self.expires or None))
+        self._with_table(
+            lambda table: table.set(ensure_bytes(key), ensure_bytes(value), ttl=self.expires or None)
+        )
 
     def delete(self, key: bytes) -> None:
         self._with_table(lambda table: table.delete(ensure_bytes(key)))
@@ -208,7 +202,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
             return table.get_many(keys, timeout=max(LAST_LOOK_SECONDS, left))
 
         try:
-            entries = self._with_table(read)
+            entries = session_of(self._address).with_table("results", read)
         except TEMPORARY_ERRORS as error:  # the caller's timeout also covers an outage
             if not isinstance(error, TimeoutError):
                 time.sleep(RETRY_SECONDS)
@@ -228,16 +222,16 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
         group_id, results = header_result_args
-        self._write(lambda table: self._chord(table, group_id).begin())
+        self._with_table(lambda table: self._chord(table, group_id).begin())
         # Members report one by one, so the shape of nested groups has to be kept. A generator has none yet.
         if type(results) in (list, tuple) and any(isinstance(each, GroupResult) for each in results):
             self.app.GroupResult(group_id, results).save(backend=self)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        self._write(lambda table: self._chord(table, group_id).set_size(chord_size))
+        self._with_table(lambda table: self._chord(table, group_id).set_size(chord_size))
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
-        self._write(lambda table: self._chord(table, chord_id).add_member())
+        self._with_table(lambda table: self._chord(table, chord_id).add_member())
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         group_id, task_id = request.group, request.id

@@ -9,8 +9,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 
-from celery._state import get_current_worker_task
-
 from millpond import errors
 from millpond.celery.address import Address
 from millpond.sync.client import Client, connect
@@ -28,8 +26,6 @@ TEMPORARY_ERRORS: Final[tuple[type[errors.MillpondError], ...]] = (
 )
 """The errors of a cluster that is away, or cannot take a call now."""
 TABLE_PARTITIONS: Final = {"bindings": 1, "results": 3}
-OUTAGE_SECONDS: Final = 600.0
-"""How long a task's outcome, and what it sends, wait for a cluster that is away. Then Celery gives up."""
 CLOSE_SECONDS: Final = 3.0
 """How long a process that ends waits for its last events. Everything else is durable when it is sent."""
 
@@ -37,6 +33,8 @@ log: Final = logging.getLogger("millpond.celery")
 
 _sessions: dict[tuple[int, Address], Session] = {}
 """By process id, so that a forked child neither uses nor closes those of its parent."""
+_temporary_queues: dict[tuple[int, Address], dict[str, TemporaryQueue]] = {}
+"""Sessions that differ only in their timeout have the same ones."""
 
 
 def _connect(address: Address, timeout: float) -> Client:
@@ -61,7 +59,8 @@ class Session:
         self.address: Final = address
         self.client: Final = _connect(address, address.timeout)
         self.producer: Final = self.client.producer(delivery_timeout=address.timeout)
-        self.temporary_queues: Final[dict[str, TemporaryQueue]] = {}
+        self.place: Final = os.getpid(), replace(address, timeout=0)
+        self.temporary_queues: Final = _temporary_queues.setdefault(self.place, {})
         self._tables: Final[dict[str, Table]] = {
             name: self.client.table(f"{address.namespace}.{name}", lazy=True) for name in TABLE_PARTITIONS
         }
@@ -90,20 +89,6 @@ def session_of(address: Address) -> Session:
     return session
 
 
-def is_in_task() -> bool:
-    """Whether a worker runs a task in this thread. That includes sending its retry or its successors."""
-    task = get_current_worker_task()
-    return task is not None and not task.request.is_eager
-
-
-def patient(address: Address) -> Address:
-    """Return the address for what a task sends, which would be lost if the send failed in an outage.
-
-    One long send is written once. Short ones that kombu repeats could each be written.
-    """
-    return replace(address, timeout=max(address.timeout, OUTAGE_SECONDS))
-
-
 def reach(address: Address, timeout: float | None) -> None:
     """Raise the reason unless the cluster answers within `timeout` seconds, which calls may exceed."""
     if (session := _sessions.get((os.getpid(), address))) is not None:
@@ -116,8 +101,10 @@ def reach(address: Address, timeout: float | None) -> None:
 def disconnect() -> None:
     """Close the clients of this process; the next call opens new ones. This also happens when it ends."""
     for key in [key for key in list(_sessions) if key[0] == os.getpid()]:
+        session = _sessions.pop(key)
+        _temporary_queues.pop(session.place, None)
         try:
-            _sessions.pop(key).client.close(CLOSE_SECONDS)
+            session.client.close(CLOSE_SECONDS)
         except errors.DeliveryFailed as error:
             log.warning("some events were not delivered: %s", error)
 

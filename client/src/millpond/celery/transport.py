@@ -16,11 +16,12 @@ from kombu.utils import json, uuid
 
 import millpond
 from millpond.celery import exchanges, queues
+from millpond.celery._outages import for_caller, is_in_task, waiting
 from millpond.celery.address import SCHEME, Address
 from millpond.celery.exchanges import DEFAULT, Routes, TemporaryQueue
 from millpond.celery.feeds import Feed, Inbox, QueueFeed, TapFeed, Window
 from millpond.celery.queues import Arrival, Settle, Verdict
-from millpond.celery.session import TEMPORARY_ERRORS, Session, is_in_task, log, patient, reach, session_of
+from millpond.celery.session import TEMPORARY_ERRORS, Session, log, reach, session_of
 from millpond.errors import InvalidConfig, RecordTooLarge, UnknownTopic
 
 MALFORMED: Final = (AttributeError, LookupError, TypeError, ValueError)
@@ -90,7 +91,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
     @property
     def _session(self) -> Session:
         # Each time, since a forked child may send on its parent's channel.
-        return session_of(patient(self._address) if is_in_task() else self._address)
+        return session_of(for_caller(self._address))
 
     # --- queues and bindings ----------------------------------------------------------------------------
 
@@ -103,6 +104,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
         exchanges.change(self._session, exchange, lambda _: Routes())
         self.state.exchanges.pop(exchange, None)
 
+    @waiting()
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
         queue, session, ready = queue or f"amq.gen-{uuid()}", self._session, 0
         is_auto_delete = bool(options.get("auto_delete"))
@@ -124,6 +126,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
                 ready = queues.declare(session, queue)
         return queue_declare_ok_t(queue, ready, 0)
 
+    @waiting()
     def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
         session, exchange, key = self._session, exchange or "amq.direct", routing_key or ""
         kind = self.state.exchanges.get(exchange, {}).get("type")
@@ -179,6 +182,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
 
     # --- sending ----------------------------------------------------------------------------------------
 
+    @waiting()
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **_: Any) -> None:
         body, properties = message["body"], message["properties"]
         # Text stays text, so that people can read it in the console.
@@ -358,7 +362,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # its base has no typ
             self._pid, self.inbox, self._hub = os.getpid(), Inbox(), None
             self._avail_channels.clear()
         if is_in_task():
-            session_of(patient(self.address))
+            with waiting():
+                session_of(for_caller(self.address))
         else:
             reach(self.address, self.client.connect_timeout or None)
         return super().establish_connection()
@@ -402,7 +407,7 @@ def _address_of(client: Any) -> Address:
     url = client.hostname or ""
     if "://" not in url:  # it was given in parts, or kombu's `switch` has taken it apart
         url = f"{url}{f':{client.port}' if client.port else ''}/{client.virtual_host}"
-    first, *others = map(Address.parse, client.alt or [url])
+    first, *others = (Address.parse(each, client.connect_timeout) for each in client.alt or [url])
     if any(replace(other, bootstrap=first.bootstrap) != first for other in others):
         raise InvalidConfig(key="broker_url", reason="several URLs may differ only in their hosts and ports")
     changes: dict[str, Any] = {

@@ -1,0 +1,86 @@
+"""How long a call waits for a cluster that is away, and what happens when it gives up.
+
+The client repeats a send without doubling it, whereas each of kombu's retries could be written. So a task
+gets one send, which lasts as long as its sender can wait.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import replace
+from functools import wraps
+from typing import Any, Final
+
+from celery import Celery
+from celery._state import get_current_worker_task
+from kombu.exceptions import OperationalError
+
+from millpond.celery.address import Address
+from millpond.celery.session import TEMPORARY_ERRORS
+
+OUTAGE_SECONDS: Final = 600.0
+"""How long a task's outcome, and what workers and beat send, wait for a cluster that is away."""
+RETRIES_MAX: Final = 1000
+"""A policy with more retries than this counts as one without an end."""
+
+_sending: Final[ContextVar[float | None]] = ContextVar("sending", default=None)
+"""While Celery sends a task: the seconds that its sender asks to wait."""
+_is_unattended: Final = ContextVar("is_unattended", default=False)
+
+
+def is_in_task() -> bool:
+    """Whether a worker runs a task in this thread. That includes sending its retry or its successors."""
+    task = get_current_worker_task()
+    return task is not None and not task.request.is_eager
+
+
+def for_caller(address: Address) -> Address:
+    """Return the address with the timeout that suits this thread's caller."""
+    seconds = OUTAGE_SECONDS if is_in_task() else _sending.get() or 0
+    return replace(address, timeout=seconds) if seconds > address.timeout else address
+
+
+@contextmanager
+def waiting() -> Iterator[None]:
+    """Surround calls to the cluster. If they fail while Celery sends a task, kombu does not repeat them."""
+    try:
+        yield
+    except TEMPORARY_ERRORS as error:
+        if _sending.get() is None:
+            raise
+        raise OperationalError(str(error)) from error
+
+
+def note_unattended(**_: Any) -> None:
+    """Let this thread's tasks wait out an outage. It is a worker's or beat's, so nobody sends them again."""
+    _is_unattended.set(True)
+
+
+def watch_sends() -> None:
+    """Note when Celery sends a task. Its signals leave out the queue for results, and sends that fail."""
+    send_task = Celery.send_task
+
+    @wraps(send_task)
+    def watched(app: Any, /, *args: Any, **options: Any) -> Any:
+        token = _sending.set(OUTAGE_SECONDS if _is_unattended.get() else retry_seconds(app.conf, options))
+        try:
+            return send_task(app, *args, **options)
+        finally:
+            _sending.reset(token)
+
+    Celery.send_task = watched
+
+
+def retry_seconds(conf: Any, options: Mapping[str, Any]) -> float:
+    """Add up the pauses of a send's `retry_policy`. It would last that long on a port that refuses."""
+    if not (conf.task_publish_retry if options.get("retry") is None else options["retry"]):
+        return 0
+    policy = {**(conf.task_publish_retry_policy or {}), **(options.get("retry_policy") or {})}
+    if (retries := policy.get("max_retries")) is None or retries > RETRIES_MAX:
+        return OUTAGE_SECONDS
+    first, step, longest = (policy.get(f"interval_{name}", 1) or 0 for name in ("start", "step", "max"))
+    seconds: float = sum(min(first + step * retry, longest) for retry in range(int(retries)))
+    return math.ceil(min(seconds, OUTAGE_SECONDS))
