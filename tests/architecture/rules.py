@@ -268,7 +268,7 @@ FENCES: Final = (
     Fence("fastavro", ("millpond.serde",)),
     Fence("grpc_tools", ("millpond_broker.schemas.checker.protobuf",)),
     Fence("jsonschema_rs", ("millpond_broker.schemas.checker", "millpond.wire.json_schema")),
-    *(Fence(name, ("millpond.celery",)) for name in ("amqp", "celery", "kombu")),
+    *(Fence(name, ("millpond.celery",)) for name in ("amqp", "billiard", "celery", "kombu")),
     Fence("django", ("millpond.django",)),
     Fence("django_tasks", ("millpond.django.framework",)),
     Fence("asgiref", ("millpond.django",)),

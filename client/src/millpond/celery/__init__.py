@@ -7,13 +7,14 @@ process.
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 from celery import signals
 from celery.app.backends import BACKEND_ALIASES
 from kombu.transport import TRANSPORT_ALIASES
 
-from millpond.celery import _outages
+from millpond.celery import _outages, _time_limits
 from millpond.celery.address import SCHEME
 from millpond.celery.session import disconnect
 
@@ -49,6 +50,12 @@ def _count_lost_members(**_: Any) -> None:
     Request._success_was_stored = counting  # noqa: SLF001 - Celery has no hook here
 
 
+def _outlast_outages(**_: Any) -> None:
+    """Keep an outage from failing a task, and with it the steps that follow."""
+    _outages.watch_tasks()
+    _time_limits.extend_prefork()
+
+
 def _end_child(**_: Any) -> None:
     """Send the last events of a pool's child, and end the client's thread.
 
@@ -61,8 +68,12 @@ def _end_child(**_: Any) -> None:
 TRANSPORT_ALIASES[SCHEME] = "millpond.celery.transport:Transport"
 BACKEND_ALIASES[SCHEME] = "millpond.celery.backend:Backend"
 _outages.watch_sends()
+if os.environ.get("FORKED_BY_MULTIPROCESSING"):  # a spawned child prepares its tasks before any signal
+    _outages.watch_tasks()
 signals.beat_init.connect(_outages.note_unattended)
 signals.worker_ready.connect(_outages.note_unattended)
 signals.worker_init.connect(_allow_mingle)
 signals.worker_init.connect(_count_lost_members)
+signals.worker_init.connect(_outlast_outages)
+signals.worker_process_init.connect(_time_limits.begin_child)
 signals.worker_process_shutdown.connect(_end_child)

@@ -7,28 +7,37 @@ gets one send, which lasts as long as its sender can wait.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import replace
-from functools import wraps
+from functools import cache, wraps
 from typing import Any, Final
 
-from celery import Celery
+from celery import Celery, states
 from celery._state import get_current_worker_task
+from celery.exceptions import Reject
 from kombu.exceptions import OperationalError
 
+from millpond.celery._time_limits import stalls
 from millpond.celery.address import Address
-from millpond.celery.session import TEMPORARY_ERRORS
+from millpond.celery.session import TEMPORARY_ERRORS, log
+from millpond.errors import PartialDelivery
 
 OUTAGE_SECONDS: Final = 600.0
 """How long a task's outcome, and what workers and beat send, wait for a cluster that is away."""
+OUTAGE_ERRORS: Final[tuple[type[Exception], ...]] = (*TEMPORARY_ERRORS, PartialDelivery)
 RETRIES_MAX: Final = 1000
 """A policy with more retries than this counts as one without an end."""
 
 _sending: Final[ContextVar[float | None]] = ContextVar("sending", default=None)
 """While Celery sends a task: the seconds that its sender asks to wait."""
 _is_unattended: Final = ContextVar("is_unattended", default=False)
+_can_requeue: Final = ContextVar("can_requeue", default=False)
+
+
+class _Abandoned(BaseException):
+    """Ends a task that is to run again. Celery would take an `Exception` for a failure, and acknowledge."""
 
 
 def is_in_task() -> bool:
@@ -47,8 +56,11 @@ def for_caller(address: Address) -> Address:
 def waiting() -> Iterator[None]:
     """Surround calls to the cluster. If they fail while Celery sends a task, kombu does not repeat them."""
     try:
-        yield
-    except TEMPORARY_ERRORS as error:
+        with nullcontext() if (own := stalls.get()) is None else own.counting():
+            yield
+    except OUTAGE_ERRORS as error:
+        if _can_requeue.get() and is_in_task():
+            raise _Abandoned(str(error)) from error
         if _sending.get() is None:
             raise
         raise OperationalError(str(error)) from error
@@ -84,3 +96,36 @@ def retry_seconds(conf: Any, options: Mapping[str, Any]) -> float:
     first, step, longest = (policy.get(f"interval_{name}", 1) or 0 for name in ("start", "step", "max"))
     seconds: float = sum(min(first + step * retry, longest) for retry in range(int(retries)))
     return math.ceil(min(seconds, OUTAGE_SECONDS))
+
+
+@cache
+def watch_tasks() -> None:
+    """Requeue a task with `acks_late` whose wait for the cluster has failed. Celery has no hook here."""
+    from celery.app import trace  # noqa: PLC0415 - much to load, and only workers need it
+    from celery.worker.consumer import consumer  # noqa: PLC0415 - as above
+
+    def requeued(reason: str) -> Any:
+        try:
+            raise Reject(reason, requeue=True)
+        except Reject as error:
+            return trace.trace_ok_t(trace.ExceptionInfo(), trace.TraceInfo(states.REJECTED, error), 0.0, None)
+
+    def build_watched(name: str, task: Any, *args: Any, **options: Any) -> Callable[..., Any]:
+        run: Callable[..., Any] = build(name, task, *args, **options)
+
+        def watched(task_id: str, *rest: Any, **more: Any) -> Any:
+            if (own := stalls.get()) is not None:
+                own.clear()
+            token = _can_requeue.set(bool(task.acks_late))
+            try:
+                return run(task_id, *rest, **more)
+            except _Abandoned as error:
+                log.error("task %s[%s] will run again, since the cluster is away: %s", name, task_id, error)
+                return requeued(str(error))
+            finally:
+                _can_requeue.reset(token)
+
+        return run if options.get("eager") else watched
+
+    build = trace.build_tracer
+    trace.build_tracer = consumer.build_tracer = build_watched

@@ -16,11 +16,11 @@ from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from millpond import ABSENT, Entry, VersionConflict
-from millpond.celery._outages import OUTAGE_SECONDS, for_caller, waiting
+from millpond.celery._outages import OUTAGE_ERRORS, OUTAGE_SECONDS, for_caller, waiting
 from millpond.celery.address import Address
 from millpond.celery.chords import Chord
 from millpond.celery.session import TEMPORARY_ERRORS, Table, log, session_of
-from millpond.errors import MillpondError, PartialDelivery, RecordTooLarge
+from millpond.errors import MillpondError, RecordTooLarge
 
 T = TypeVar("T")
 Meta = dict[str, Any]
@@ -32,8 +32,6 @@ LAST_LOOK_SECONDS: Final = 5.0
 """The time for a read at the end of a wait, so that even `timeout=0` finds a result that is there."""
 CHORD_SECONDS_MIN: Final = 7 * 86_400
 """A chord keeps its members' results at least this long, unless `result_chord_expires` is set."""
-
-_REPEATED: Final[tuple[type[Exception], ...]] = (*TEMPORARY_ERRORS, PartialDelivery)
 
 
 class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no types
@@ -75,7 +73,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
         while True:
             try:
                 return session_of(for_caller(self._address)).with_table("results", call)
-            except _REPEATED as error:
+            except OUTAGE_ERRORS as error:
                 if time.monotonic() >= until:
                     raise
                 log.warning("cannot store a result: %s; trying again", error)

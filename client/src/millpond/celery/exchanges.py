@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from millpond import Record
 from millpond.celery import queues
+from millpond.celery._outages import is_in_task
 from millpond.celery.session import Session, log
 from millpond.errors import InvalidConfig, UnknownTopic
 
@@ -99,7 +100,7 @@ def publish(session: Session, exchange: str, routing_key: str, message: dict[str
             with suppress(UnknownTopic):  # then it is a reply to a temporary queue of another process
                 return queues.send(session, routing_key, message, creates=queues.is_task(message))
         return _broadcast(session, exchange, routing_key, message)
-    routes = routes_of(session, exchange, EVENT_SECONDS if _is_event(message) else None)
+    routes = routes_of(session, exchange, _event_seconds() if _is_event(message) else None)
     found = {queue for key, queue in routes.bindings if matches(routes.kind, key, routing_key)}
     for queue in found:
         queues.send(session, queue, message)
@@ -114,10 +115,15 @@ def _is_event(message: dict[str, Any]) -> bool:
     return message["properties"].get("delivery_mode") == NOT_PERSISTENT and not queues.is_task(message)
 
 
+def _event_seconds() -> float | None:
+    """A task's events wait like all that it sends, since their failure would be the task's."""
+    return None if is_in_task() else EVENT_SECONDS
+
+
 def _broadcast(session: Session, exchange: str, routing_key: str, message: dict[str, Any]) -> None:
     producer = session.producer
     is_awaited = exchange == DEFAULT or not _is_event(message)
-    send = producer.send if is_awaited else partial(producer.enqueue, timeout=EVENT_SECONDS)
+    send = producer.send if is_awaited else partial(producer.enqueue, timeout=_event_seconds())
     value, key = queues.encode(message), routing_key.encode()
     ttl = None if queues.is_task(message) else queues.ttl_of(message)
     _with_topic(session, exchange, lambda topic: send(topic, value, key=key, ttl=ttl))
