@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 from celery import exceptions, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import maybe_signature
-from celery.result import GroupResult, ResultSet, allow_join_result
+from celery.result import GroupResult, ResultSet, allow_join_result, result_from_tuple
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
@@ -223,7 +223,10 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
         self._with_table(lambda table: self._chord(table, group_id).begin())
         # Members report one by one, so the shape of nested groups has to be kept. A generator has none yet.
         if type(results) in (list, tuple) and any(isinstance(each, GroupResult) for each in results):
-            self.app.GroupResult(group_id, results).save(backend=self)
+            header = self.app.GroupResult(group_id, results)
+            header.save(backend=self)  # where earlier releases keep it, for only as long as a result
+            shape = ensure_bytes(self.encode({"result": header.as_tuple()}))
+            self._with_table(lambda table: self._chord(table, group_id).set_shape(shape))
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         self._with_table(lambda table: self._chord(table, group_id).set_size(chord_size))
@@ -254,15 +257,24 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
 
     def _header_results(self, group_id: str, parts: list[bytes]) -> list[Any]:
         """Return the argument of a chord's body. Raises ChordError if a member has failed."""
-        results = []
+        results = {}
         for task_id, state, result in map(self.decode, parts):
             if state in states.PROPAGATE_STATES:
                 raise _chord_error(f"Dependency {task_id} raised", self.exception_to_python(result))
-            results.append(result)
-        if (header := self._patiently(lambda _: self.restore_group(group_id, cache=False))) is not None:
+            results[task_id] = result
+        group_key = self.get_key_for_group(group_id)
+        if (shape := self._patiently(lambda table: self._chord(table, group_id).shape(group_key))) is None:
+            return list(results.values())
+
+        def filled(node: Any) -> Any:
+            if isinstance(node, ResultSet):
+                return [filled(each) for each in node.results]
+            if node.id in results:  # the task's own result may have expired
+                return results[node.id]
             with allow_join_result():
-                results = header.get(timeout=self.app.conf.result_chord_join_timeout)
-        return results
+                return node.get(timeout=self.app.conf.result_chord_join_timeout)
+
+        return list(filled(result_from_tuple(self.decode(shape)["result"], self.app)))
 
 
 def _chord_error(text: str, cause: BaseException) -> Exception:

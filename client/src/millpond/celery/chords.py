@@ -41,12 +41,21 @@ class Chord:
     def __init__(self, table: Table, key: bytes, ttl: float | None) -> None:
         self._table = table
         self._key = key
+        self._shape_key = key + b"/shape"
         self._ttl = ttl
 
     def begin(self) -> None:
         """Begin anew if the chord has run before, since a frozen signature keeps its id."""
         if self._read().is_done:
             self._change(lambda old: _Counter(first=old.end, end=old.end) if old.is_done else old)
+
+    def set_shape(self, shape: bytes) -> None:
+        """Keep how the members are nested. The first may join after `ttl`, and its result lasts as long."""
+        self._table.set(self._shape_key, shape, ttl=self._ttl and 2 * self._ttl)
+
+    def shape(self, other_key: bytes) -> bytes | None:
+        """Return how the members are nested, or else the value of another key."""
+        return next((each.value for each in self._table.get_many([self._shape_key, other_key]) if each), None)
 
     def set_size(self, size: int) -> None:
         self._change(lambda old: old._replace(size=size))
@@ -72,7 +81,7 @@ class Chord:
     def finish(self) -> None:
         """Note that the body was started or has failed, and delete the results."""
         for keys in self._pages(self._change(lambda old: old._replace(is_done=True))):
-            self._table.set_many([Write(key, None) for key in keys])
+            self._table.set_many([Write(key, None) for key in (*keys, self._shape_key)])
 
     def _results(self, counter: _Counter) -> list[bytes]:
         """Return the first result of each member, by its place in the header."""
