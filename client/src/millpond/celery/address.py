@@ -55,6 +55,8 @@ class Address:
     bootstrap: str = ""
     namespace: str = "celery"
     """The first part of every topic's name, and the group of all workers."""
+    prefix: str = ""
+    """The `global_keyprefix`. As on Redis, it goes before the name of each queue and exchange."""
     user: str = ""
     secret: str = field(default="", repr=False)
     """The password of `user`, or a token if there is no user."""
@@ -102,11 +104,11 @@ class Address:
 
     def queue_topic(self, queue: str) -> str:
         """Return the topic that holds the messages of a queue."""
-        return f"{self.namespace}.queue-{_escaped(queue)}"
+        return f"{self.namespace}.queue-{_escaped(self.prefix + queue)}"
 
     def exchange_topic(self, exchange: str) -> str:
         """Return the topic that holds what an exchange has for temporary queues."""
-        return f"{self.namespace}.exchange-{_escaped(exchange)}"
+        return f"{self.namespace}.exchange-{_escaped(self.prefix + exchange)}"
 
 
 def _option(name: str, text: str) -> Any:

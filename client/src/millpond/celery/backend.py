@@ -16,6 +16,7 @@ from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from millpond import ABSENT, Entry, VersionConflict
+from millpond.celery import _options
 from millpond.celery._outages import OUTAGE_ERRORS, OUTAGE_SECONDS, for_caller, waiting
 from millpond.celery.address import Address
 from millpond.celery.chords import Chord
@@ -42,6 +43,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
     def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
         super().__init__(app, url=url, **options)
         self._address = Address.parse(url or "", app.conf.broker_connection_timeout)
+        _options.warn_of_ignored(_options.BACKEND, app.conf.get(_options.BACKEND))
 
     def as_uri(self, include_password: bool = False) -> str:
         return self._address.url(None if include_password else "**")

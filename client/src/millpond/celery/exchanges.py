@@ -54,13 +54,14 @@ def _decode(value: bytes | None) -> Routes:
     return Routes(found["kind"], frozenset(map(tuple, found["bindings"])), found["has_listeners"])
 
 
-def _key_of(exchange: str) -> bytes:
-    return f"exchange:{exchange}".encode()
+def _key_of(session: Session, exchange: str) -> bytes:
+    return f"exchange:{session.address.prefix}{exchange}".encode()
 
 
 def routes_of(session: Session, exchange: str, timeout: float | None = None) -> Routes:
     """Read the routes of an exchange. They have every binding that anybody has made before."""
-    entry = session.with_table("bindings", lambda table: table.get(_key_of(exchange), timeout=timeout))
+    key = _key_of(session, exchange)
+    entry = session.with_table("bindings", lambda table: table.get(key, timeout=timeout))
     return _decode(None if entry is None else entry.value)
 
 
@@ -73,7 +74,8 @@ def change(session: Session, exchange: str, changed: Callable[[Routes], Routes])
         new = changed(_decode(value))
         return json.dumps(new._asdict() | {"bindings": sorted(new.bindings)}).encode()
 
-    return _decode(session.with_table("bindings", lambda table: table.update(_key_of(exchange), encoded)))
+    key = _key_of(session, exchange)
+    return _decode(session.with_table("bindings", lambda table: table.update(key, encoded)))
 
 
 def matches(kind: str, binding_key: str, routing_key: str) -> bool:

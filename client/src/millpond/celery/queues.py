@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
 
 from kombu.utils import json
 
-from millpond.celery.session import Session
+from millpond.celery.session import Session, log
 from millpond.errors import Forbidden, UnknownGroup, UnknownTopic
 from millpond.receipts import Outcome
 from millpond.wire.fair import FAIR
@@ -53,6 +54,17 @@ def declare(session: Session, queue: str) -> int:
             return found.ready
         _create(session, queue)
     return 0
+
+
+def warn_of_stranded(session: Session, queue: str) -> None:
+    """Say if tasks wait in vain in the queue without the prefix, to which earlier releases send them."""
+    if not session.address.prefix:
+        return
+    admin, topic = session.client.admin, replace(session.address, prefix="").queue_topic(queue)
+    with suppress(Forbidden, UnknownTopic, UnknownGroup):
+        found = admin.describe_queue(topic, session.address.namespace)
+        if not found.workers and (found.ready or found.waiting or admin.list_scheduled(topic, limit=1)):
+            log.warning("%s has tasks that only a worker without global_keyprefix will run", topic)
 
 
 def _create(session: Session, queue: str) -> None:

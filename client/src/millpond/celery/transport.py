@@ -15,7 +15,7 @@ from kombu.transport import virtual
 from kombu.utils import json, uuid
 
 import millpond
-from millpond.celery import exchanges, queues
+from millpond.celery import _options, exchanges, queues
 from millpond.celery._outages import for_caller, is_in_task, waiting
 from millpond.celery.address import SCHEME, Address
 from millpond.celery.exchanges import DEFAULT, Routes, TemporaryQueue
@@ -211,6 +211,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
             return
         if self._declared.get(queue, True):
             queues.declare(self._session, queue)
+        queues.warn_of_stranded(self._session, queue)
         self._subscriptions[consumer_tag] = _Subscription(queue, no_ack, callback, None)
         self._replace_feed()
 
@@ -358,6 +359,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # its base has no typ
         return self.address.url(None if include_password else mask)
 
     def establish_connection(self) -> Any:
+        _options.warn_of_ignored(_options.BROKER, self.client.transport_options)
         if self._pid != os.getpid():
             self._pid, self.inbox, self._hub = os.getpid(), Inbox(), None
             self._avail_channels.clear()
@@ -403,14 +405,17 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # its base has no typ
 
 
 def _address_of(client: Any) -> Address:
-    """Combine a connection's URLs, credentials and `broker_use_ssl`. Raises InvalidConfig."""
+    """Combine a connection's URLs, credentials, prefix and `broker_use_ssl`. Raises InvalidConfig."""
     url = client.hostname or ""
     if "://" not in url:  # it was given in parts, or kombu's `switch` has taken it apart
         url = f"{url}{f':{client.port}' if client.port else ''}/{client.virtual_host}"
     first, *others = (Address.parse(each, client.connect_timeout) for each in client.alt or [url])
     if any(replace(other, bootstrap=first.bootstrap) != first for other in others):
         raise InvalidConfig(key="broker_url", reason="several URLs may differ only in their hosts and ports")
+    if not isinstance(prefix := client.transport_options.get("global_keyprefix") or "", str):
+        raise InvalidConfig(key="global_keyprefix", reason=f"must be a string, not {prefix!r}")
     changes: dict[str, Any] = {
+        "prefix": prefix,
         "bootstrap": ",".join(each.bootstrap for each in (first, *others)),
         "user": first.user or client.userid or "",
         "secret": first.secret or client.password or "",
