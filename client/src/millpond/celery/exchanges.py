@@ -147,6 +147,12 @@ def _with_topic(session: Session, exchange: str, call: Callable[[str], T]) -> T:
 # --- temporary queues ---------------------------------------------------------------------------------------
 
 
+def end_of(session: Session, exchange: str) -> int:
+    """Return the offset of an exchange's next message for temporary queues."""
+    ends = _with_topic(session, exchange, partial(session.client.admin.list_offsets, at="end"))
+    return ends[min(ends)]
+
+
 @dataclass
 class Tap:
     """What a temporary queue takes from the topic of one exchange."""
@@ -184,8 +190,7 @@ class TemporaryQueue:
     def bind(self, session: Session, exchange: str, kind: str | None, binding_key: str) -> None:
         """Take more messages from now on. `kind` is None if this process has not declared the exchange."""
         if (tap := self.taps.get(exchange)) is None:
-            ends = _with_topic(session, exchange, partial(session.client.admin.list_offsets, at="end"))
-            tap = Tap(self.name, session.address.exchange_topic(exchange), ends[min(ends)])
+            tap = Tap(self.name, session.address.exchange_topic(exchange), end_of(session, exchange))
             if exchange != DEFAULT:
                 tap.kind = change(
                     session, exchange, lambda old: old._replace(kind=kind or old.kind, has_listeners=True)

@@ -165,10 +165,13 @@ class Feed:
                     self._pass_on(take(room))
         except Exception as error:  # kombu's thread raises it, unless closing the source has caused it
             if not self._is_stopped:
-                self._inbox.put([partial(_raise, error)], is_urgent=True)
+                self._report(error)
         with self._window.changed:  # closing the source would give running tasks to other workers
             self._window.changed.wait_for(lambda: self._is_closed or not self._held)
         self._close_source()
+
+    def _report(self, error: Exception) -> None:
+        self._inbox.put([partial(fail, error)], is_urgent=True)
 
     def _open_patiently(self) -> Callable[[int], list[Arrival]] | None:
         while not self._is_stopped:
@@ -223,7 +226,8 @@ class Feed:
                 window.changed.notify_all()
 
 
-def _raise(error: Exception) -> NoReturn:
+def fail(error: Exception) -> NoReturn:
+    """The step that raises the error of a feed in kombu's thread."""
     raise error
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import logging
 import os
+import threading
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
@@ -15,6 +16,7 @@ from millpond.sync.client import Client, connect
 from millpond.sync.lazy_table import LazyTable
 
 if TYPE_CHECKING:
+    from millpond.celery._replies import Replies
     from millpond.celery.exchanges import TemporaryQueue
 
 T = TypeVar("T")
@@ -33,8 +35,7 @@ log: Final = logging.getLogger("millpond.celery")
 
 _sessions: dict[tuple[int, Address], Session] = {}
 """By process id, so that a forked child neither uses nor closes those of its parent."""
-_temporary_queues: dict[tuple[int, Address], dict[str, TemporaryQueue]] = {}
-"""Sessions that differ only in their timeout have the same ones."""
+_locals: dict[tuple[int, Address], LocalQueues] = {}
 
 
 def _connect(address: Address, timeout: float) -> Client:
@@ -52,6 +53,16 @@ def _connect(address: Address, timeout: float) -> Client:
     )
 
 
+class LocalQueues:
+    """The queues that exist only in this process. Sessions that differ only in their timeout share them."""
+
+    def __init__(self) -> None:
+        self.temporary: Final[dict[str, TemporaryQueue]] = {}
+        self.replies: Replies | None = None
+        self.lock: Final = threading.Lock()
+        """Held while `replies` is made."""
+
+
 class Session:
     """An open client with its producer and tables. It is thread-safe, and reconnects by itself."""
 
@@ -59,8 +70,8 @@ class Session:
         self.address: Final = address
         self.client: Final = _connect(address, address.timeout)
         self.producer: Final = self.client.producer(delivery_timeout=address.timeout)
-        self.place: Final = os.getpid(), replace(address, timeout=0)
-        self.temporary_queues: Final = _temporary_queues.setdefault(self.place, {})
+        self.local: Final = _locals.setdefault((os.getpid(), replace(address, timeout=0)), LocalQueues())
+        self.temporary_queues: Final = self.local.temporary
         self._tables: Final[dict[str, Table]] = {
             name: self.client.table(f"{address.namespace}.{name}", lazy=True) for name in TABLE_PARTITIONS
         }
@@ -100,11 +111,12 @@ def reach(address: Address, timeout: float | None) -> None:
 
 def disconnect() -> None:
     """Close the clients of this process; the next call opens new ones. This also happens when it ends."""
+    for key in [key for key in list(_locals) if key[0] == os.getpid()]:
+        if (replies := _locals.pop(key).replies) is not None:
+            replies.close()
     for key in [key for key in list(_sessions) if key[0] == os.getpid()]:
-        session = _sessions.pop(key)
-        _temporary_queues.pop(session.place, None)
         try:
-            session.client.close(CLOSE_SECONDS)
+            _sessions.pop(key).client.close(CLOSE_SECONDS)
         except errors.DeliveryFailed as error:
             log.warning("some events were not delivered: %s", error)
 

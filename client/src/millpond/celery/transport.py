@@ -10,6 +10,8 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from amqp.protocol import queue_declare_ok_t
+from celery.backends.rpc import RPCBackend
+from kombu import Queue
 from kombu.exceptions import ChannelError, EncodeError
 from kombu.transport import virtual
 from kombu.utils import json, uuid
@@ -17,6 +19,7 @@ from kombu.utils import json, uuid
 import millpond
 from millpond.celery import _options, exchanges, queues
 from millpond.celery._outages import for_caller, is_in_task, waiting
+from millpond.celery._replies import ReplyFeed, replies_of
 from millpond.celery.address import SCHEME, Address
 from millpond.celery.exchanges import DEFAULT, Routes, TemporaryQueue
 from millpond.celery.feeds import Feed, Inbox, QueueFeed, TapFeed, Window
@@ -61,7 +64,7 @@ class _Subscription(NamedTuple):
     queue: str
     no_ack: bool
     callback: Callable[[TaskMessage], object]
-    feeds: dict[str, Feed] | None
+    feeds: dict[str, Feed | ReplyFeed] | None
     """Those of a temporary queue, by exchange. None for a work queue, since those share one feed."""
 
 
@@ -125,6 +128,12 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
             if not is_auto_delete:  # otherwise its binding shows whether it needs a topic
                 ready = queues.declare(session, queue)
         return queue_declare_ok_t(queue, ready, 0)
+
+    @waiting()
+    def declare_replies(self, queue: str, expires: float | None) -> Any:
+        """Declare a queue of the backend `rpc://`."""
+        replies_of(self._session).declare(self._session, queue, expires)
+        return queue_declare_ok_t(queue, 0, 0)
 
     @waiting()
     def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
@@ -205,6 +214,10 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
     def basic_consume(
         self, queue: str, no_ack: bool, callback: Callable[[TaskMessage], object], consumer_tag: str, **_: Any
     ) -> None:
+        if queue in replies_of(self._session):
+            feed = ReplyFeed(queue, self._session, self._inbox, self._deliver)
+            self._subscriptions[consumer_tag] = _Subscription(queue, no_ack, callback, {DEFAULT: feed})
+            return
         if queue in self._session.temporary_queues:
             self._subscriptions[consumer_tag] = _Subscription(queue, no_ack, callback, {})
             self._start_taps()
@@ -231,8 +244,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
             if feeds is not None and (temporary := session.temporary_queues.get(queue)) is not None:
                 # A queue with bindings is not sent to by its name, so it is spared that thread.
                 for exchange in (temporary.taps.keys() - {DEFAULT} or {DEFAULT}) - feeds.keys():
-                    feeds[exchange] = TapFeed(temporary.taps[exchange], session, self._inbox, self._deliver)
-                    self._keep(feeds[exchange])
+                    feed = TapFeed(temporary.taps[exchange], session, self._inbox, self._deliver)
+                    feeds[exchange] = feed
+                    self._keep(feed)
 
     def _replace_feed(self) -> None:
         """Stop the feed of the work queues. The next one starts when kombu waits, and has named them all."""
@@ -272,7 +286,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> TaskMessage | None:
         session = self._session
         temporary = session.temporary_queues.get(queue)
-        while arrival := queues.receive(session, queue) if temporary is None else temporary.receive(session):
+        receive = replies.receive if queue in (replies := replies_of(session)) else queues.receive
+        while arrival := receive(session, queue) if temporary is None else temporary.receive(session):
             if (message := self._message_of(arrival, no_ack=no_ack)) is not None:
                 return message
         return None
@@ -426,3 +441,13 @@ def _address_of(client: Any) -> Address:
             if ours := TLS_FILES.get(name.removeprefix("ssl_")):
                 changes[ours] = value
     return replace(first, **changes)
+
+
+def _declare_rpc_queue(queue: Any, nowait: bool = False, passive: bool = False, channel: Any = None) -> Any:
+    """Tell our channels which queues are those of `rpc://`. To a transport they look like any other."""
+    if declare := getattr(channel or queue.channel, "declare_replies", None):
+        return declare(queue.name, queue.expires)
+    return Queue.queue_declare(queue, nowait, passive, channel)
+
+
+RPCBackend.Queue.queue_declare = _declare_rpc_queue

@@ -1,0 +1,239 @@
+"""The queues of the backend `rpc://`, of which Celery declares one for each thread and never closes any.
+
+So such a queue has neither a topic nor a thread. Workers send results to the topic of the default exchange.
+One thread of the caller's process reads that, and keeps what is meant for the process's queues. A result
+leaves its queue only when a caller waits for it, since a new thread may get the queue of a dead one.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
+
+from millpond.celery import exchanges
+from millpond.celery.feeds import POLL_SECONDS, Feed, Inbox, Window, fail
+from millpond.celery.queues import Arrival, Verdict
+from millpond.celery.session import Session, log
+from millpond.errors import OffsetOutOfRange
+
+if TYPE_CHECKING:
+    from millpond import Record
+
+QUEUES_MAX: Final = 20_000
+"""Beyond this, a process forgets the queue that it has not used for the longest time."""
+RESULTS_MAX: Final = 100_000
+"""Beyond this, a process drops the oldest result that nobody has asked for."""
+BYTES_MAX: Final = 16 * 2**20
+"""Beyond this, a process keeps only the offset of a result, and reads it again when it is asked for."""
+
+
+@dataclass
+class _Queue:
+    expires_at: float = math.inf
+    offsets: deque[int] = field(default_factory=deque)
+    feeds: WeakSet[ReplyFeed] = field(default_factory=WeakSet)
+    """Weak, so that the connection of a dead thread is collected."""
+
+
+class Replies:
+    """The queues of one process. It is thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._queues: OrderedDict[str, _Queue] = OrderedDict()
+        """The one that was declared last is the last."""
+        self._results: OrderedDict[int, tuple[_Queue, bytes]] = OrderedDict()
+        """By offset: exactly those in the queues. The value is empty if there was no room for it."""
+        self._bytes = 0
+        self._has_warned = False
+        self._reader: _Reader | None = None
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._queues
+
+    def declare(self, session: Session, name: str, expires: float | None) -> None:
+        """Keep a queue's results from now on, until it has been unused for `expires` seconds."""
+        if self._reader is None:
+            self._start(session)
+        with self._lock:
+            self._queues[name] = queue = self._queues.get(name) or _Queue()
+            self._queues.move_to_end(name)
+            queue.expires_at = time.monotonic() + (expires or math.inf)
+            self._forget_unused(spared=queue)
+
+    def subscribe(self, feed: ReplyFeed) -> None:
+        with self._lock:
+            self._queues.setdefault(feed.queue, _Queue()).feeds.add(feed)
+        feed.wake()
+
+    def receive(self, session: Session, name: str) -> Arrival | None:
+        """Take one result if there is one."""
+        while True:
+            with self._lock:
+                if (queue := self._queues.get(name)) is None or not queue.offsets:
+                    return None
+                value = self._remove(offset := queue.offsets[0])
+            settle = partial(self._settle, name, offset, value)
+            try:
+                if value := value or _read_again(session, offset):
+                    return Arrival(name, value, False, settle)
+            except BaseException:  # the next call is to find it, whatever has ended this one
+                settle("release", "")
+                raise
+
+    def close(self) -> None:
+        reader, self._reader = self._reader, None
+        if reader is not None:
+            reader.close()
+
+    def _start(self, session: Session) -> None:
+        # Without the lock, behind which each thread would wait out an outage in turn.
+        start = exchanges.end_of(session, exchanges.DEFAULT)
+        with self._lock:
+            self._reader = self._reader or _Reader(self, session, start)
+
+    def sort(self, records: Iterable[Record[Any, Any]]) -> None:
+        """Keep the records that are results for these queues."""
+        with self._lock:
+            for record in records:
+                self._add((record.key or b"").decode(errors="replace"), record.offset, record.value)
+            self._forget_unused()
+
+    def fail(self, error: Exception) -> None:
+        """Tell those who wait that the reader has ended."""
+        log.error("cannot receive results until the next task is sent: %s", error)
+        with self._lock:
+            self._reader = None
+            for feed in [feed for queue in self._queues.values() for feed in queue.feeds]:
+                feed.inbox.put([partial(fail, error)])
+
+    def _settle(self, name: str, offset: int, value: bytes, verdict: Verdict, reason: str) -> None:
+        if verdict in ("nack", "release"):  # Celery puts back a state that it has only looked at
+            with self._lock:
+                self._add(name, offset, value, is_first=True)
+
+    # --- with the lock ----------------------------------------------------------------------------------
+
+    def _add(self, name: str, offset: int, value: bytes | None, *, is_first: bool = False) -> None:
+        if value is None or (queue := self._queues.get(name)) is None:
+            return
+        if offset in self._results:  # it is of a topic that was deleted since
+            self._remove(offset)
+        if len(self._results) >= RESULTS_MAX:
+            self._remove(next(iter(self._results)))
+            self._warn(f"{RESULTS_MAX} results that nobody has asked for")
+        kept = value if self._bytes + len(value) <= BYTES_MAX else b""
+        self._bytes += len(kept)
+        self._results[offset] = queue, kept
+        queue.offsets.insert(0 if is_first else len(queue.offsets), offset)
+        for feed in queue.feeds:
+            feed.wake()
+
+    def _remove(self, offset: int) -> bytes:
+        queue, value = self._results.pop(offset)
+        queue.offsets.remove(offset)
+        self._bytes -= len(value)
+        return value
+
+    def _forget_unused(self, spared: _Queue | None = None) -> None:
+        for _ in range(len(self._queues)):
+            name, queue = next(iter(self._queues.items()))
+            if len(self._queues) <= QUEUES_MAX and time.monotonic() < queue.expires_at:
+                return
+            if queue.feeds or queue is spared:
+                self._queues.move_to_end(name)
+                continue
+            if queue.offsets and len(self._queues) > QUEUES_MAX:
+                self._warn(f"the results of {QUEUES_MAX} threads")
+            del self._queues[name]
+            while queue.offsets:
+                self._remove(queue.offsets[0])
+
+    def _warn(self, what: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning("rpc:// keeps %s, and now drops the oldest; see ignore_result", what)
+
+
+class _Reader(Feed):
+    """The thread that reads results. It gives them to the queues, and none to kombu."""
+
+    def __init__(self, replies: Replies, session: Session, start: int) -> None:
+        self._replies = replies
+        self._start = start
+        super().__init__(session, Inbox(), Window(), lambda _: False)
+
+    def _open(self) -> Callable[[int], list[Arrival]]:
+        topic = self._session.address.exchange_topic(exchanges.DEFAULT)
+        consumer = self._session.client.consumer(topic, start=self._start, trouble_timeout=math.inf)
+        self._source = consumer
+
+        def take(room: int) -> list[Arrival]:
+            self._replies.sort(consumer.poll(room, POLL_SECONDS))
+            return []
+
+        return take
+
+    def _report(self, error: Exception) -> None:
+        self._replies.fail(error)
+
+
+def _read_again(session: Session, offset: int) -> bytes:
+    """Return a result, or nothing if its topic no longer has it."""
+    topic = session.address.exchange_topic(exchanges.DEFAULT)
+    with (
+        suppress(OffsetOutOfRange),
+        session.client.consumer(
+            topic, start=offset, stop="end", trouble_timeout=session.address.timeout
+        ) as consumer,
+    ):
+        if (record := next(iter(consumer), None)) is not None and record.offset == offset:
+            return record.value or b""
+    log.warning("a result of rpc:// has expired before it was asked for")
+    return b""
+
+
+class ReplyFeed:
+    """Hands the results of a queue to one connection, while that waits for messages."""
+
+    def __init__(
+        self, queue: str, session: Session, inbox: Inbox, deliver: Callable[[Arrival], bool]
+    ) -> None:
+        self.queue: Final = queue
+        self.inbox: Final = inbox
+        self._session = session
+        self._deliver = deliver
+        self._is_awake = self._is_stopped = False
+        self._replies = replies_of(session)
+        self._replies.subscribe(self)
+
+    def wake(self) -> None:
+        if not self._is_awake:  # so steps do not pile up in an inbox that nobody looks at
+            self._is_awake = True
+            self.inbox.put([self._deliver_next])
+
+    def stop(self) -> None:
+        self._is_stopped = True
+
+    def _deliver_next(self) -> bool:
+        self._is_awake = False
+        if self._is_stopped or (arrival := self._replies.receive(self._session, self.queue)) is None:
+            return False
+        self.wake()
+        return self._deliver(arrival)
+
+
+def replies_of(session: Session) -> Replies:
+    """Return the queues of this process at a session's address."""
+    with session.local.lock:
+        if session.local.replies is None:
+            session.local.replies = Replies()
+        return session.local.replies
