@@ -98,7 +98,7 @@ def _pattern_of(binding_key: str) -> re.Pattern[str]:
 def publish(session: Session, exchange: str, routing_key: str, message: dict[str, Any]) -> None:
     """Send a message to each queue that it is meant for."""
     if exchange == DEFAULT:
-        if routing_key not in session.temporary_queues:
+        if queues.is_task(message) or routing_key not in session.temporary_queues:
             with suppress(UnknownTopic):  # then it is a reply to a temporary queue of another process
                 return queues.send(session, routing_key, message, creates=queues.is_task(message))
         return _broadcast(session, exchange, routing_key, message)

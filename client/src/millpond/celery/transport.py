@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from amqp.protocol import queue_declare_ok_t
+from celery._state import _get_active_apps
 from celery.backends.rpc import RPCBackend
 from kombu import Queue
 from kombu.exceptions import ChannelError, EncodeError
@@ -25,10 +28,12 @@ from millpond.celery.exchanges import DEFAULT, Routes, TemporaryQueue
 from millpond.celery.feeds import Feed, Inbox, QueueFeed, TapFeed, Window
 from millpond.celery.queues import Arrival, Settle, Verdict
 from millpond.celery.session import TEMPORARY_ERRORS, Session, log, reach, session_of
-from millpond.errors import InvalidConfig, RecordTooLarge, UnknownTopic
+from millpond.errors import Forbidden, InvalidConfig, RecordTooLarge, UnknownTopic
 
 MALFORMED: Final = (AttributeError, LookupError, TypeError, ValueError)
 """What kombu and Celery raise for a message that lacks a part, or has one of the wrong type."""
+UNADDRESSED: Final = re.compile(r".*\.pidbox|(celeryev|bcast)\..*")
+"""Celery's queues for commands, events and broadcasts. Nobody sends to them by name, which saves a feed."""
 TLS_FILES: Final = {"ca_certs": "ca", "certfile": "certificate", "keyfile": "key"}
 """The keys of `broker_use_ssl`, which have `ssl_` before them for Redis, and our names for them."""
 
@@ -81,7 +86,11 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
         self._pid = os.getpid()
         self._window = Window()
         self._declared: dict[str, bool] = {}
-        """The queues that are not temporary, and for each whether it has `auto_delete`."""
+        """The queues that are not temporary, and for each whether it has `auto_delete` or is `exclusive`."""
+        self._expendable: set[str] = set()
+        """Those with `auto_delete` that this channel has consumed from, unless they are for tasks."""
+        self._follows_fanout = False
+        """Whether a fanout exchange was declared last. kombu declares a queue right after its exchange."""
         self._subscriptions: dict[str, _Subscription] = {}
         """By consumer tag."""
         self._feed: QueueFeed | None = None
@@ -101,6 +110,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
     def exchange_declare(self, exchange: str = "", type: str = "direct", **options: Any) -> None:  # noqa: A002 - kombu's name
         if type and type not in exchanges.KINDS:
             raise ChannelError(f"exchange {exchange!r} is of the type {type!r}, which millpond does not have")
+        self._follows_fanout = type == "fanout"
         super().exchange_declare(exchange, type, **options)
 
     def exchange_delete(self, exchange: str, **_: Any) -> None:
@@ -110,7 +120,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
     @waiting()
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
         queue, session, ready = queue or f"amq.gen-{uuid()}", self._session, 0
-        is_auto_delete = bool(options.get("auto_delete"))
+        follows_fanout, self._follows_fanout = self._follows_fanout, False
+        is_passing = bool(options.get("auto_delete") or options.get("exclusive"))
         if queue in session.temporary_queues:
             pass
         elif passive:
@@ -119,14 +130,16 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
                     f"NOT_FOUND - no queue {queue!r}", (50, 10), "Channel.queue_declare", "404"
                 )
             return queue_declare_ok_t(queue, found.ready, found.workers)
-        elif options.get("exclusive") or (is_auto_delete and not options.get("durable")):
+        elif (
+            is_passing and (options.get("exclusive") or not options.get("durable")) and not _has_tasks(queue)
+        ):
             temporary = TemporaryQueue(queue)
             temporary.bind(session, DEFAULT, None, queue)
             session.temporary_queues.setdefault(queue, temporary)
         else:
-            self._declared[queue] = is_auto_delete
-            if not is_auto_delete:  # otherwise its binding shows whether it needs a topic
+            if not (is_passing and follows_fanout):  # otherwise its binding makes it temporary
                 ready = queues.declare(session, queue)
+            self._declared[queue] = is_passing
         return queue_declare_ok_t(queue, ready, 0)
 
     @waiting()
@@ -224,6 +237,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
             return
         if self._declared.get(queue, True):
             queues.declare(self._session, queue)
+        if self._declared.get(queue) and not _has_tasks(queue):
+            self._expendable.add(queue)
         queues.warn_of_stranded(self._session, queue)
         self._subscriptions[consumer_tag] = _Subscription(queue, no_ack, callback, None)
         self._replace_feed()
@@ -242,8 +257,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
         session = self._session
         for queue, _no_ack, _callback, feeds in self._subscriptions.values():
             if feeds is not None and (temporary := session.temporary_queues.get(queue)) is not None:
-                # A queue with bindings is not sent to by its name, so it is spared that thread.
-                for exchange in (temporary.taps.keys() - {DEFAULT} or {DEFAULT}) - feeds.keys():
+                spared = {DEFAULT} if len(temporary.taps) > 1 and UNADDRESSED.fullmatch(queue) else set()
+                for exchange in temporary.taps.keys() - spared - feeds.keys():
                     feed = TapFeed(temporary.taps[exchange], session, self._inbox, self._deliver)
                     feeds[exchange] = feed
                     self._keep(feed)
@@ -341,6 +356,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
                 self.basic_recover()
                 while self._feeds:
                     self._feeds.pop().close()
+                with suppress(Forbidden, *TEMPORARY_ERRORS):  # then it is left to the next consumer
+                    while self._expendable:
+                        self.queue_delete(self._expendable.pop(), if_unused=True, if_empty=True)
         finally:
             super().close()
 
@@ -417,6 +435,13 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # its base has no typ
         # One for each turn of the loop: the solo pool runs the task here, and its acknowledgement waits.
         if step := self.inbox.take(0):
             step()
+
+
+def _has_tasks(queue: str) -> bool:
+    """Whether an app of this process has a queue for its tasks. As on Redis, that is shared and stays."""
+    # Only what the apps have looked up already: asking them would fix their settings too early.
+    used = [vars(app).get("amqp") for app in list(_get_active_apps())]
+    return any(queue in vars(amqp).get("queues", ()) for amqp in used if amqp is not None)
 
 
 def _address_of(client: Any) -> Address:
