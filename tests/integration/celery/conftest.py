@@ -1,5 +1,6 @@
 """Apps and real workers on the cluster that all tests share. Each has a namespace of its own."""
 
+import json
 import os
 import signal
 import subprocess
@@ -38,16 +39,16 @@ def with_worker(millpond_cluster):
     from tests.integration.celery.project import make_app  # noqa: PLC0415 - as above
 
     @contextmanager
-    def running(*flags):
-        url = f"millpond://{millpond_cluster.bootstrap}/t{uuid.uuid4().hex[:10]}"
+    def running(*flags, url=None, **settings):
+        url = url or f"millpond://{millpond_cluster.bootstrap}/t{uuid.uuid4().hex[:10]}"
         worker = subprocess.Popen(
             [sys.executable, "-m", "celery", "--app", "tests.integration.celery.project", "worker", *flags],
             cwd=ROOT,
-            env=os.environ | {"CELERY_TEST_URL": url},
+            env=os.environ | {"CELERY_TEST_URL": url, "CELERY_TEST_SETTINGS": json.dumps(settings)},
             start_new_session=True,
         )
         try:
-            with make_app(url) as app:
+            with make_app(url, **settings) as app:
                 yield app
             worker.terminate()
             assert worker.wait(90) == 0

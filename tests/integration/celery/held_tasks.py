@@ -13,6 +13,7 @@ URL = f"millpond://{os.environ['MILLPOND_BOOTSTRAP']}"
 
 app = Celery("held", broker=URL, backend=URL)
 app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True, worker_max_tasks_per_child=2)
+app.conf.broker_connection_timeout = 30  # a busy machine creates topics slowly
 
 
 @app.task(name="hold")

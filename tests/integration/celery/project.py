@@ -1,21 +1,23 @@
 """A Celery project. Workers run the app at $CELERY_TEST_URL, and tests make their own with `make_app`."""
 
+import json
 import os
 import signal
 import time
 from pathlib import Path
 
-from celery import Celery, shared_task
+from celery import Celery, shared_task, version_info
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
-import millpond.celery  # noqa: F401 - it registers the scheme
+from millpond.celery import _outages, backend
 
 ODD_QUEUE = "reports/größe.dlq"
 
 
 def make_app(url, **settings):
-    app = Celery("project", broker=url, backend=url, set_as_current=False)
+    results = settings.pop("result_backend", url)
+    app = Celery("project", broker=url, backend=results, set_as_current=False)
     app.conf.update(
         task_acks_late=True,
         task_reject_on_worker_lost=True,
@@ -24,10 +26,12 @@ def make_app(url, **settings):
             Queue("celery"),
             Queue(ODD_QUEUE, routing_key="odd"),
             Queue("feeds", Exchange("news", "topic"), routing_key="feed.#"),
+            Queue("passing", Exchange("passing"), "passing", durable=False, auto_delete=True),
+            Queue("alerts", Exchange("news", "topic"), "alert.#", durable=False, auto_delete=True),
             Broadcast("everybody"),
         ],
-        **settings,
     )
+    app.conf.update(settings)
     return app
 
 
@@ -83,12 +87,36 @@ def kill_own_process():
 
 @shared_task(bind=True)
 def store_success_and_die(self, value):
+    if self.request.delivery_info["redelivered"] and version_info < (5, 7):  # those run it again
+        return value
     self.backend.store_result(self.request.id, value, "SUCCESS")
-    os.kill(os.getpid(), signal.SIGKILL)
+    return os.kill(os.getpid(), signal.SIGKILL)
+
+
+@shared_task(bind=True, time_limit=1)
+def report_for_ever(self):
+    while True:
+        self.update_state(state="BUSY")
+
+
+@shared_task
+def touch(path):
+    Path(path).touch()
+
+
+@shared_task(bind=True)
+def end_in_outage(self, directory, kind):
+    """Wait for the test to pause the broker. Then end, or at first retry if that is the `kind`."""
+    Path(directory, f"began-{kind}").touch()
+    while not Path(directory, "away").exists():
+        time.sleep(0.02)
+    if kind == "retry" and not self.request.retries:
+        raise self.retry(countdown=0)
 
 
 if "CELERY_TEST_URL" in os.environ:
-    app = make_app(os.environ["CELERY_TEST_URL"])
+    app = make_app(os.environ["CELERY_TEST_URL"], **json.loads(os.environ["CELERY_TEST_SETTINGS"]))
+    _outages.OUTAGE_SECONDS = backend.OUTAGE_SECONDS = app.conf.get("outage_seconds", backend.OUTAGE_SECONDS)
     app.conf.beat_schedule = {
         "tick": {
             "task": f"{__name__}.echo",

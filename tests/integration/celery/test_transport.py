@@ -7,7 +7,7 @@ from celery import Celery
 from celery.app.trace import trace_task
 from kombu import Connection, Consumer, Exchange, Producer, Queue
 
-from millpond.celery import disconnect
+from millpond.celery import _options, disconnect
 from millpond.celery.address import Address
 from millpond.celery.exchanges import matches
 from millpond.errors import ClusterUnavailable, InvalidConfig, Unauthenticated
@@ -179,3 +179,46 @@ def test_messages_take_turns_by_the_header_that_the_url_names(url):
                 tenant, routing_key="jobs", headers={"tenant": tenant}, declare=[queue]
             )
         assert "small" in [each.payload for each in receive(connection, queue, 5)]
+
+
+def test_each_transport_option_without_effect_is_named_once(url, caplog):
+    _options._warn.cache_clear()
+    followed = {"global_keyprefix": "a", "max_retries": 1, "confirm_publish": True}
+    with Celery(broker=url, backend=url, set_as_current=False) as app:
+        app.conf.update(
+            broker_connection_timeout=WAIT_SECONDS,
+            broker_transport_options={**followed, "queue_order_strategy": "priority", "password": "s3cret"},
+            result_backend_transport_options={"global_keyprefix": "a", "master_name": "main"},
+        )
+        for _ in range(2):
+            with app.connection() as connection:
+                app.send_task("mail", connection=connection)
+    assert sorted(text.partition(" has no effect")[0] for text in caplog.messages if "effect" in text) == [
+        "master_name in result_backend_transport_options",
+        "password in broker_transport_options",
+        "queue_order_strategy in broker_transport_options",
+    ]
+    assert "s3cret" not in caplog.text
+
+
+def test_a_prefix_that_is_no_text_is_refused():
+    with pytest.raises(InvalidConfig, match="global_keyprefix"):
+        Connection("millpond://", transport_options={"global_keyprefix": 7}).create_transport()
+
+
+def test_a_worker_with_a_prefix_warns_of_tasks_that_were_sent_without_it(connection, caplog):
+    Producer(connection).publish(1, routing_key="jobs", declare=[Queue("jobs")])
+    with connection.clone(transport_options={"global_keyprefix": "a:"}) as other:
+        receive(other, Queue("jobs"), 0)
+    assert "only a worker without global_keyprefix" in caplog.text
+
+
+def test_a_durable_queue_with_auto_delete_goes_when_its_consumer_leaves_it_empty(connection, admin, name):
+    queue = Queue("jobs", auto_delete=True)
+    for number in range(2):
+        Producer(connection).publish(number, routing_key="jobs", declare=[queue])
+    for _ in range(2):
+        assert f"{name}.queue-jobs" in [each.name for each in admin.list_topics()]
+        with connection.clone() as other:
+            receive(other, queue, 1)[0].ack()
+    assert f"{name}.queue-jobs" not in [each.name for each in admin.list_topics()]

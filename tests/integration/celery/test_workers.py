@@ -54,15 +54,6 @@ def test_beat_sends_from_its_own_child_of_a_worker(with_worker, tmp_path):
         assert app.AsyncResult("tick").get(timeout=WAIT_SECONDS) == "tick"
 
 
-def test_a_project_may_keep_its_rpc_backend(with_worker, monkeypatch):
-    monkeypatch.setenv("CELERY_RESULT_BACKEND", "rpc://")
-    with with_worker("--pool=solo", "--without-mingle") as app:
-        try:
-            assert [result(task(app, "add", number, 1)) for number in range(2)] == [1, 2]
-        finally:
-            app.backend.result_consumer.stop()
-
-
 def test_chains_groups_and_nested_chords_keep_their_order_and_shape(app):
     assert result(chain(task(app, "add", 1, 2), task(app, "add", 10), task(app, "add", 100))) == 113
     assert result(group([task(app, "echo", number) for number in range(12)], app=app)) == list(range(12))
@@ -140,6 +131,11 @@ def test_a_child_that_replaces_one_killed_at_its_time_limit_stores_results(app):
     with pytest.raises(TimeLimitExceeded):
         result(task(app, "hang"))
     assert result(group([task(app, "echo", number) for number in range(4)], app=app)) == [0, 1, 2, 3]
+
+
+def test_a_task_that_calls_the_cluster_all_the_time_meets_its_time_limit(app):
+    with pytest.raises(TimeLimitExceeded):
+        result(task(app, "report_for_ever"))
 
 
 def test_a_monitor_gets_the_events_of_tasks(app):

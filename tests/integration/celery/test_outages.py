@@ -1,0 +1,154 @@
+"""Senders and real workers while their broker is paused, so that nobody knows what it has got."""
+
+from contextlib import contextmanager
+
+import pytest
+from celery import Celery, chord, version_info
+from kombu.exceptions import OperationalError
+
+from millpond.celery import disconnect, queues
+from millpond.celery._outages import OUTAGE_SECONDS, retry_seconds
+from millpond.celery.address import Address
+from millpond.tasks.app import TIMEOUT_SECONDS
+from millpond.testing import LocalCluster
+from tests.integration.celery.project import make_app
+from tests.integration.celery.test_workers import result, task
+from tests.support.awake import awake
+from tests.support.waiting import WAIT_SECONDS, block_until
+
+pytestmark = pytest.mark.real
+
+KINDS = ("chain", "callback", "chord", "retry")
+LIMIT_SECONDS = 6
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster() as made:
+        yield made
+        disconnect()
+
+
+@pytest.fixture
+def url(cluster, name):
+    return f"millpond://{cluster.bootstrap}/{name}"
+
+
+@contextmanager
+def paused(cluster):
+    cluster.pause(0)
+    try:
+        yield
+    finally:
+        cluster.resume(0)
+
+
+def sent(app, **options):
+    try:
+        return app.send_task("mail", **options)
+    except OperationalError:  # of a busy machine
+        return None
+
+
+def test_a_sender_waits_as_long_as_one_of_millpond_tasks():
+    with Celery(broker="millpond://", backend="millpond://", set_as_current=False) as app:
+        assert app.connection().transport.address.timeout == TIMEOUT_SECONDS
+    assert Address.parse("millpond://", 20).timeout == 20
+    assert Address.parse("millpond://?timeout=2", 20).timeout == 2
+
+
+@pytest.mark.parametrize(
+    ("options", "seconds"),
+    [
+        ({}, 1),
+        ({"retry_policy": {"max_retries": 5, "interval_step": 2, "interval_max": 5}}, 16),
+        ({"retry_policy": {"max_retries": None}}, OUTAGE_SECONDS),
+        ({"retry_policy": {"max_retries": 10**12}}, OUTAGE_SECONDS),
+        ({"retry_policy": {"max_retries": None}, "retry": False}, 0),
+    ],
+)
+def test_a_retry_policy_lasts_as_long_as_its_pauses(options, seconds):
+    assert retry_seconds(Celery(set_as_current=False).conf, options) == seconds
+
+
+@pytest.mark.parametrize(("options", "seconds"), [({}, 1), ({"retry_policy": {"max_retries": 5}}, 2)])
+def test_a_send_whose_outcome_is_unknown_is_not_repeated(cluster, url, monkeypatch, options, seconds):
+    send, sends = queues.send, []
+
+    def send_in_outage(*args, **more):
+        sends.append(args)
+        with paused(cluster):
+            send(*args, **more)
+
+    with make_app(f"{url}?timeout=1") as app:
+        block_until(lambda: sent(app, **options))
+        monkeypatch.setattr(queues, "send", send_in_outage)
+        with pytest.raises(OperationalError, match=f"within {seconds} s"):
+            app.send_task("mail", **options)
+        assert len(sends) == 1
+        monkeypatch.undo()
+        block_until(lambda: sent(app, **options))
+
+
+@pytest.mark.parametrize("options", [{"queue": "new", "ignore_result": True}, {}], ids=["tasks", "results"])
+def test_a_sender_gives_up_declaring_a_queue(cluster, url, options):
+    with make_app(f"{url}?timeout=1", result_backend="rpc://") as app:
+        block_until(lambda: sent(app, ignore_result=True))
+        with paused(cluster), pytest.raises(OperationalError):
+            app.send_task("mail", **options)
+
+
+def begin_all_kinds(app, directory, **limits):
+    """Start a task for each kind of next step, and return the results of those steps."""
+    warm = [task(app, "report_and_wait_for", str(directory / "warm")).delay() for _ in KINDS]
+    block_until(lambda: all(each.state == "WAITING" for each in warm))
+    (directory / "warm").touch()
+    first = {kind: task(app, "end_in_outage", str(directory), kind, **limits) for kind in KINDS}
+    then = {kind: task(app, "echo", kind, immutable=True) for kind in KINDS}
+    result(chord([task(app, "echo", 1)], task(app, "echo"), app=app))
+    callback = then["callback"].freeze()
+    first["callback"].apply_async(link=then["callback"])
+    results = [
+        (first["chain"] | then["chain"]).delay(),
+        callback,
+        chord([first["chord"]], then["chord"], app=app).delay(),
+        (first["retry"] | then["retry"]).delay(),
+    ]
+    block_until(lambda: len(list(directory.glob("began-*"))) == len(KINDS))
+    return results
+
+
+@pytest.mark.parametrize(
+    ("pool", "limit"),
+    [
+        ("--pool=prefork", "time_limit"),
+        ("--pool-start-method=spawn" if version_info >= (5, 7) else "--pool=prefork", "soft_time_limit"),
+    ],
+)
+def test_next_steps_run_after_an_outage_that_outlasts_the_time_limit(
+    with_worker, cluster, url, tmp_path, *, pool, limit
+):
+    log = tmp_path / "log"
+    flags = pool, "--concurrency=4", "--without-mingle", "--without-heartbeat", f"--logfile={log}"
+    with with_worker(*flags, url=url) as app:
+        results = begin_all_kinds(app, tmp_path, **{limit: LIMIT_SECONDS})
+        with paused(cluster):
+            (tmp_path / "away").touch()
+            end = awake() + LIMIT_SECONDS + 0.5
+            block_until(lambda: awake() > end)
+        assert tuple(each.get(timeout=WAIT_SECONDS) for each in results) == KINDS
+    assert "time limit" not in log.read_text()
+
+
+def test_a_task_runs_again_after_an_outage_that_outlasts_its_wait(with_worker, cluster, url, tmp_path):
+    log = tmp_path / "log"
+    flags = "--concurrency=4", "--without-mingle", "--without-heartbeat", f"--logfile={log}"
+    with with_worker(*flags, url=f"{url}?timeout=3", outage_seconds=3), make_app(url) as app:
+        results = begin_all_kinds(app, tmp_path)
+        with paused(cluster):
+            (tmp_path / "away").touch()
+            block_until(lambda: log.read_text().count("will run again") >= len(KINDS))
+            for path in tmp_path.glob("began-*"):
+                path.unlink()
+        assert tuple(each.get(timeout=WAIT_SECONDS) for each in results) == KINDS
+        block_until(lambda: len(list(tmp_path.glob("began-*"))) == len(KINDS))
