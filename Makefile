@@ -55,10 +55,13 @@ PROTOBUF_NEWEST := protobuf<8
 # The ends of the range of grpcio in pyproject.toml; 1.72.0 itself was withdrawn.
 GRPCIO_OLDEST := grpcio==1.72.1
 GRPCIO_NEWEST := grpcio<2
+# The lower bound of the extra `celery`, with the oldest kombu and billiard that it takes.
+CELERY_OLDEST := celery[redis]==5.3.0 kombu==5.3.0 billiard==4.1.0
+CELERY_NEWEST := celery[redis]<6
 STUBS := client/src/millpond/v1 broker/src/millpond_broker/v1
 
 .DELETE_ON_ERROR:
-.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster sim-tasks failover upgrade bank task-kills soak stalled bench bench-kafka bench-queues bench-cloud bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems console-check console-picture console-libraries chromium wine-check clean
+.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster sim-tasks failover upgrade bank task-kills soak stalled bench bench-kafka bench-queues bench-cloud bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems celery-check console-check console-picture console-libraries chromium wine-check clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "%-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -193,6 +196,12 @@ mqtt-check: $(VENV)/.installed-dev .mqtt/mosquitto/.installed ## the MQTT gatewa
 
 django-check: $(VENV)/.installed-databases .tools/postgresql/.installed ## Django and SQLAlchemy on a real PostgreSQL; for Django 6: PYTHON=python3.12 VENV=.venv-3.12
 	POSTGRES_BIN='$(CURDIR)/.tools/postgresql/bin' $(BIN)/python -m pytest --quiet tests/integration/databases $(PYTEST_ARGS)
+
+# `test` and `proofs` run the other tests on the newest Celery.
+celery-check: export REDIS_SERVER = $(CURDIR)/.tools/redis/bin/redis-server
+celery-check: .venv-celery-OLDEST/.ready .venv-celery-NEWEST/.ready .tools/redis/.installed ## all tests of Celery on its oldest release, and programs beside a real Redis on its newest
+	.venv-celery-OLDEST/bin/python -m pytest --quiet --numprocesses $(WORKERS) --dist loadfile tests/integration/celery -k 'not judge' $(PYTEST_ARGS)
+	.venv-celery-NEWEST/bin/python -m pytest --quiet tests/integration/celery/test_like_redis.py $(PYTEST_ARGS)
 
 console-check: $(VENV)/.installed-dev chromium ## the console in a real browser; SHOTS=directory keeps a picture of each view
 	$(BIN)/python -m pytest --quiet tests/integration/console $(PYTEST_ARGS)
@@ -353,6 +362,17 @@ CONTROL_PLANE := etcd kube-apiserver kube-controller-manager
 	@rm -rf $(@D); own=$$(command -v initdb || ls /usr/lib/postgresql/*/bin/initdb 2>/dev/null | tail -n 1); \
 	if [ -n "$$own" ]; then mkdir -p $(@D) && ln -s "$$(dirname "$$(realpath "$$own")")" $(@D)/bin; \
 	else micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge postgresql; fi
+	@touch $@
+
+.venv-celery-%/.ready: pyproject.toml Makefile | .tools/uv/.installed
+	$(UV) venv --clear --python '$(PYTHON)' $(@D)
+	$(UV) pip install --python $(@D) --editable '.[all,celery,test]' $(foreach each,$(CELERY_$*),'$(each)')
+	@touch $@
+
+# Redis: this machine's own, or else that of conda-forge.
+.tools/redis/.installed:
+	@rm -rf $(@D); if own=$$(command -v redis-server); then mkdir -p $(@D)/bin && ln -s "$$own" $(@D)/bin; \
+	else micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge redis-server; fi
 	@touch $@
 
 .peers/.nats:

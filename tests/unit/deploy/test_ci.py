@@ -63,6 +63,7 @@ def test_without_arguments_everything_runs(run):
         "mqtt-check",
         ".tools/postgresql/.installed",
         "django-check",
+        "celery-check",
         "chromium",
         "console-check",
         "demo",
