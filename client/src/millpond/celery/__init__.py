@@ -2,7 +2,7 @@
 
 `transport` is kombu's side of the broker, and stands on `queues`, `exchanges` and `feeds`. `backend` keeps
 results, and `chords` the members of chords. All of them share the one client that `session` opens in each
-process.
+process. `_replies` has the queues of `rpc://`. `_outages` and `_time_limits` say who waits for how long.
 """
 
 from __future__ import annotations
