@@ -111,6 +111,11 @@ class Runner(Generic[A, R]):
             raise error
         return result
 
+    @property
+    def has_waiting(self) -> bool:
+        """Whether calls wait for a thread or process to be free, or to start."""
+        return self._calls.has_ready
+
     @staticmethod
     def note(value: object) -> None:
         """In the function: pass a value, such as its progress, to the call's `on_note`, if it has one."""

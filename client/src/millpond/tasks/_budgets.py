@@ -30,7 +30,9 @@ _UNLIMITED: Final = Limit(0, SLOTS_MAX)
 class Budget:
     """The places for jobs that run at once. They are given in the order in which they were asked for."""
 
-    def __init__(self, size: int) -> None:
+    def __init__(self, size: int, is_starting: Callable[[], bool] = bool) -> None:
+        """`is_starting`: whether a job with a place waits for its process to start."""
+        self._is_starting = is_starting
         self.places = asyncio.BoundedSemaphore(size)
         self._size = size
         self._now = asyncio.get_running_loop().time
@@ -56,11 +58,13 @@ class Budget:
         if self.is_hopeless and not insists:
             return False
         self._waiting += 1
+        shows_pace = not self._is_starting()
         try:
             async with asyncio.timeout(SOON_SECONDS):
                 return await self.places.acquire()
         except TimeoutError:
-            self._waiting_max = 0
+            if shows_pace:
+                self._waiting_max = 0
             return False
         finally:
             self._waiting -= 1

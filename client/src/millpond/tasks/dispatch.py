@@ -152,6 +152,10 @@ class Dispatch:
                 self._pool = await stack.enter_async_context(processes)
             yield
 
+    def is_pool_starting(self) -> bool:
+        """The pool gets no more jobs than it has processes, so one that waits does so for a start."""
+        return self._pool is not None and self._pool.has_waiting
+
     def troubles(self) -> list[str]:
         unstored = [f"the statuses of jobs cannot be stored: {self._trouble}"] if self._trouble else []
         return [*unstored, *self.overruns.stuck.copy().values()]

@@ -267,7 +267,7 @@ class Worker:
             stack.callback(dispatch.overruns.stop)
             failures: list[Exception] = []
             queues = cache(self._budget_of)
-            pool = Budget(self._pool.processes)
+            pool = Budget(self._pool.processes, dispatch.is_pool_starting)
 
             async def take(taker: Taker, gate: Gate) -> None:
                 try:

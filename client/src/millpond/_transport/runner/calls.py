@@ -66,6 +66,11 @@ class ThreadCalls:
         self._ended: deque[tuple[Call, Any, BaseException | None]] = deque()
         self._is_woken = False
 
+    @property
+    def has_ready(self) -> bool:
+        """Whether calls wait for a thread."""
+        return bool(self._waiting)
+
     def add(self, call: Call) -> None:
         """Start a call, or let it wait for a thread."""
         self._waiting.append((call, copy_context()))
