@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
@@ -28,52 +29,74 @@ _UNLIMITED: Final = Limit(0, SLOTS_MAX)
 
 
 class Budget:
-    """The places for jobs that run at once. They are given in the order in which they were asked for."""
+    """The places for jobs that run at once. They are given in the order in which they were asked for.
+
+    A semaphore with a timeout for each wait would make quick jobs half as dear again.
+    """
 
     def __init__(self, size: int, is_starting: Callable[[], bool] = bool) -> None:
         """`is_starting`: whether a job with a place waits for its process to start."""
+        self.free = self._size = size
         self._is_starting = is_starting
-        self.places = asyncio.BoundedSemaphore(size)
-        self._size = size
-        self._now = asyncio.get_running_loop().time
-        self._waiting = 0
+        self._loop = asyncio.get_running_loop()
+        self._waiting: deque[tuple[asyncio.Future[bool], float, bool]] = deque()
+        """Each wait, its deadline, and whether it began during a start. Empty while a place is free."""
         self._waiting_max = math.inf
         """How many jobs can expect a place soon. It falls only when one has waited in vain."""
-        self._gap_s, self._freed_at = 0.0, self._now()
+        self._has_timer = False
+        self._gap_s, self._freed_at = 0.0, self._loop.time()
 
     @property
     def gap_s(self) -> float:
         """About the time between two free places, while all are in use."""
-        return max(self._gap_s, self._now() - self._freed_at)
+        return max(self._gap_s, self._loop.time() - self._freed_at)
 
     @property
     def is_hopeless(self) -> bool:
         """Whether a further job cannot expect a place soon."""
-        return self._waiting + 1 > self._waiting_max and self.places.locked()
+        return not self.free and len(self._waiting) + 1 > self._waiting_max
 
-    async def take_soon(self, *, insists: bool) -> bool:
-        """Take a place if one is free soon. `insists`: wait even if that is unlikely."""
-        if not self.places.locked():
-            return await self.places.acquire()
-        if self.is_hopeless and not insists:
-            return False
-        self._waiting += 1
-        shows_pace = not self._is_starting()
+    async def take(self, seconds: float) -> bool:
+        """Take a place, unless none is free within this time."""
+        if self.free:
+            self.free -= 1
+            return True
+        given: asyncio.Future[bool] = self._loop.create_future()
+        self._waiting.append((given, self._loop.time() + seconds, self._is_starting()))
+        if not self._has_timer:
+            self._end_late_waits()
         try:
-            async with asyncio.timeout(SOON_SECONDS):
-                return await self.places.acquire()
-        except TimeoutError:
-            if shows_pace:
-                self._waiting_max = 0
-            return False
-        finally:
-            self._waiting -= 1
+            return await given
+        except asyncio.CancelledError:
+            if not given.cancelled() and given.result():
+                self.release()
+            raise
 
-    def note_run(self, since: float) -> None:
-        """Learn the pace from a job that has had its place since then."""
-        self._freed_at = self._now()
-        self._gap_s = max(1e-6, (self._freed_at - since) / self._size)
-        self._waiting_max = max(self._waiting_max, SOON_SECONDS / 2 / self._gap_s)
+    def release(self, since: float | None = None) -> None:
+        """Free a place. `since`: when its job got it, if that has run and so shows the pace."""
+        if since is not None and self._waiting_max < math.inf:
+            self._freed_at = self._loop.time()
+            self._gap_s = max(1e-6, (self._freed_at - since) / self._size)
+            self._waiting_max = max(self._waiting_max, SOON_SECONDS / 2 / self._gap_s)
+        while self._waiting:
+            if not (given := self._waiting.popleft()[0]).done():
+                given.set_result(True)
+                return
+        self.free += 1
+        assert self.free <= self._size, "each place is freed once"
+
+    def _end_late_waits(self) -> None:
+        now = self._loop.time()
+        for given, deadline, was_starting in self._waiting:
+            if deadline <= now and not given.done():
+                given.set_result(False)
+                if not was_starting:
+                    self._waiting_max = 0
+        self._waiting = deque(each for each in self._waiting if not each[0].done())
+        next_at = min((deadline for _, deadline, _ in self._waiting), default=math.inf)
+        self._has_timer = next_at < math.inf
+        if self._has_timer:
+            self._loop.call_at(next_at, self._end_late_waits)
 
 
 class Gate:
@@ -102,6 +125,10 @@ class Gate:
 
     async def enter(self, message: Message[Any, Any], call: Call, needs_process: bool) -> bool:
         """Take the places of a job until `leave`, or else give its message back and return False."""
+        if self._queue.free and not (needs_process or self._kept or self._is_closed):  # the hot path
+            self._queue.free -= 1
+            self._inside[id(message)] = [self._queue], self._now()
+            return True
         limit, taken = message.granted, list[Budget]()
         has_rare_token = limit is not None and 0 < limit.rate < SLOW_RATE
         budgets = [self._queue, self._pool] if needs_process else [self._queue]
@@ -111,18 +138,14 @@ class Gate:
             for budget in budgets:
                 if budget in self._kept:
                     self._kept.pop(budget).set()
-                elif not await budget.take_soon(insists=has_rare_token):
-                    if budget is self._pool and self._is_mixed:
-                        self._reserve([budget], pauses=False)
-                        if not has_rare_token:
-                            delay_s = self._overflow.delay(
-                                call.priority, call.fair, budget.gap_s, self._now()
-                            )
-                            message.put_back(delay=delay_s)
-                    else:
-                        self._reserve(
-                            [self._queue] if self._is_mixed else [self._queue, self._pool], pauses=True
-                        )
+                elif (budget.is_hopeless and not has_rare_token) or not await budget.take(SOON_SECONDS):
+                    steps_aside = budget is self._pool and self._is_mixed
+                    self._reserve(
+                        [budget] if self._is_mixed else [self._queue, self._pool], pauses=not steps_aside
+                    )
+                    if steps_aside and not has_rare_token:
+                        delay_s = self._overflow.delay(call.priority, call.fair, budget.gap_s, self._now())
+                        message.put_back(delay=delay_s)
                     return False
                 taken.append(budget)
             if not self._is_closed:
@@ -133,15 +156,13 @@ class Gate:
                 # Parking returns the token of a rate, and keeps the job first among those of its key.
                 message.put_back(limit or (_UNLIMITED if self._has_rate else None))
                 for budget in taken:
-                    budget.places.release()
+                    budget.release()
 
     def leave(self, message: Message[Any, Any], *, has_run: bool) -> None:
         """Free the places of a job, if it has any."""
         taken, since = self._inside.pop(id(message), ((), 0.0))
         for budget in taken:
-            budget.places.release()
-            if has_run:
-                budget.note_run(since)
+            budget.release(since if has_run else None)
 
     async def close(self) -> None:
         """Admit no more jobs."""
@@ -157,7 +178,7 @@ class Gate:
 
     async def _keep_places(self, budgets: list[Budget], *, resumes: bool) -> None:
         for budget in budgets:  # in the same order as jobs, so that none waits for another in a circle
-            await budget.places.acquire()
+            await budget.take(math.inf)
         self._kept |= dict.fromkeys(budgets, used := asyncio.Event())
         if resumes:
             self._pause(False)
@@ -167,4 +188,4 @@ class Gate:
         self._wanted.remove(budgets[0])
         for budget in budgets:
             if self._kept.pop(budget, None):
-                budget.places.release()
+                budget.release()

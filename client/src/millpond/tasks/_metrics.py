@@ -9,6 +9,7 @@ from itertools import accumulate, product
 from typing import Final, get_args
 
 from millpond._core.exposition import family, histogram, sample
+from millpond._core.tasks.attempts import Ended
 from millpond.tasks.app import App
 from millpond.tasks.failure import Cause, FailedAttempt
 
@@ -43,7 +44,7 @@ class Times:
 
     def add(self, seconds: float) -> None:
         self._counts[bisect_left(SECONDS, seconds)] += 1
-        self._total_s += seconds
+        self._total_s += seconds if seconds > 0 else 0.0  # clocks differ, and may be set back
 
     def lines(self, name: str, labels: dict[str, str]) -> Iterator[str]:
         *within, count = accumulate(self._counts)
@@ -66,9 +67,21 @@ class Metrics:
         self.app = app
         self.tasks = defaultdict(Figures, {name: Figures() for name in (*app.tasks, UNKNOWN)})
 
+    def count_attempt(self, ended: Ended) -> None:
+        call, ending, status = ended.call, ended.ending, ended.known.status
+        if ending.started_ms is not None:
+            figures = self.tasks.get(call.task) or self._figures_of(call.task)
+            figures.done += ending.kind == "done"
+            figures.runs.add((ended.now_ms - ending.started_ms) / 1000)
+            if status is None or not status.attempts:
+                figures.waits.add((ending.started_ms - max(call.enqueued_ms, call.due_ms or 0)) / 1000)
+
     def count_failure(self, failure: FailedAttempt) -> None:
-        task = self.app.find_task(failure.task)
-        self.tasks[UNKNOWN if task is None else task.name].failures[failure.cause, failure.is_final] += 1
+        self._figures_of(failure.task).failures[failure.cause, failure.is_final] += 1
+
+    def _figures_of(self, name: str) -> Figures:
+        task = self.app.find_task(name)
+        return self.tasks[UNKNOWN if task is None else task.name]
 
 
 def prometheus(workers: Sequence[Metrics]) -> str:

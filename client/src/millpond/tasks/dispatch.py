@@ -11,7 +11,7 @@ import logging
 import math
 import random
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from contextvars import Context
 from functools import partial
@@ -178,7 +178,7 @@ class Dispatch:
                 self._attempts,
                 call,
                 message,
-                run=partial(self._run_measured, message),
+                run=partial(self._run_in_span, message),
                 report=self._report,
                 now_ms=self._port.now_ms,
                 enter=partial(gate.enter, message, call),
@@ -193,6 +193,7 @@ class Dispatch:
             gate.leave(message, has_run=ended is not None)
         if ended is None:
             return
+        self._metrics.count_attempt(ended)
         if ended.wait_s and ended.ending.kind == "error":
             ended = ended._replace(wait_s=ended.wait_s * _random.uniform(1, 1 + JITTER))
         if self._logs_jobs or ended.ending.kind == "unfit":
@@ -226,26 +227,17 @@ class Dispatch:
 
     # --- bodies -----------------------------------------------------------------------------------------
 
-    async def _run_measured(
+    def _run_in_span(
         self, message: Message[Any, Any], task: Task[Any, Any], job: Current, call: Call
-    ) -> Ending:
-        figures, started_ms = self._metrics.tasks[task.name], self._port.now_ms()
-        figures.running += 1
-        try:
-            ending = await in_span(message, job, self._run(message, task, job, call, started_ms))
-        finally:
-            figures.running -= 1
-        if ending.started_ms is not None:
-            figures.done += ending.kind == "done"
-            figures.runs.add(max(0, self._port.now_ms() - ending.started_ms) / 1000)
-            if job.attempt == 1 and ending.kind != "snooze":
-                figures.waits.add(max(0, ending.started_ms - max(call.enqueued_ms, call.due_ms or 0)) / 1000)
-        return ending
+    ) -> Awaitable[Ending]:
+        return in_span(message, job, self._run(message, task, job, call))
 
     async def _run(
-        self, message: Message[Any, Any], task: Task[Any, Any], job: Current, call: Call, started_ms: int
+        self, message: Message[Any, Any], task: Task[Any, Any], job: Current, call: Call
     ) -> Ending:
-        limit_s, began = task.settings.time_limit, self._loop.time()
+        limit_s, started_ms, began = task.settings.time_limit, self._port.now_ms(), self._loop.time()
+        figures = self._metrics.tasks[task.name]
+        figures.running += 1
         ending: Ending | None
         self._begun[job] = started_ms, limit_s
         self._has_begun.set()
@@ -269,8 +261,11 @@ class Dispatch:
             ending = Ending("cancelled") if message.is_cancelled else None
         finally:
             self._begun.pop(job, None)
+            figures.running -= 1
         job.is_stopped = True
+        figures.running += 1
         await self.overruns.wait(job, message, began + (limit_s or math.inf), is_last=ending is None)
+        figures.running -= 1
         if job.is_running and ending is not None and not message.is_cancelled:
             self.overruns.keep(job, message)
             ending = body.time_limit_ending(limit_s, REMARK)
