@@ -40,6 +40,18 @@ def note_in_own_app(text: str) -> str:
     return Note.objects.create(text=text).text
 
 
+@app.on_failure
+def note_failure(failure):
+    if "watched" in str(failure.arguments):
+        Note.objects.create(text=f"{failure.id} {failure.type} {failure.is_final}")
+
+
+@app.on_failure
+async def note_failure_in_coroutine(failure):
+    if "watched" in str(failure.arguments):
+        await Note.objects.acreate(text=f"{failure.id} {failure.type} {failure.is_final}")
+
+
 @app.task(unique="{text}")
 def note_once(text: str) -> str:
     return note(text)
