@@ -27,7 +27,9 @@ import millpond
 from bench.compare.processes import cpu_seconds
 from bench.failover import BROKERS, settled
 from bench.replicated import brokers_cpu_seconds
+from millpond._core.worker.lane import IDLE_PING_SECONDS
 from millpond._transport.admin.work import describe
+from millpond._transport.worker import streams, watchdog
 from millpond.errors import MillpondError
 from millpond.testing import LocalCluster
 from millpond.wire.record import TopicPartition
@@ -172,6 +174,8 @@ def main() -> None:
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     logging.getLogger("millpond").setLevel(logging.ERROR)
+    # Thousands of local checks a second would take a core. The brokers get as many pings without them.
+    vars(streams)["IDLE_POLL_SECONDS"] = vars(watchdog)["BEAT_SECONDS"] = IDLE_PING_SECONDS + 0.05
     gc.set_threshold(100_000)  # a collection stops all the workers of a process
     asyncio.run(work(given.work, given.workers, given.sharing))
 

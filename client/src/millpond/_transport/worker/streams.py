@@ -42,7 +42,7 @@ POLL_SECONDS: Final = 0.1
 LATE_SECONDS: Final = 0.05
 """A check that is this late shows that the process is overloaded. Releasing messages would add load."""
 IDLE_POLL_SECONDS: Final = 1.0
-"""The interval of checks for new partitions."""
+"""The interval of checks for new partitions, for silent brokers, and whether a ping is due."""
 GATHER_SECONDS: Final = ((10_000, 0.03, 0.03), (200, 0.02, 0.04), (100, 0.01, 0.04), (0, 0.003, 0.003))
 """By the messages that the worker handles per second: the pause between two requests on a stream, and the
 pause while the broker has credit and there are only acknowledgements that nobody awaits. Each request costs
@@ -296,8 +296,8 @@ class WorkerStreams:
                 stream.heard_at = max(stream.heard_at, pump.progress_at)
                 if stream.is_silent(self._loop.time()):
                     return InternalError(reason=f"broker {stream.broker} does not answer pings")
-                due = self._loop.time() + 1.0
-                await pump.wait(self._view_changed, timeout=1.0)
+                due = self._loop.time() + IDLE_POLL_SECONDS
+                await pump.wait(self._view_changed, timeout=IDLE_POLL_SECONDS)
                 # Nothing could be heard while the program blocked the event loop.
                 stream.heard_at += max(0.0, self._loop.time() - due)
                 self._outboxes[stream].flush()  # a ping may be due
