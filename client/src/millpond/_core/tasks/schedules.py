@@ -41,6 +41,8 @@ ID_CHARACTERS_MAX: Final = 150
 LIST_MAX: Final = 10_000
 INDEX_KEYS: Final = 256
 """How many keys list the ids. Together they take over a million of the longest ASCII ids."""
+LATE_MS: Final = 10_000
+"""How long a broker may take to send a run, by the clock of a caller."""
 CALLER_MS: Final = 60_000
 """How long an errand waits for its caller to name it."""
 
@@ -61,6 +63,11 @@ class Schedule(Struct, frozen=True, omit_defaults=True):
     queue: str | None = None
     priority: Priority | None = None
     """This and `queue` are set if the caller has chosen others than the task's."""
+
+    def inherits(self, due_ms: int) -> bool:
+        """Whether a run of an earlier errand counts."""
+        is_planned = due_ms <= self.changed_ms or next_run(self.when, due_ms - 1) == due_ms
+        return is_planned and self.active_ms < due_ms
 
     def call_for(self, task: TaskInfo | None) -> Call:
         """Return the call with the options that its task has now, such as a rate that a deploy has added."""
@@ -158,11 +165,7 @@ async def run_schedule(jobs: Jobs, call: Call, due_ms: int, find: Callable[[str]
         )  # it stops that caller
     schedule = _schedule_in(stored)
     is_named = schedule is not None and schedule.token == errand.token
-    if (
-        schedule
-        and not schedule.is_paused
-        and (is_named or schedule.active_ms < due_ms <= schedule.changed_ms)
-    ):
+    if schedule and not schedule.is_paused and (is_named or schedule.inherits(due_ms)):
         job = schedule.call_for(find(schedule.call.task))
         if schedule.skips_overlap and not job.is_unique:
             job = replace(job, key=hashlib.blake2b(key.encode(), digest_size=16).hexdigest(), is_unique=True)
@@ -186,7 +189,15 @@ async def _change(
         write = _put_of(key, new, stored.version)
         (stored,) = await port.put([write])
         current = _schedule_in(stored)
+        goes_on, now_ms = current is not None and not current.is_paused, port.now_ms()
         for each in (old, new):
+            if (
+                each
+                and goes_on
+                and not each.is_paused
+                and next_run(each.when, now_ms - LATE_MS) < now_ms + LATE_MS
+            ):
+                continue  # its run may be due and not sent yet. It removes itself
             if each is not None and (current is None or current.token != each.token):
                 await _drop(port, name, each.call.queue, each.token)
         if stored.value == write.value:
