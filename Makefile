@@ -194,8 +194,8 @@ mqtt-check: $(VENV)/.installed-dev .mqtt/mosquitto/.installed ## the MQTT gatewa
 	PATH="$$PATH:$(CURDIR)/.mqtt/mosquitto/bin:$(CURDIR)/.mqtt/mosquitto/sbin" $(BIN)/python -m pytest --quiet \
 		tests/integration/gateway/mqtt_peers tests/integration/gateway/test_mqtt_libraries.py $(PYTEST_ARGS)
 
-django-check: $(VENV)/.installed-databases .tools/postgresql/.installed ## Django and SQLAlchemy on a real PostgreSQL; for Django 6: PYTHON=python3.12 VENV=.venv-3.12
-	POSTGRES_BIN='$(CURDIR)/.tools/postgresql/bin' $(BIN)/python -m pytest --quiet tests/integration/databases $(PYTEST_ARGS)
+django-check: $(VENV)/.installed-databases .tools/postgresql/.installed .tools/mysql/.installed ## Django and SQLAlchemy on a real PostgreSQL and MySQL; for Django 6: PYTHON=python3.12 VENV=.venv-3.12
+	POSTGRES_BIN='$(CURDIR)/.tools/postgresql/bin' MYSQL_BIN='$(CURDIR)/.tools/mysql/bin' $(BIN)/python -m pytest --quiet tests/integration/databases $(PYTEST_ARGS)
 
 # `test` and `proofs` run the other tests on the newest Celery.
 celery-check: export REDIS_SERVER = $(CURDIR)/.tools/redis/bin/redis-server
@@ -373,6 +373,10 @@ CONTROL_PLANE := etcd kube-apiserver kube-controller-manager
 .tools/redis/.installed:
 	@rm -rf $(@D); if own=$$(command -v redis-server); then mkdir -p $(@D)/bin && ln -s "$$own" $(@D)/bin; \
 	else micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge redis-server; fi
+	@touch $@
+
+.tools/mysql/.installed:
+	rm -rf $(@D) && micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge mysql-server
 	@touch $@
 
 .peers/.nats:

@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from sqlalchemy.util import greenlet_spawn
 
 from millpond._core.tasks.call import ID_CHARACTERS_MAX
-from millpond.tasks.outbox import TABLE, Outbox, Postponed, Row
+from millpond.tasks.outbox import TABLE, Outbox, Postponed, Row, for_statements
 from millpond.wire.errors import InvalidConfig
 
 if TYPE_CHECKING:
@@ -64,6 +64,9 @@ class _Outbox(Outbox):
         self.is_async = not isinstance(engine, sa.Engine)
         self.table = table
         self._engine = engine if isinstance(engine, sa.Engine) else engine.sync_engine
+        self._is_mysql = engine.dialect.name in ("mysql", "mariadb")
+        if self._is_mysql:
+            self._engine = self._engine.execution_options(isolation_level="READ COMMITTED")
 
     def take(self, now_ms: int, until_ms: int, limit: int) -> list[Row]:
         table, column = self.table, self.table.c
@@ -75,15 +78,16 @@ class _Outbox(Outbox):
             .with_for_update(skip_locked=True)
         )
         with self._engine.begin() as connection:
-            if rows := [Row(*row) for row in connection.execute(due)]:
-                taken = table.update().where(column.id.in_([row.id for row in rows]))
-                connection.execute(taken.values(due_ms=until_ms))
+            rows = [Row(*row) for row in connection.execute(due)]
+            for ids in for_statements([row.id for row in rows], is_mysql=self._is_mysql):
+                connection.execute(table.update().where(column.id.in_(ids)).values(due_ms=until_ms))
         return rows
 
     def settle(self, sent: Sequence[int], postponed: Sequence[Postponed]) -> None:
         table = self.table
         with self._engine.begin() as connection:
-            connection.execute(table.delete().where(table.c.id.in_(sent)))
+            for ids in for_statements(sent, is_mysql=self._is_mysql):
+                connection.execute(table.delete().where(table.c.id.in_(ids)))
             for row, due_ms, failures, error in postponed:
                 change = table.update().where(table.c.id == row)
                 connection.execute(change.values(due_ms=due_ms, failures=failures, error=error))

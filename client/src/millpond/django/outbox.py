@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from asgiref.sync import sync_to_async
@@ -11,7 +11,7 @@ from django.apps import apps
 from django.db import connections, transaction
 
 from millpond.tasks import App, Prepared
-from millpond.tasks.outbox import Outbox, Postponed, Row
+from millpond.tasks.outbox import Outbox, Postponed, Row, for_statements
 
 T = TypeVar("T")
 
@@ -24,9 +24,13 @@ class DjangoOutbox(Outbox):
         self.alias = alias
 
     @property
-    def _rows(self) -> Any:
+    def _table(self) -> Any:
         """The model is looked up late, since tasks may be defined while Django loads its apps."""
-        return apps.get_model("millpond.OutboxRow").objects.using(self.alias).filter(app=self.app.name)
+        return apps.get_model("millpond.OutboxRow").objects.using(self.alias)
+
+    @property
+    def _rows(self) -> Any:
+        return self._table.filter(app=self.app.name)
 
     def add(self, jobs: Sequence[Prepared]) -> None:
         rows = self._rows
@@ -39,18 +43,39 @@ class DjangoOutbox(Outbox):
 
     def take(self, now_ms: int, until_ms: int, limit: int) -> list[Row]:
         due = self._rows.filter(due_ms__lte=now_ms).order_by("due_ms", "id")
-        # SQLite has no locks on rows, and fails a transaction that reads before it writes beside another.
-        has_locks = connections[self.alias].features.has_select_for_update_skip_locked
-        with transaction.atomic(self.alias) if has_locks else nullcontext():
-            due = due.select_for_update(skip_locked=True) if has_locks else due
+        with self._transaction():
+            due = due.select_for_update(skip_locked=True) if self._has_locks else due
             rows = [Row(row.id, bytes(row.job), row.failures) for row in due[:limit]]
-            self._rows.filter(id__in=[row.id for row in rows]).update(due_ms=until_ms)
+            for ids in for_statements([row.id for row in rows], is_mysql=self._is_mysql):
+                self._table.filter(id__in=ids).update(due_ms=until_ms)
         return rows
 
     def settle(self, sent: Sequence[int], postponed: Sequence[Postponed]) -> None:
-        self._rows.filter(id__in=sent).delete()
-        for row, due_ms, failures, error in postponed:
-            self._rows.filter(id=row).update(due_ms=due_ms, failures=failures, error=error)
+        with self._transaction():
+            for ids in for_statements(sent, is_mysql=self._is_mysql):
+                self._table.filter(id__in=ids).delete()
+            for row, due_ms, failures, error in postponed:
+                self._table.filter(id=row).update(due_ms=due_ms, failures=failures, error=error)
+
+    @property
+    def _is_mysql(self) -> bool:
+        return connections[self.alias].vendor == "mysql"
+
+    @property
+    def _has_locks(self) -> bool:
+        return connections[self.alias].features.has_select_for_update_skip_locked
+
+    @contextmanager
+    def _transaction(self) -> Iterator[None]:
+        if not self._has_locks:  # SQLite fails a transaction that reads before it writes beside another
+            yield
+            return
+        is_own = connections[self.alias].get_autocommit()  # and not that of a test
+        with transaction.atomic(self.alias):
+            if self._is_mysql and is_own:
+                with connections[self.alias].cursor() as cursor:
+                    cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+            yield
 
     async def acall(self, work: Callable[[], T]) -> T:
         return await sync_to_async(work)()

@@ -3,6 +3,9 @@
 A relay takes rows by moving their due time ahead, sends their jobs, and deletes them. So no transaction stays
 open during a send, and the rows of a relay that has died or hangs come due again. A row may thus be sent
 twice, and the job's id removes the repeat. A new row is due at 0, so clocks only matter after a failure.
+
+On MySQL a relay works under READ COMMITTED, whatever the program has chosen. It would otherwise lock the gap
+into which requests insert their rows.
 """
 
 from __future__ import annotations
@@ -214,6 +217,16 @@ def settle_rows(outbox: Outbox, rows: Sequence[Row], failures: dict[Row, Excepti
         text = reason_of(error).replace("\0", " ")  # PostgreSQL refuses that character
         postponed.append(Postponed(row.id, now_ms() + round(seconds * 1000), row.failures + 1, text))
     outbox.settle([row.id for row in rows if row not in failures], postponed)
+
+
+def for_statements(ids: Sequence[int], *, is_mysql: bool) -> list[Sequence[int]]:
+    """Split the ids of rows into those that one statement may change.
+
+    For several ids, MySQL may scan the table, and then waits for the row of each open transaction.
+    """
+    if is_mysql:
+        return [[each] for each in sorted(ids)]
+    return [ids] if ids else []
 
 
 def _may_pass(error: Exception) -> bool:
