@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import sqlalchemy as sa
+from sqlalchemy.orm import Session, class_mapper
 from sqlalchemy.util import greenlet_spawn
 
 from millpond._core.tasks.call import ID_CHARACTERS_MAX
@@ -68,6 +70,13 @@ class _Outbox(Outbox):
         if self._is_mysql:
             self._engine = self._engine.execution_options(isolation_level="READ COMMITTED")
 
+    def is_in(self, engine: sa.Engine) -> bool:
+        """Whether an engine is for this database, with whichever driver and user."""
+        own, other = self._engine.url, engine.url
+        return all(
+            getattr(own, part) == getattr(other, part) for part in ("host", "port", "database", "query")
+        )
+
     def take(self, now_ms: int, until_ms: int, limit: int) -> list[Row]:
         table, column = self.table, self.table.c
         due = (
@@ -118,10 +127,57 @@ class InOutbox:
         self._insert(jobs)
 
     async def aadd(self, jobs: Deferred) -> None:
-        if inspect.isawaitable(inserting := self._insert(jobs)):
-            await inserting
+        if inspect.iscoroutinefunction(self._session.execute):
+            await greenlet_spawn(self._insert, jobs)
+        else:
+            self._insert(jobs)
 
-    def _insert(self, jobs: Deferred) -> object:
+    def _insert(self, jobs: Deferred) -> None:
+        given = self._session() if callable(self._session) else self._session  # a scoped session
+        given = getattr(given, "sync_session", getattr(given, "sync_connection", given))
+        if isinstance(given, Session):
+            given = given.connection(bind_arguments={"bind": self._bind_of(given)})
+        if given is None:
+            raise InvalidConfig(key="outbox", reason="the connection is not open; use it in `async with`")
         self._app.session.expect(self._outboxes)
         rows = [{"app": job.app_name, "job_id": job.id, "job": bytes(job)} for job in jobs.prepared]
-        return self._session.execute(self._outboxes[0].table.insert(), rows)
+        given.execute(self._table_in(given.engine).insert(), rows)
+
+    def _bind_of(self, session: Session) -> sa.Engine | sa.Connection:
+        """A session commits its databases in turn, and may write to any of them after the job is stored."""
+        binds = _binds_of(session, [each.table for each in self._outboxes])
+        if session.twophase and len(set(binds)) > 1:  # they commit together, so any outbox will do
+            binds = [it for it in binds if any(each.is_in(it.engine) for each in self._outboxes)][:1]
+        if len({each.engine for each in binds}) != 1:
+            reason = (
+                "the session is not bound to exactly one database, so the job might commit without its rows; "
+                'pass their connection, such as session.connection(bind_arguments={"mapper": Order})'
+            )
+            raise InvalidConfig(key="outbox", reason=reason)
+        return binds[0]
+
+    def _table_in(self, engine: sa.Engine) -> sa.Table:
+        """An unknown engine may reach the database of an outbox in another way, such as through a pooler."""
+        found = [each for each in self._outboxes if each.is_in(engine)]
+        if not found and len({each.table.fullname for each in self._outboxes}) > 1:
+            reason = f"no worker would relay it; call millpond.sqlalchemy.add_outbox for {engine.url!r}"
+            raise InvalidConfig(key="outbox", reason=reason)
+        return (found or self._outboxes)[0].table
+
+
+def _binds_of(session: Session, tables: Sequence[sa.Table]) -> list[sa.Engine | sa.Connection]:
+    """Return where a session writes. One with its own `get_bind` is asked about the objects that it has."""
+    found: list[Any] = []
+    questions: list[dict[str, Any]] = [{"clause": table.update()} for table in tables]
+    if type(session).get_bind is Session.get_bind:
+        found += [session.bind] if session.bind is not None else []
+    elif hasattr(session, "shard_chooser"):
+        return []
+    else:
+        mappers: list[Any] = [class_mapper(kind) for kind in set(map(type, session))]
+        questions += [{"mapper": each, "clause": sa.update(each)} for each in mappers]
+    for question in questions:
+        with suppress(sa.exc.UnboundExecutionError):
+            found.append(session.get_bind(**question))
+    by_class = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})  # public since 2.1
+    return [*found, *by_class.values()]

@@ -55,6 +55,7 @@ class Postgres:
 
     def _start(self):
         settings = ["--listen_addresses=127.0.0.1", "--unix_socket_directories=", "--fsync=off"]
+        settings += ["--max_prepared_transactions=2"]
         command = [self._programs / "postgres", "-D", "data", f"--port={self.port}", *settings]
         self._server = subprocess.Popen(command, **self._options)
         block_until(self._answers)

@@ -7,7 +7,7 @@ from unittest.mock import call
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Session, scoped_session, sessionmaker
 
 from millpond.errors import InvalidConfig
 from millpond.sqlalchemy import add_outbox
@@ -153,3 +153,72 @@ def test_what_no_worker_would_relay_is_refused(shop, name):
             add_outbox(shop.app, session, sa.MetaData())
     with pytest.raises(InvalidConfig, match="which has a transaction"):
         shop.note.using(outbox=shop.engine)
+
+
+@pytest.fixture
+def two(shop, url, name):
+    """The shop, and a second database that has orders and an outbox in another schema."""
+
+    class Base(DeclarativeBase):
+        metadata = sa.MetaData(schema=f"{name}_orders")
+
+    class Order(Base):
+        __tablename__ = "orders"
+        id = sa.Column(sa.Integer, primary_key=True)
+
+    engine = sa.create_engine(sa.make_url(url).set(database="other"))
+    table = add_outbox(shop.app, engine, Base.metadata)
+    with engine.begin() as connection:
+        connection.execute(sa.schema.CreateSchema(Base.metadata.schema))
+        Base.metadata.create_all(connection)
+    yield SimpleNamespace(engine=engine, table=table, Base=Base, Order=Order)
+    engine.dispose()
+
+
+def routing(choose):
+    return type(
+        "Routing", (Session,), {"get_bind": lambda _, mapper=None, clause=None: choose(mapper, clause)}
+    )()
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda _, two: Session(two.engine),
+        lambda _, two: Session(binds={two.Base: two.engine}),
+        lambda replica, two: routing(
+            lambda _, clause: replica if isinstance(clause, sa.Select) else two.engine
+        ),
+    ],
+)
+def test_a_job_goes_to_the_one_database_that_its_session_writes_to(shop, two, make):
+    with make(shop.engine, two) as session, session.begin():
+        session.add(two.Order())
+        shop.note.using(outbox=session).enqueue("ann")
+    assert (len(rows(shop)), len(rows(two))) == (0, 1)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda shop, two: Session(shop.engine, binds={two.Base: two.engine}),
+        lambda shop, two: Session(binds={shop.table: shop.engine, two.Base: two.engine}),
+        lambda shop, two: routing(lambda mapper, _: shop.engine if mapper is None else two.engine),
+    ],
+)
+def test_a_session_over_two_databases_has_to_name_the_connection(shop, two, make):
+    with make(shop, two) as session:
+        for end in (session.rollback, session.commit):
+            session.add(two.Order())
+            with pytest.raises(InvalidConfig, match=r"session\.connection"):
+                shop.note.using(outbox=session).enqueue("refused")
+            shop.note.using(outbox=session.connection(bind_arguments={"mapper": two.Order})).enqueue("ann")
+            end()
+    assert (len(rows(shop)), len(rows(two))) == (0, 1)
+
+
+def test_a_session_that_commits_in_two_phases_may_have_two_databases(shop, two):
+    with Session(shop.engine, binds={two.Base: two.engine}, twophase=True) as session, session.begin():
+        session.add(two.Order())
+        shop.note.using(outbox=session).enqueue("ann")
+    assert len(rows(shop) + rows(two)) == 1
