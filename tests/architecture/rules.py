@@ -274,6 +274,7 @@ FENCES: Final = (
     Fence("asgiref", ("millpond.django",)),
     Fence("sqlalchemy", ("millpond.sqlalchemy",)),
     Fence("sentry_sdk", ("millpond.sentry",)),
+    *(Fence(name, ("millpond._transport.green",)) for name in ("gevent", "greenlet")),
     Fence("click", ("millpond.cli",)),
     Fence("rich", ("millpond.cli",)),
     Fence("nanoarrow", ("millpond._core.consumer.arrow",)),

@@ -186,11 +186,20 @@ producer = client.producer()
 producer.send(topic, b"v")
 next(client.consumer(topic, value_deserializer=lambda value: producer.send(topic, value)))""",
     ),
-    "gevent": (
+    "gevent without its threads": (
+        "patch both",
+        SYNC
+        + """
+import types
+sys.modules["gevent.monkey"] = types.SimpleNamespace(is_module_patched=lambda name: name == "select")
+millpond.sync.connect()""",
+    ),
+    "gevent after a client was opened": (
         "gevent has patched",
         SYNC
         + """
 import types
+client = millpond.sync.connect()
 sys.modules["gevent.monkey"] = types.SimpleNamespace(is_module_patched=lambda name: name == "threading")
 millpond.sync.connect()""",
     ),

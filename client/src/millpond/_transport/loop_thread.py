@@ -64,8 +64,12 @@ class LoopThread:
         self._loop.set_exception_handler(_handle_loop_exception)
         self._tasks = Tasks("client")
         self._logs = ThreadLogs(self._loop)
-        self._thread = threading.Thread(target=self._main, name="millpond-sync", daemon=True)
-        self._thread.start()
+        self._ident: int | None = None
+        if self._loop.green:
+            self._thread: threading.Thread = self._loop.green.spawn(self._main)
+        else:
+            self._thread = threading.Thread(target=self._main, name="millpond-sync", daemon=True)
+            self._thread.start()
 
     @staticmethod
     def acquire() -> LoopThread:
@@ -75,6 +79,8 @@ class LoopThread:
         with _guard:
             if _shared is None:
                 _shared = LoopThread()
+            elif process.is_green() and not _shared._loop.green:
+                raise InvalidRequest(reason="gevent has patched threads while a client was open; patch first")
             _shared._users += 1
             return _shared
 
@@ -104,7 +110,9 @@ class LoopThread:
             raise ClientClosed(what="client")
 
     def _main(self) -> None:
-        asyncio.set_event_loop(self._loop)
+        self._ident = threading.get_ident()
+        if not self._loop.green:  # other greenlets might get it too
+            asyncio.set_event_loop(self._loop)
         self._logs.start()
         try:
             while True:
@@ -192,7 +200,7 @@ class LoopThread:
 
     def refuse_itself(self, outcome: Outcome = Outcome.NOT_WRITTEN) -> None:
         """Raise InvalidRequest in the thread itself, where a call would wait for its own end."""
-        if threading.get_ident() == self._thread.ident:
+        if threading.get_ident() == self._ident:
             raise InvalidRequest(
                 reason="on_change, a deserializer, a partitioner or a log handler cannot wait for the client",
                 outcome=outcome,

@@ -11,13 +11,36 @@ from contextlib import suppress
 from typing import Any, Final
 
 from millpond import _system
+from millpond._transport import process
 
 LEFT_SECONDS: Final = 1.0
 """How long cancelled tasks may take to end before their loop is closed."""
 
 
 class OwnLoop(asyncio.SelectorEventLoop):
-    """An event loop that this package runs in a thread of its own."""
+    """An event loop that this package runs in a thread of its own. Under gevent, that is a greenlet."""
+
+    def __init__(self) -> None:
+        self.green: Any = None
+        """The module for gevent, if that has patched threads."""
+        if process.is_green():
+            from millpond._transport import green  # noqa: PLC0415 - it needs gevent
+
+            self.green = green
+        super().__init__(self.green and self.green.Selector())
+
+    def run_forever(self) -> None:
+        if self.green:
+            self.green.run_hidden(super().run_forever)
+        else:
+            super().run_forever()
+
+    def run_in_executor(self, executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:  # type: ignore[override] # only passed on
+        return super().run_in_executor(executor or (self.green and self.green.Spawner()), func, *args)
+
+    def _check_running(self) -> None:
+        if not self.green:  # the loop of another greenlet is no obstacle
+            super()._check_running()  # type: ignore[misc] # the stubs lack it
 
     def time(self) -> float:
         """The system's monotonic clock in seconds."""

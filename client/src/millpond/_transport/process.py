@@ -1,5 +1,5 @@
 """What a fork leaves of the clients of a process, and checks for processes in which a client cannot work:
-with patched threads, or with a stopped clock. Such a client is refused at once, with the reason.
+with eventlet's threads, or with a stopped clock. Such a client is refused at once, with the reason.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ has_used_grpc = False
 """Whether gRPC's core has run in this process, or in one from which it was forked."""
 is_grpc_usable = True
 """False if gRPC's core had run before a fork. Its threads may outlive the last client, so closing is not
-enough.
+enough. Also False under gevent, where those threads would wait for ever.
 """
 
 
@@ -35,20 +35,25 @@ def wall_clock_ahead_s() -> float:
 
 
 def check() -> None:
-    """Raise InvalidRequest if no client can work in this process."""
+    """Raise InvalidRequest if no client can work in this process. Under gevent, give up gRPC's core."""
+    global is_grpc_usable  # noqa: PLW0603 - one per process, like the patch
     if sys.is_finalizing():
         raise InvalidRequest(reason="a client cannot be opened while the program is exiting")
-    gevent = sys.modules.get("gevent.monkey")
-    if gevent and (gevent.is_module_patched("threading") or gevent.is_module_patched("select")):
-        raise InvalidRequest(reason=_PATCHED.format("gevent", "monkey.patch_all(thread=False, select=False)"))
     if (eventlet := sys.modules.get("eventlet.patcher")) and eventlet.is_monkey_patched("thread"):
-        raise InvalidRequest(reason=_PATCHED.format("eventlet", "monkey_patch(thread=False)"))
+        raise InvalidRequest(
+            reason="eventlet has patched the standard library, so gRPC's threads would wait for ever; use "
+            "monkey_patch(thread=False), gevent, or a process without eventlet"
+        )
+    if is_green():
+        is_grpc_usable = False
+    elif is_green("select"):
+        raise InvalidRequest(reason="gevent has patched select and not threads; patch both, or neither")
 
 
-_PATCHED: Final = (
-    "{0} has patched the standard library, so gRPC's threads would wait for ever; use {1}, or a process "
-    "without {0}"
-)
+def is_green(module: str = "threading") -> bool:
+    """Whether gevent has patched a module."""
+    monkey = sys.modules.get("gevent.monkey")
+    return bool(monkey and monkey.is_module_patched(module))
 
 
 def check_clock(loop_time: float) -> None:
