@@ -366,7 +366,7 @@ CONTROL_PLANE := etcd kube-apiserver kube-controller-manager
 
 .venv-celery-%/.ready: pyproject.toml Makefile | .tools/uv/.installed
 	$(UV) venv --clear --python '$(PYTHON)' $(@D)
-	$(UV) pip install --python $(@D) --editable '.[all,celery,test]' $(foreach each,$(CELERY_$*),'$(each)')
+	$(UV) pip install --python $(@D) --editable '.[all,celery,test]' gevent $(foreach each,$(CELERY_$*),'$(each)')
 	@touch $@
 
 # Redis: this machine's own, or else that of conda-forge.
