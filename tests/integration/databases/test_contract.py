@@ -97,7 +97,9 @@ PROGRAMS = [
 
 
 def seen(result):
-    errors = [each.exception_class_path for each in result.errors]
+    errors = [
+        [each.exception_class_path, each.traceback.splitlines(keepends=True)[-1]] for each in result.errors
+    ]
     return [result.status, result.args, result.kwargs, result.attempts, errors or result.return_value]
 
 

@@ -42,7 +42,7 @@ def result_of(task: Task[Any, Any], status: Status, start: Start | None = None) 
     errors = [
         TaskError(
             exception_class_path=f"{it.module}.{it.type}" if it.module else _NO_EXCEPTION,
-            traceback=it.traceback or it.message,
+            traceback=f"{it.traceback}\n" if it.traceback else it.message,
         )
         for it in status.errors
     ]
