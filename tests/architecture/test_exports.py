@@ -144,7 +144,8 @@ def test_the_support_for_tests_exports_exactly_this() -> None:
 
 def test_tasks_export_exactly_this() -> None:
     assert sorted(tasks.__all__) == sorted(
-        "App Backoff Batch Bound Current Enqueued Fail InvalidArguments Job JobError JobFailed JobInfo"
+        "App Backoff Batch Bound Current Enqueued Fail FailedAttempt InvalidArguments Job JobError "
+        "JobFailed JobInfo"
         " Parameter Prepared Progress STATES Snooze State Task TaskAdmin TaskInfo UnknownJob UnknownTask"
         " ScannedJob ScheduleInfo Schedules app_in app_of_queue current list_apps".split()
     )
