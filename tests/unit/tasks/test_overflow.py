@@ -1,6 +1,8 @@
 """The pace at which jobs return to a pool that is full."""
 
 from heapq import heappop, heappush
+from itertools import pairwise
+from statistics import mean
 
 import pytest
 
@@ -16,7 +18,7 @@ def congested(jobs, seconds):
     return overflow, offers
 
 
-@pytest.mark.parametrize("jobs", [10, 1000, 7000])
+@pytest.mark.parametrize("jobs", [10, 1000, 4000])
 def test_the_pace_does_not_grow_with_the_backlog(jobs):
     overflow, offers = congested(jobs, 900)
     assert OFFERS_MIN / 2 < sum(at >= 600 for at in offers) / 300 < OFFERS_MIN * 2
@@ -30,5 +32,9 @@ def test_a_short_stall_sends_no_job_away_for_long():
 def test_an_urgent_job_and_that_of_a_small_tenant_return_first():
     overflow, _ = congested(1000, 200)
     assert overflow.delay("high", "aa", 60.0, 200) < overflow.delay("normal", "bb", 60.0, 200) < 1
-    assert overflow.delay("normal", "aa", 60.0, 200) > 30
-    assert overflow.delay("low", "cc", 60.0, 200) > 30
+    for behind in ("normal", "aa"), ("low", "cc"):
+        assert mean(overflow.delay(*behind, 60.0, 200) for _ in range(20)) > 30
+
+
+def test_jobs_do_not_return_in_waves():
+    assert max(later - at for at, later in pairwise(congested(3000, 120)[1])) < 0.5

@@ -31,7 +31,7 @@ _UNLIMITED: Final = Limit(0, SLOTS_MAX)
 class Budget:
     """The places for jobs that run at once. They are given in the order in which they were asked for.
 
-    A semaphore with a timeout for each wait would make quick jobs half as dear again.
+    A semaphore with a timeout for each wait costs quick jobs more than this one timer.
     """
 
     def __init__(self, size: int, is_starting: Callable[[], bool] = bool) -> None:

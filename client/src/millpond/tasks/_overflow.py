@@ -1,8 +1,8 @@
 """When the jobs that a full pool has turned away are offered again.
 
 They share their queue with jobs that need no process, so the worker cannot stop taking messages. Each goes
-back with a delay that grows with the number ahead of it. So they return at a steady pace, however many they
-are. Times are seconds of the caller's clock.
+back with a delay that grows with the number ahead of it. So they return at a steady pace, which grows only
+beyond some thousands. Times are seconds of the caller's clock.
 """
 
 from __future__ import annotations
@@ -23,6 +23,9 @@ CALM_SECONDS: Final = 5.0
 TENANT_DIGITS: Final = 2
 """Tenants are told apart by this many digits of their digest, which bounds the counters."""
 
+_GOLDEN: Final = (math.sqrt(5) - 1) / 2
+"""Its multiples spread evenly between 0 and 1."""
+
 
 class Overflow:
     """Counts the jobs of one lane that are away."""
@@ -33,7 +36,7 @@ class Overflow:
         self._returns: defaultdict[int, Counter[tuple[Priority, str]]] = defaultdict(Counter)
         """The same, by the tick of their return."""
         self._tick = 0
-        self._since = 0.0
+        self._since = self._share = 0.0
         self.until = -math.inf
         """When the last job returns."""
 
@@ -46,9 +49,10 @@ class Overflow:
         ahead = min(tenants.total(), tenants[tenant] * len(tenants))
         ahead += sum(self._away[each].total() for each in PRIORITIES[: PRIORITIES.index(priority)])
         # A job cannot be called back, so a short stall must not send it away for long.
-        most_s = min(DELAY_SECONDS_MAX, DELAY_SECONDS_MIN + now - self._since)
-        delay_s = DELAY_SECONDS_MIN + ahead * min(gap_s / 2, 1 / OFFERS_MIN)
-        delay_s = min(delay_s, most_s + delay_s % most_s, DELAY_SECONDS_MAX)
+        mean_s = min(ahead * min(gap_s / 2, 1 / OFFERS_MIN), DELAY_SECONDS_MIN + now - self._since)
+        # Equal delays would bring jobs back in waves, between which the pool is idle.
+        self._share = (self._share + _GOLDEN) % 1
+        delay_s = DELAY_SECONDS_MIN + self._share * min(2 * mean_s, DELAY_SECONDS_MAX - DELAY_SECONDS_MIN)
         tenants[tenant] += 1
         self._returns[_tick_of(now + delay_s)][priority, tenant] += 1
         self.until = max(self.until, now + delay_s)
