@@ -13,7 +13,7 @@ from pydantic.alias_generators import to_camel
 from typing_extensions import TypedDict
 
 from millpond.errors import InvalidConfig
-from millpond.tasks import App
+from millpond.tasks import App, InvalidArguments
 
 pytestmark = pytest.mark.usefixtures("millpond_tasks")
 
@@ -169,3 +169,11 @@ def test_a_job_of_an_earlier_sdk_and_a_result_may_have_unknown_fields(run):
         return NEW
 
     assert find.enqueue().result() == OLD
+
+
+def test_a_field_that_the_callers_own_annotation_lacks_is_refused_at_once():
+    def refund(what: Dict) -> None: ...
+
+    with pytest.raises(InvalidArguments, match="dry_run"):
+        App("shop").task(refund).enqueue(NEW)
+    assert App("shop").task(unknown_fields="ignore")(refund).enqueue(NEW).result() is None

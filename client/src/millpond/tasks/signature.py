@@ -22,7 +22,9 @@ _decode_object: Final = json.Decoder(dict[str, Raw]).decode
 class Signature:
     """The parameters and the result of a function. Raises TypeError if one of them cannot be JSON."""
 
-    def __init__(self, task: str, function: Callable[..., Any]) -> None:
+    def __init__(self, task: str, function: Callable[..., Any], *, is_strict: bool = False) -> None:
+        self._is_strict = is_strict
+        """Whether `encode` refuses a field that the annotation lacks, as a worker would."""
         self._task = task
         self._signature = inspect.signature(function)
         try:
@@ -78,7 +80,14 @@ class Signature:
     def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         """Return a JSON object with the given arguments, by name. Raises InvalidArguments."""
         given = self.bound(args, kwargs).arguments
-        return encode({name: Raw(self._encode_one(name, value)) for name, value in given.items()})
+        values = {name: self._encode_one(name, value) for name, value in given.items()}
+        for name, data in values.items():
+            if self._is_strict and name not in self._untyped and data.startswith((b"{", b"[")):
+                try:
+                    decode_strictly(self._converters[name], data)
+                except ValueError as error:
+                    raise InvalidArguments(task=self._task, argument=name, reason=str(error)) from None
+        return encode({name: Raw(data) for name, data in values.items()})
 
     def _encode_one(self, name: str, value: Any) -> bytes:
         converter = self._converters[name]

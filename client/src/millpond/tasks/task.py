@@ -275,7 +275,7 @@ class Task(Bound[P, R]):
     @cached_property
     def signature(self) -> Signature:
         """Made at first use, when the classes that the annotations name exist."""
-        return Signature(self.name, self.function)
+        return Signature(self.name, self.function, is_strict=self.settings.is_strict)
 
     @cached_property
     def info(self) -> TaskInfo:
