@@ -18,7 +18,7 @@ def congested(jobs, seconds):
     return overflow, offers
 
 
-@pytest.mark.parametrize("jobs", [10, 1000, 4000])
+@pytest.mark.parametrize("jobs", [50, 1000, 4000])
 def test_the_pace_does_not_grow_with_the_backlog(jobs):
     overflow, offers = congested(jobs, 900)
     assert OFFERS_MIN / 2 < sum(at >= 600 for at in offers) / 300 < OFFERS_MIN * 2

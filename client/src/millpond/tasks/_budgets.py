@@ -22,6 +22,8 @@ SOON_SECONDS: Final = 0.5
 """The longest that a job waits in a worker for a place."""
 KEPT_SECONDS: Final = 1.0
 """How long a place is kept for a lane. Another worker may have taken its jobs."""
+STARTING_AWAY_MAX: Final = 100
+"""While the pool starts, only this many jobs step aside at once. The rest of a backlog may well be quick."""
 SLOW_RATE: Final = 1.0
 """Below this rate by key, a job does not give up its token to make way for others."""
 
@@ -34,14 +36,14 @@ class Budget:
     A semaphore with a timeout for each wait costs quick jobs more than this one timer.
     """
 
-    def __init__(self, size: int, is_starting: Callable[[], bool] = bool) -> None:
-        """`is_starting`: whether a job with a place waits for its process to start."""
+    def __init__(self, size: int, is_starting: Callable[[], bool] | None = None) -> None:
+        """`is_starting`, for the pool: whether a job with a place waits for its process to start."""
         self.free = self._size = size
-        self._is_starting = is_starting
+        self.is_starting = is_starting or bool
         self._loop = asyncio.get_running_loop()
-        self._waiting: deque[tuple[asyncio.Future[bool], float, bool]] = deque()
-        """Each wait, its deadline, and whether it began during a start. Empty while a place is free."""
-        self._waiting_max = math.inf
+        self._waiting: deque[tuple[asyncio.Future[bool], float]] = deque()
+        """Each wait and its deadline. Empty while a place is free."""
+        self._waiting_max = math.inf if is_starting is None else 0  # a pool has to show its pace first
         """How many jobs can expect a place soon. It falls only when one has waited in vain."""
         self._has_timer = False
         self._gap_s, self._freed_at = 0.0, self._loop.time()
@@ -50,6 +52,10 @@ class Budget:
     def gap_s(self) -> float:
         """About the time between two free places, while all are in use."""
         return max(self._gap_s, self._loop.time() - self._freed_at)
+
+    @property
+    def has_pace(self) -> bool:
+        return self._gap_s > 0
 
     @property
     def is_hopeless(self) -> bool:
@@ -62,7 +68,7 @@ class Budget:
             self.free -= 1
             return True
         given: asyncio.Future[bool] = self._loop.create_future()
-        self._waiting.append((given, self._loop.time() + seconds, self._is_starting()))
+        self._waiting.append((given, self._loop.time() + seconds))
         if not self._has_timer:
             self._end_late_waits()
         try:
@@ -87,13 +93,12 @@ class Budget:
 
     def _end_late_waits(self) -> None:
         now = self._loop.time()
-        for given, deadline, was_starting in self._waiting:
+        for given, deadline in self._waiting:
             if deadline <= now and not given.done():
                 given.set_result(False)
-                if not was_starting:
-                    self._waiting_max = 0
+                self._waiting_max = 0
         self._waiting = deque(each for each in self._waiting if not each[0].done())
-        next_at = min((deadline for _, deadline, _ in self._waiting), default=math.inf)
+        next_at = min((deadline for _, deadline in self._waiting), default=math.inf)
         self._has_timer = next_at < math.inf
         if self._has_timer:
             self._loop.call_at(next_at, self._end_late_waits)
@@ -138,7 +143,9 @@ class Gate:
             for budget in budgets:
                 if budget in self._kept:
                     self._kept.pop(budget).set()
-                elif (budget.is_hopeless and not has_rare_token) or not await budget.take(SOON_SECONDS):
+                elif (
+                    budget.is_hopeless and not (has_rare_token or self._awaits_start(budget))
+                ) or not await budget.take(SOON_SECONDS):
                     steps_aside = budget is self._pool and self._is_mixed
                     self._reserve(
                         [budget] if self._is_mixed else [self._queue, self._pool], pauses=not steps_aside
@@ -168,6 +175,9 @@ class Gate:
         """Admit no more jobs."""
         self._is_closed = True
         await self._tasks.stop()
+
+    def _awaits_start(self, budget: Budget) -> bool:
+        return not budget.has_pace and budget.is_starting() and self._overflow.count >= STARTING_AWAY_MAX
 
     def _reserve(self, budgets: list[Budget], *, pauses: bool) -> None:
         if not self._is_closed and budgets[0] not in self._wanted:

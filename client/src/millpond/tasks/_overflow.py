@@ -40,6 +40,11 @@ class Overflow:
         self.until = -math.inf
         """When the last job returns."""
 
+    @property
+    def count(self) -> int:
+        """How many jobs were away at the last call of `delay`."""
+        return sum(tenants.total() for tenants in self._away.values())
+
     def delay(self, priority: Priority, fair: str, gap_s: float, now: float) -> float:
         """Count a job as away, and return for how long. A process becomes free about every `gap_s`."""
         self._forget_returned(now)
@@ -49,6 +54,8 @@ class Overflow:
         ahead = min(tenants.total(), tenants[tenant] * len(tenants))
         ahead += sum(self._away[each].total() for each in PRIORITIES[: PRIORITIES.index(priority)])
         # A job cannot be called back, so a short stall must not send it away for long.
+        if ahead > 1 and gap_s > 1:  # a job counts as running while it is offered, so a few must not hurry
+            ahead += round(OFFERS_MIN)
         mean_s = min(ahead * min(gap_s / 2, 1 / OFFERS_MIN), DELAY_SECONDS_MIN + now - self._since)
         # Equal delays would bring jobs back in waves, between which the pool is idle.
         self._share = (self._share + _GOLDEN) % 1
