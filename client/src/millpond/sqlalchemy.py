@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import inspect
+import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import sqlalchemy as sa
@@ -146,8 +148,18 @@ class InOutbox:
     def _bind_of(self, session: Session) -> sa.Engine | sa.Connection:
         """A session commits its databases in turn, and may write to any of them after the job is stored."""
         binds = _binds_of(session, [each.table for each in self._outboxes])
-        if session.twophase and len(set(binds)) > 1:  # they commit together, so any outbox will do
-            binds = [it for it in binds if any(each.is_in(it.engine) for each in self._outboxes)][:1]
+        begun = getattr(session.get_transaction(), "_connections", {}).values()  # it may have flushed rows
+        relayed = [it for it in (*binds, *(each[0] for each in begun)) if self._has_outbox(it.engine)]
+        if session.twophase and relayed:  # its databases commit together, so any outbox will do
+            return relayed[0]
+        if len({each.engine for each in relayed}) == 1:
+            if len({each.engine for each in binds}) > 1:
+                _warn_once(
+                    f"a session has several databases; its jobs commit only with the rows in "
+                    f"{relayed[0].engine.url!r}"
+                )
+            return relayed[0]
+        binds += relayed
         if len({each.engine for each in binds}) != 1:
             reason = (
                 "the session is not bound to exactly one database, so the job might commit without its rows; "
@@ -156,19 +168,34 @@ class InOutbox:
             raise InvalidConfig(key="outbox", reason=reason)
         return binds[0]
 
+    def _has_outbox(self, engine: sa.Engine) -> bool:
+        return any(each.is_in(engine) for each in self._outboxes)
+
     def _table_in(self, engine: sa.Engine) -> sa.Table:
         """An unknown engine may reach the database of an outbox in another way, such as through a pooler."""
         found = [each for each in self._outboxes if each.is_in(engine)]
         if not found and len({each.table.fullname for each in self._outboxes}) > 1:
             reason = f"no worker would relay it; call millpond.sqlalchemy.add_outbox for {engine.url!r}"
             raise InvalidConfig(key="outbox", reason=reason)
+        if not found:
+            _warn_once(
+                f"app {self._app.name} has no outbox for {engine.url!r}; unless that is another way"
+                " to the database of one, no worker relays its jobs"
+            )
         return (found or self._outboxes)[0].table
+
+
+@lru_cache(maxsize=100)
+def _warn_once(text: str) -> None:
+    logging.getLogger("millpond").warning(text)
 
 
 def _binds_of(session: Session, tables: Sequence[sa.Table]) -> list[sa.Engine | sa.Connection]:
     """Return where a session writes. One with its own `get_bind` is asked about the objects that it has."""
     found: list[Any] = []
-    questions: list[dict[str, Any]] = [{"clause": table.update()} for table in tables]
+    questions: list[dict[str, Any]] = [
+        {"clause": it} for each in tables for it in (each.insert(), each.update())
+    ]
     if type(session).get_bind is Session.get_bind:
         found += [session.bind] if session.bind is not None else []
     elif hasattr(session, "shard_chooser"):

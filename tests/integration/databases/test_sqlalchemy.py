@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Session, scoped_session, sessionmaker
 
 from millpond.errors import InvalidConfig
-from millpond.sqlalchemy import add_outbox
+from millpond.sqlalchemy import _warn_once, add_outbox
 from millpond.tasks import App
 from tests.integration.databases import project  # noqa: F401 - it chooses the port of PostgreSQL
 from tests.integration.tasks.conftest import working
@@ -222,3 +222,20 @@ def test_a_session_that_commits_in_two_phases_may_have_two_databases(shop, two):
         session.add(two.Order())
         shop.note.using(outbox=session).enqueue("ann")
     assert len(rows(shop) + rows(two)) == 1
+
+
+def test_a_second_database_without_an_outbox_is_warned_of(shop, two, caplog):
+    shop.app.outboxes.pop()
+    _warn_once.cache_clear()
+    with Session(shop.engine, binds={two.Base: two.engine}) as session, session.begin():
+        shop.note.using(outbox=session).enqueue("ann")
+    assert (len(rows(shop)), "several databases" in caplog.text) == (1, True)
+
+
+def test_rows_that_a_routing_session_has_flushed_to_another_database_count(shop, two):
+    with routing(lambda mapper, _: shop.engine if mapper is None else two.engine) as session:
+        session.add(two.Order())
+        session.flush()
+        session.expunge_all()
+        with pytest.raises(InvalidConfig, match=r"session\.connection"):
+            shop.note.using(outbox=session).enqueue("refused")
