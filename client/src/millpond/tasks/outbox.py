@@ -129,8 +129,9 @@ class _Relay:
             stack.push_async_callback(tasks.stop)
             stack.push_async_callback(self._finish_batches)
             while True:
-                now = now_ms()
-                rows = await self._in_database(partial(self._outbox.take, now, now + TAKEN_MS, ROWS_MAX))
+                rows = await self._in_database(
+                    lambda: self._outbox.take(now_ms(), now_ms() + TAKEN_MS, ROWS_MAX)
+                )
                 if rows:
                     self._sending.add(batch := tasks.start(self._send(rows), "outbox"))
                     batch.add_done_callback(self._sending.discard)
