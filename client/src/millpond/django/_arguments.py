@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 import json
+import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -52,6 +53,7 @@ class DjangoSignature(Signature):
         info, limit = own.settings.info, own.settings.limit
         templates = info.unique, info.fair, None if limit is None else limit.key
         self._keyed = {path[0] for each in templates for path in fields_of(each or "")}
+        self._unwarned = set(self._keyed if hasattr(task.func, "__wrapped__") else ())
 
     def bound(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
         try:
@@ -71,6 +73,10 @@ class DjangoSignature(Signature):
             if UNNAMED in kwargs:
                 raise InvalidArguments(task=self._task, argument=UNNAMED, reason="it is not a name")
             named = {UNNAMED: args, **kwargs}
+        elif guessed := self._unwarned & named.keys() - kwargs.keys():
+            self._unwarned -= guessed
+            what = "%s has a decorator; if that adds arguments, pass %s by keyword, or jobs get wrong keys"
+            logging.getLogger("millpond").warning(what, self._task, " and ".join(sorted(guessed)))
         return encode({str(name): self._json_of(name, value) for name, value in named.items()})
 
     def _json_of(self, name: str, value: object) -> Raw:
