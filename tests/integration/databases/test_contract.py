@@ -150,3 +150,11 @@ def test_a_stored_job_of_an_earlier_release_runs(arguments, positional, given):
 def test_earlier_workers_find_arguments_by_name_or_else_a_parameter_that_they_refuse():
     assert app.job(watched.enqueue(7, "acme").id).info().arguments == {"user": 7, "tenant": "acme"}
     assert app.job(given_first.enqueue(7).id).info().arguments == {"*": [7]}
+
+
+def test_a_job_of_a_backend_that_has_left_the_settings_runs():
+    call = {"id": "gone", "task": f"{watched.module_path}@gone", "lane": "default", "arguments": {"user": 7}}
+    call |= {"enqueued_ms": app.session.now_ms(), "keep_ms": 60_000}
+    call["notes"] = {"backend": "gone", "priority": 0, "positional": 1}
+    stored = json.dumps({"app_name": "shop", "call": call}).encode()
+    assert app.send(Prepared.from_bytes(stored)).result()[:2] == [[7], {}]

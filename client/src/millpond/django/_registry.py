@@ -145,6 +145,13 @@ def _import_task(name: str) -> None:
     try:
         if isinstance(task := getattr(import_module(module), attribute, None), Task):
             _register_everywhere(task, name)
+            usual, _, alias = name.partition("@")
+            if alias and name not in _known and usual in _known:  # its backend has left the settings
+                options = {
+                    key: it for key, it in _known[usual][1].items() if key not in (*_SCHEDULE, "aliases")
+                }
+                own = _register(name, task, options, type(next(_backends())))
+                own.slot_of = app.tasks[usual].slot_of  # type: ignore[method-assign] # they share their slots
     except Exception as error:  # of the project's code; the job waits for a release that mends it
         _log.warning("the task %s cannot be imported: %r", name, error)
 
