@@ -15,7 +15,7 @@ from functools import cache, wraps
 from typing import Any, Final
 
 from celery import Celery, states
-from celery._state import get_current_worker_task
+from celery._state import _task_stack
 from celery.exceptions import Reject
 from kombu.exceptions import OperationalError
 
@@ -34,6 +34,8 @@ _sending: Final[ContextVar[float | None]] = ContextVar("sending", default=None)
 """While Celery sends a task: the seconds that its sender asks to wait."""
 _is_unattended: Final = ContextVar("is_unattended", default=False)
 _can_requeue: Final = ContextVar("can_requeue", default=False)
+_running: Final[list[str]] = []
+"""The tasks that this process runs. The threads that they start inherit no context."""
 
 
 class _Abandoned(BaseException):
@@ -42,8 +44,8 @@ class _Abandoned(BaseException):
 
 def is_in_task() -> bool:
     """Whether a worker runs a task in this thread. That includes sending its retry or its successors."""
-    task = get_current_worker_task()
-    return task is not None and not task.request.is_eager
+    requests = (request for task in _task_stack.stack or () for request in task.request_stack.stack or ())
+    return any(not (request.is_eager or request.called_directly) for request in requests)
 
 
 def for_caller(address: Address) -> Address:
@@ -77,7 +79,9 @@ def watch_sends() -> None:
 
     @wraps(send_task)
     def watched(app: Any, /, *args: Any, **options: Any) -> Any:
-        token = _sending.set(OUTAGE_SECONDS if _is_unattended.get() else retry_seconds(app.conf, options))
+        token = _sending.set(
+            OUTAGE_SECONDS if _is_unattended.get() or _running else retry_seconds(app.conf, options)
+        )
         try:
             return send_task(app, *args, **options)
         finally:
@@ -117,12 +121,14 @@ def watch_tasks() -> None:
             if (own := stalls.get()) is not None:
                 own.clear()
             token = _can_requeue.set(bool(task.acks_late))
+            _running.append(task_id)
             try:
                 return run(task_id, *rest, **more)
             except _Abandoned as error:
                 log.error("task %s[%s] will run again, since the cluster is away: %s", name, task_id, error)
                 return requeued(str(error))
             finally:
+                _running.remove(task_id)
                 _can_requeue.reset(token)
 
         return run if options.get("eager") else watched
