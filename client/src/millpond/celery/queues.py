@@ -57,13 +57,13 @@ def declare(session: Session, queue: str) -> int:
 
 
 def warn_of_stranded(session: Session, queue: str) -> None:
-    """Say if tasks wait in vain in the queue without the prefix, to which earlier releases send them."""
+    """Say if tasks wait in the queue without the prefix, to which earlier releases send them."""
     if not session.address.prefix:
         return
     admin, topic = session.client.admin, replace(session.address, prefix="").queue_topic(queue)
     with suppress(Forbidden, UnknownTopic, UnknownGroup):
         found = admin.describe_queue(topic, session.address.namespace)
-        if not found.workers and (found.ready or found.waiting or admin.list_scheduled(topic, limit=1)):
+        if found.ready or found.waiting or admin.list_scheduled(topic, limit=1):
             log.warning("%s has tasks that only a worker without global_keyprefix will run", topic)
 
 
