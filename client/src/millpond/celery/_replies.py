@@ -22,7 +22,7 @@ from millpond.celery import exchanges
 from millpond.celery.feeds import POLL_SECONDS, Feed, Inbox, Window, fail
 from millpond.celery.queues import Arrival, Verdict
 from millpond.celery.session import Session, log
-from millpond.errors import OffsetOutOfRange
+from millpond.errors import OffsetOutOfRange, UnknownTopic
 
 if TYPE_CHECKING:
     from millpond import Record
@@ -55,6 +55,8 @@ class Replies:
         self._bytes = 0
         self._has_warned = False
         self._reader: _Reader | None = None
+        self._next: int | None = None
+        """Where a reader goes on after one has failed."""
 
     def __contains__(self, name: str) -> bool:
         return name in self._queues
@@ -90,7 +92,7 @@ class Replies:
                 raise
 
     def close(self) -> None:
-        reader, self._reader = self._reader, None
+        reader, self._reader, self._next = self._reader, None, None
         if reader is not None:
             reader.close()
 
@@ -98,13 +100,15 @@ class Replies:
         # Without the lock, behind which each thread would wait out an outage in turn.
         start = exchanges.end_of(session, exchanges.DEFAULT)
         with self._lock:
-            self._reader = self._reader or _Reader(self, session, start)
+            self._next = start if self._next is None else min(start, self._next)
+            self._reader = self._reader or _Reader(self, session, self._next)
 
     def sort(self, records: Iterable[Record[Any, Any]]) -> None:
         """Keep the records that are results for these queues."""
         with self._lock:
             for record in records:
                 self._add((record.key or b"").decode(errors="replace"), record.offset, record.value)
+                self._next = record.offset + 1
             self._forget_unused()
 
     def fail(self, error: Exception) -> None:
@@ -112,6 +116,7 @@ class Replies:
         log.error("cannot receive results until the next task is sent: %s", error)
         with self._lock:
             self._reader = None
+            self._next = None if isinstance(error, UnknownTopic | OffsetOutOfRange) else self._next
             for feed in [feed for queue in self._queues.values() for feed in queue.feeds]:
                 feed.inbox.put([partial(fail, error)])
 
