@@ -9,6 +9,7 @@ from kombu import Connection, Consumer, Producer
 
 from millpond.celery import _replies
 from millpond.celery.session import session_of
+from millpond.errors import UnknownTopic
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 
@@ -72,3 +73,11 @@ def test_a_connection_that_nobody_has_closed_is_collected(connection):
     channel = weakref.ref(other.default_channel)
     del other
     block_until(lambda: gc.collect() >= 0 and channel() is None)
+
+
+def test_a_deleted_topic_is_told_to_those_who_wait_and_is_made_again(connection, admin, name):
+    with Consumer(connection, [fill(connection, 0)]):
+        admin.delete_topic(f"{name}.exchange-")
+        with pytest.raises(UnknownTopic):
+            connection.drain_events(timeout=WAIT_SECONDS)
+    assert fill(connection, 1).get().payload == 0
