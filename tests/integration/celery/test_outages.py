@@ -4,6 +4,7 @@ from contextlib import contextmanager
 
 import pytest
 from celery import Celery, chord, version_info
+from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from kombu.exceptions import OperationalError
 
 from millpond.celery import disconnect, queues
@@ -122,6 +123,7 @@ def begin_all_kinds(app, directory, **limits):
     ("pool", "limit"),
     [
         ("--pool=prefork", "time_limit"),
+        ("--pool=gevent", "time_limit"),
         ("--pool-start-method=spawn" if version_info >= (5, 7) else "--pool=prefork", "soft_time_limit"),
     ],
 )
@@ -137,7 +139,9 @@ def test_next_steps_run_after_an_outage_that_outlasts_the_time_limit(
             end = awake() + LIMIT_SECONDS + 0.5
             block_until(lambda: awake() > end)
         assert tuple(each.get(timeout=WAIT_SECONDS) for each in results) == KINDS
-    assert "time limit" not in log.read_text()
+        assert "time limit" not in log.read_text()
+        with pytest.raises(TimeLimitExceeded if limit == "time_limit" else SoftTimeLimitExceeded):
+            result(task(app, "report_and_wait_for", str(tmp_path / "never"), **{limit: 0.3}))
 
 
 def test_a_task_runs_again_after_an_outage_that_outlasts_its_wait(with_worker, cluster, url, tmp_path):

@@ -8,6 +8,7 @@ process. `_replies` has the queues of `rpc://`. `_outages` and `_time_limits` sa
 from __future__ import annotations
 
 import os
+import sys
 from typing import Any
 
 from celery import signals
@@ -54,6 +55,10 @@ def _outlast_outages(**_: Any) -> None:
     """Keep an outage from failing a task, and with it the steps that follow."""
     _outages.watch_tasks()
     _time_limits.extend_prefork()
+    if "gevent" in sys.modules:
+        from millpond.celery import _green_limits  # noqa: PLC0415 - it needs gevent
+
+        _green_limits.extend_pool()
 
 
 def _end_child(**_: Any) -> None:
