@@ -264,7 +264,7 @@ class Message(Record[K, V], Generic[K, V]):
         """Give the message back, for this worker or another one, without counting a failure."""
         return self._settle(Verdict.RELEASE, delay_of(delay), "")
 
-    def put_back(self, limit: Limit | None = None, delay: float = 0.0) -> None:
+    def put_back(self, limit: Limit | None = None, delay: Duration = 0.0) -> None:
         """Release a message that no handler has begun. Workers call this for those that they prefetched."""
         if self.outcome is None:
             self.is_unstarted, self.limit = True, limit
