@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gc
 import itertools
 import resource
 import shutil
@@ -208,15 +209,17 @@ def test_more_partitions_than_the_process_may_open_files_for_are_refused_before_
     directory: Path,
 ) -> None:
     """The number of partitions is fixed once it is written: a smaller one must still be possible."""
+    gc.collect()  # or the files of earlier tests may close meanwhile
+    in_use = len(list(Path("/dev/fd").iterdir()))
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (256, limits[1]))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (in_use + 256, limits[1]))
     try:
         with pytest.raises(InvalidConfig, match="256 partitions need 256 open files") as caught:
             embedded.open(directory, partitions=256)
         assert caught.value.key == "partitions"
         assert not directory.exists()
         embedded.open(directory, partitions=100).close()
-        resource.setrlimit(resource.RLIMIT_NOFILE, (100, limits[1]))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (in_use + 50, limits[1]))
         with pytest.raises(InvalidConfig, match="100 partitions need 100 open files"):
             embedded.open(directory)
     finally:

@@ -43,5 +43,6 @@ def open(  # noqa: A001 - the public name; users write embedded.open
         raise InvalidConfig(
             key="partitions", reason=f"must be an int from 1 to {PARTITIONS_MAX}, not {partitions!r}"
         )
-    check_open_files(partitions or 0)
+    if partitions is not None:
+        check_open_files(partitions)
     return Queue(files or OsFiles(), Path(path).absolute(), partitions, settings)
