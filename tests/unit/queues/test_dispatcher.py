@@ -14,6 +14,7 @@ from millpond.wire.errors import BrokerNotReady, CorruptBatch, NotLeader
 from millpond.wire.ranges import Range
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL
+from millpond_broker.core.queues.administration import describe
 from millpond_broker.core.queues.leases import Settlement, Verdict
 from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, StoreProgress
 from millpond_broker.core.queues.progress import Change, Redelivery
@@ -364,3 +365,19 @@ async def test_a_subscription_that_another_leadership_has_overtaken_is_refused(b
     async with asyncio.timeout(WAIT_SECONDS):
         ((handle, error),) = (await taken(session, NOTHING)).ended
     assert (handle, type(error)) == (1, NotLeader)
+
+
+async def test_a_queue_does_not_look_empty_when_its_broker_has_just_got_its_lease_back(broker):
+    dispatcher = broker.dispatchers.of("g", TOPIC, 0)
+    broker.has_lease = False
+    await until(lambda: dispatcher.table is not None)
+    broker.has_lease = True
+    assert describe(await broker.dispatchers.view("g", TOPIC, 0), 0, 10).ready == 10
+
+
+async def test_a_new_leader_does_not_call_an_end_reached_that_it_has_not_seen(broker, monkeypatch):
+    monkeypatch.setattr(Leader, "epoch_start", 10)
+    monkeypatch.setattr(Partition, "bounds", lambda _: Bounds(0, 7, 10))
+    await broker.dispatchers.view("g", TOPIC, 0)
+    with pytest.raises(BrokerNotReady):
+        await broker.dispatchers.view("g", TOPIC, 0, 10)

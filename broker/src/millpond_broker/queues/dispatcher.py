@@ -624,13 +624,21 @@ class Dispatchers:
             self._tasks.create_task(self._run(found), name=f"deliver {found.partition.name} to {group}")
         return found
 
-    async def view(self, group: str, topic_id: bytes, number: int) -> LeaseTable:
+    async def view(self, group: str, topic_id: bytes, number: int, end: int = 0) -> LeaseTable:
         """Return the lease table, for reading only. No dispatcher is started, unless there are dead letters
         that the previous leader could not post, or shelved messages. Raises as `of`.
+
+        `end`: an offset that the caller knows to be committed. The table has all records before it.
         """
         found = self._find(group, topic_id, number)
-        if found.table is not None:
-            return found.table
+        if found.partition.bounds().high_watermark < min(end, found.leader.epoch_start):
+            raise BrokerNotReady(reason="the partition's new leader does not know yet what is committed")
+        table = found.table or await self._read_table(found, group, topic_id, number)
+        # A dispatcher does not follow its log while it waits for the broker's lease.
+        table.advance(table.log_start, found.partition.stable_bounds().high_watermark)
+        return table
+
+    async def _read_table(self, found: Dispatcher, group: str, topic_id: bytes, number: int) -> LeaseTable:
         loaded = await self._ask(ReadProgress(found.key, only_if_small=self._level() >= SHELF_LEVEL))
         if loaded is None:
             return await self._wait_for_table(self.of(group, topic_id, number))

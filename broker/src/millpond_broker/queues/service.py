@@ -175,7 +175,7 @@ class WorkQueues:
     async def describe(self, queue: Queue, end: int | None = None) -> Description:
         """Return a group's progress in a partition that this broker leads."""
         self._check_feature_level()
-        table = await self._dispatchers.view(*queue)
+        table = await self._dispatchers.view(*queue, end or 0)
         partition = self._partitions.find(queue.topic_id, queue.number)
         return describe(table, self._clock.now_ms(), end, count_hidden=hidden_offset_counter(partition))
 
