@@ -9,6 +9,7 @@ from random import Random
 
 import pytest
 
+from millpond._core.schedule_times import when_of
 from millpond.wire.batch import Producer, decode_batch, parse_batch
 from millpond.wire.errors import (
     CoordinatorLoading,
@@ -25,6 +26,7 @@ from millpond_broker.coordinators import topic as topics
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core.cluster.internal_topics import InternalTopic
 from millpond_broker.core.metadata.commands import (
+    FEATURE_LEVEL,
     TOPIC_SETTINGS_LEVEL,
     AddPartitions,
     BrokerStart,
@@ -528,3 +530,22 @@ async def test_a_partition_that_takes_nothing_holds_up_only_its_own_messages_and
         made.topics.post = post
         await until(lambda: len(made.topics.posted) == 7)
         assert made.topics.posted[4:] == [b"stuck 0", b"stuck 1", b"stuck 3"]
+
+
+async def test_a_schedule_of_each_second_misses_none():
+    async with schedules() as made:
+        image = made.cluster.image
+        starts = tuple(BrokerStart(broker, image.brokers[broker].epoch) for broker in (1, 2, 3))
+        for level in range(image.feature_level + 1, FEATURE_LEVEL + 1):
+            made.cluster.propose(RaiseFeatureLevel(level, starts))
+        await asyncio.sleep(1)
+        await made.schedule(
+            b"tick",
+            delay_ms=None,
+            cron=when_of(delay=None, at=None, ttl=None, cron=None, every=1, timezone="UTC").cron,
+            id="tick",
+        )
+        for _ in range(600):
+            await asyncio.sleep(0.1)
+            made.clock.ahead_ms += 1  # a real timer is a little late
+        assert len(made.topics.posted) >= 60

@@ -113,6 +113,7 @@ class Dispatcher:
             outbox=self._outbox,
             new_producer_id=self._new_producer_id,
             pace=self._pace,
+            wake=self.wake_if_sooner,
         )
 
     async def _wait_for_next_check(self) -> None:

@@ -97,8 +97,12 @@ class TargetWriter:
         outbox: Outbox,
         new_producer_id: Callable[[], Awaitable[int]],
         pace: Pace,
+        wake: Callable[[int], None],
     ) -> None:
-        """`number`: the target's number in the coordinator's memory. `pace`: shared within this broker."""
+        """`number`: the target's number in the coordinator's memory. `pace`: shared within this broker.
+        `wake` is told when the next run of a message is due.
+        """
+        self._wake = wake
         self.is_running = self._is_waiting = False
         self._reason = ""
         self._log = log
@@ -301,6 +305,8 @@ class TargetWriter:
         reply = Reply()
         self._log.serve([Call(reply, Post(list(self._sent), opened, again))])
         self._sent.clear()
+        if again:
+            self._wake(min(each.due_ms for each in again))
         return reply
 
     def _next_due_messages(self, topic: TopicImage | None) -> list[DueMessage]:
