@@ -140,3 +140,16 @@ def test_purged_jobs_count_as_expired(world):
     for message in world.app.session.port.messages.values():
         message.place = "settled"
     assert batch.counts()["expired"] == 5
+
+
+@pytest.mark.parametrize("batch_id", [None, "january"])
+def test_waiting_jobs_of_a_batch_are_cancelled_together(world, batch_id, monkeypatch):
+    monkeypatch.setattr("millpond.tasks.backends.cluster.PAGE_MESSAGES", 3)
+    bill, _, ran = shop(world)
+    others = bill.enqueue_many(FIVE)
+    batch = bill.using(id=batch_id).enqueue_many([(7,)] * 60)
+    monkeypatch.delattr(Jobs, "cancel")
+    batch.cancel()
+    assert batch.counts()["cancelled"] == 60
+    world.start()
+    assert others.results(30) == sorted(ran)

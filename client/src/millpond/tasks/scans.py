@@ -17,7 +17,7 @@ from millpond._core.tasks.port import Found
 from millpond._core.tasks.status import JOB, STATES, JobInfo, State, Status, View, concluded, decode_status
 from millpond.tasks.backends.names import LANE, prefix_of
 from millpond.wire.errors import InvalidConfig, InvalidRequest, UnknownGroup, UnknownJob, UnknownTopic
-from millpond.wire.record import Record, TopicPartition
+from millpond.wire.record import Record
 
 if TYPE_CHECKING:
     from millpond.client import Client
@@ -235,38 +235,31 @@ class JobScans:
     async def _cancel_waiting(self, jobs: Sequence[ScannedJob]) -> set[str]:
         """Cancel the jobs that still wait where a scan has found them, and return their ids."""
         since_ms = self._jobs.port.now_ms() - RECENT_MS
-        waiting = {job.info.id: job for job in jobs if isinstance(job, WaitingJob) and job.seen_ms > since_ms}
+        waiting = {
+            job.call.message_key: job
+            for job in jobs
+            if isinstance(job, WaitingJob) and job.seen_ms > since_ms
+        }
         if not waiting:
             return set()
         return await self._jobs.cancel_many(
             [job.call for job in waiting.values()],
-            lambda calls: self._withdraw([waiting[it.id] for it in calls]),
+            lambda keys: self._withdraw([waiting[key] for key in keys]),
         )
 
     async def _withdraw(self, jobs: Sequence[WaitingJob]) -> dict[str, bool]:
-        """Take back the messages that nobody holds. Returns by job whether it may have run."""
-        from millpond._transport.admin.single_messages import cancel_unheld  # noqa: PLC0415 - it loads gRPC
+        """Take back the messages that nobody holds. Returns by key whether it may have run."""
+        from millpond.tasks.backends.cluster import withdraw_unheld  # noqa: PLC0415 - it loads gRPC
 
         scheduled = [job.call for job in jobs if job.record is None]
         taken = compress(scheduled, await self._for_each(scheduled, self._jobs.unschedule))
-        withdrawn = {call.id: False for call in taken}
-        queues: dict[str, dict[TopicPartition, dict[int, Call]]] = {}
+        withdrawn = {call.message_key: False for call in taken}
+        queues: dict[str, list[Stored]] = {}
         for job in jobs:
-            if (record := job.record) is not None:
-                place = TopicPartition(record.topic, record.partition)
-                queues.setdefault(job.topic, {}).setdefault(place, {})[record.offset] = job.call
-        connection = self._client.connection
-        for group, calls in queues.items():
-            offsets = {
-                place: {at: call.message_key.encode() for at, call in of_it.items()}
-                for place, of_it in calls.items()
-            }
-            try:
-                answers = await cancel_unheld(connection, group, offsets, connection.deadline(None))
-            except InvalidRequest:  # an older broker: each is searched for by its key
-                continue
-            for place, settled in answers.items():
-                withdrawn |= {calls[place][offset].id: not never_ran for offset, never_ran in settled.items()}
+            if job.record is not None and job.record.key == job.call.message_key.encode():
+                queues.setdefault(job.topic, []).append(job.record)
+        for group, records in queues.items():
+            withdrawn |= await withdraw_unheld(self._client, group, records)
         return withdrawn
 
     async def _change_one(self, job: ScannedJob, action: Action) -> bool:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from millpond._core.tasks.call import Call, Member, encode, is_id
 from millpond._core.tasks.ids import id_of_member, id_of_named_batch
-from millpond._core.tasks.jobs import TOGETHER, Enqueued, Jobs, found_key, known_of
+from millpond._core.tasks.jobs import TOGETHER, Enqueued, Jobs, call_in, found_key, known_of
 from millpond._core.tasks.members import COUNTED_MS
 from millpond._core.tasks.port import ABSENT, ROUNDS_MAX, Port, Stored, too_many_conflicts, update
 from millpond._core.tasks.status import DONE_MS_MIN, FAILED_MS, FINAL, JOB, Status
@@ -30,6 +30,9 @@ KNOWN_MS_MIN: Final = 86_400_000
 """The least time for which a batch can be looked up."""
 AT_ONCE: Final = 100
 """How many members are cancelled, or looked for in their queue, side by side."""
+PASSED_PER_JOB: Final = 200
+"""Reading this many messages of a queue costs about as much as cancelling one by its key."""
+_WAITING: Final = ("ready", "waiting")
 
 
 class Record(Struct, frozen=True, omit_defaults=True):
@@ -276,8 +279,39 @@ async def _cancel_all(jobs: Jobs, record: Record, ids: Sequence[str]) -> None:
 
     if record.has_then:
         await cancel(record.id)
-    for start in reversed(range(0, len(ids), AT_ONCE)):  # from the front, it would only follow the workers
-        await jobs.port.together([cancel(job) for job in ids[start : start + AT_ONCE]])
+    left = await _without_ended(jobs.port, ids)
+    left = await _without_ended(jobs.port, await _cancel_waiting(jobs, record.lane, left))
+    for start in reversed(range(0, len(left), AT_ONCE)):  # from the front, it would only follow the workers
+        await jobs.port.together([cancel(job) for job in left[start : start + AT_ONCE]])
+
+
+async def _without_ended(port: Port, ids: Sequence[str]) -> list[str]:
+    """Leave out the jobs that have ended, except failed ones, which may have been redriven."""
+    left = []
+    for start in range(0, len(ids), TOGETHER):
+        part = ids[start : start + TOGETHER]
+        for job, stored in zip(part, await port.get([JOB + job for job in part]), strict=True):
+            status = known_of(stored).status
+            if status is None or not status.is_final or status.phase == "failed":
+                left.append(job)
+    return left
+
+
+async def _cancel_waiting(jobs: Jobs, lane: str, ids: Sequence[str]) -> list[str]:
+    """Cancel many jobs at once, by reading their queue while that is cheaper. Returns the others."""
+    left = dict.fromkeys(ids)
+    for place in _WAITING:
+        cursor, passed = None, 0
+        while passed < PASSED_PER_JOB * len(left):
+            found, withdraw, cursor = await jobs.port.page(lane, place, cursor)
+            calls = [call for call in map(call_in, found) if call is not None and call.id in left]
+            for start in range(0, len(calls), TOGETHER):
+                for job in await jobs.cancel_many(calls[start : start + TOGETHER], withdraw):
+                    left.pop(job, None)
+            passed += len(found) - len(calls)
+            if cursor is None:
+                break
+    return list(left)
 
 
 async def count_states(jobs: Jobs, record: Record, ids: Sequence[str]) -> dict[str, int]:

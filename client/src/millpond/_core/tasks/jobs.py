@@ -556,12 +556,12 @@ class Jobs:
         raise too_many_conflicts()
 
     async def cancel_many(
-        self, calls: Sequence[Call], withdraw: Callable[[list[Call]], Awaitable[Mapping[str, bool]]]
+        self, calls: Sequence[Call], withdraw: Callable[[list[str]], Awaitable[Mapping[str, bool]]]
     ) -> set[str]:
         """Take the steps of `cancel` for many jobs at once, whose messages were just seen waiting. Returns
         the ids of those that are cancelled. The others need `cancel`.
 
-        `withdraw` takes back the messages that it can, and returns by job whether it may have run.
+        `withdraw` takes back the messages that it can, and returns by key whether each may have run.
         """
         stored, now_ms = await self.port.get([JOB + call.id for call in calls]), self.port.now_ms()
         wishes = []
@@ -571,11 +571,11 @@ class Jobs:
                 wishes.append((_cancelling(status, now_ms), version))
         await self.port.together([self.secure_count(it.call) for it, _ in wishes if it.call.member])
         wishes = await self._write_many(wishes)
-        withdrawn, now_ms = await withdraw([status.call for status, _ in wishes]), self.port.now_ms()
+        withdrawn, now_ms = await withdraw([it.call.message_key for it, _ in wishes]), self.port.now_ms()
         ends = [
-            (cancelled(status, now_ms, may_have_run=withdrawn[status.call.id]), version)
+            (cancelled(status, now_ms, may_have_run=withdrawn[status.call.message_key]), version)
             for status, version in wishes
-            if status.call.id in withdrawn
+            if status.call.message_key in withdrawn
         ]
         ended = [status for status, _ in await self._write_many(ends)]
         await self.follow_up(ended)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from millpond.wire.companions import Priority
@@ -12,6 +12,7 @@ T = TypeVar("T")
 
 ROUNDS_MAX: Final = 1000
 """How often a conditional write is tried. Each conflict means that somebody else has made progress."""
+PEEKED_MAX: Final = 10_000
 
 Place: TypeAlias = Literal["scheduled", "ready", "leased", "waiting", "dead", "settled"]
 
@@ -53,6 +54,16 @@ class Withdrawal(NamedTuple):
     is_cancelled: bool
     """False if it was too late, or if the handler has not stopped yet."""
     may_have_run: bool
+
+
+class Page(NamedTuple):
+    """Messages that were waiting in a queue, and a cheap way to cancel some of them."""
+
+    found: list[Found]
+    withdraw: Callable[[list[str]], Awaitable[Mapping[str, bool]]]
+    """Takes keys, and returns those that it has cancelled, each with whether its message may have run."""
+    cursor: Any = None
+    """Where the next page begins. None after the last."""
 
 
 class Stored(NamedTuple):
@@ -122,6 +133,9 @@ class Port(Protocol):
     async def peek(self, lane: str, place: Place, limit: int) -> list[Found]:
         """Return the first messages in a place other than `settled`."""
 
+    async def page(self, lane: str, place: Literal["ready", "waiting"], cursor: Any, /) -> Page:
+        """Return the page at a cursor, or the first page. The pages need not have all messages."""
+
     async def count(self, lane: str) -> dict[Place, int]:
         """Return how many messages are ready, leased and waiting."""
 
@@ -160,6 +174,16 @@ class Lease(Protocol):
     def reject(self, reason: str, /) -> Awaitable[None]: ...
     def release(self, delay: float, /) -> object: ...
     def expire(self) -> None: ...
+
+
+async def peeked_page(port: Port, lane: str, place: Place) -> Page:
+    """Return the only page of a backend in which it is cheap to find a message by its key."""
+
+    async def withdraw(keys: list[str]) -> dict[str, bool]:
+        ends = await port.together([port.withdraw(lane, key) for key in keys])
+        return {key: it.may_have_run for key, it in zip(keys, ends, strict=True) if it.is_cancelled}
+
+    return Page(await port.peek(lane, place, PEEKED_MAX), withdraw)
 
 
 async def update(

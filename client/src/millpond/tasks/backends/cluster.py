@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 from millpond import Write
 from millpond._core.producer.accumulator import Preferred
+from millpond._core.scans import Cursor, Scan
 from millpond._core.tasks.call import headers_of
 from millpond._core.tasks.ids import STATE_PARTITIONS
 from millpond._core.tasks.port import (
@@ -17,13 +18,16 @@ from millpond._core.tasks.port import (
     Found,
     History,
     Outgoing,
+    Page,
     Place,
     Put,
     Repeated,
     Stored,
     Withdrawal,
 )
+from millpond._transport.admin.single_messages import cancel_unheld
 from millpond._transport.tracing import current_trace
+from millpond.admin.queue_contents import QueueMessage
 from millpond.client import Client
 from millpond.producer import Producer
 from millpond.tasks.backends.base import (
@@ -38,7 +42,15 @@ from millpond.tasks.backends.base import (
 from millpond.tasks.backends.names import LANE, lane_in, prefix_of
 from millpond.tasks.session import partition_in_turn
 from millpond.wire.companions import Priority
-from millpond.wire.errors import Forbidden, OperationTimeout, PartialDelivery, UnknownGroup, UnknownTopic
+from millpond.wire.errors import (
+    Forbidden,
+    InvalidRequest,
+    OperationTimeout,
+    PartialDelivery,
+    UnknownGroup,
+    UnknownTopic,
+)
+from millpond.wire.record import Record, TopicPartition
 from millpond.wire.trace_context import TRACEPARENT, TRACESTATE, TraceContext
 from millpond.worker import Worker
 
@@ -47,6 +59,8 @@ T = TypeVar("T")
 STATE_CONFIG: Final = {"cleanup_policy": "compact", "key_index": "true"}
 PAGE_OFFSETS: Final = (200, 5000)
 """How many offsets of each partition the first page of the history spans, and each later one."""
+PAGE_MESSAGES: Final = 500
+"""How many messages of each partition a page of a queue has."""
 PAGE_BYTES_MAX: Final = 4 << 20
 """The read-ahead of each partition while a page is read."""
 
@@ -209,6 +223,21 @@ class ClusterPort(RealPort):
             return [found_of(each) for each in await admin.peek(topic, topic, state=place, limit=limit)]
         return []
 
+    async def page(self, lane: str, place: Literal["ready", "waiting"], cursor: Cursor | None) -> Page:
+        topic, step = self._topic(lane), Scan[QueueMessage]([], lambda _: None)
+        with suppress(UnknownTopic, UnknownGroup):
+            step = await self._client.admin.scan_queue(
+                topic, topic, state=place, after=cursor, each=PAGE_MESSAGES
+            )
+        records = {it.record.key: it.record for it in step.items}
+        return Page(
+            [found_of(each) for each in step.items],
+            lambda keys: withdraw_unheld(
+                self._client, topic, [records[it] for key in keys if (it := key.encode()) in records]
+            ),
+            step.rest(len(step.items)),
+        )
+
     async def count(self, lane: str) -> dict[Place, int]:
         with suppress(UnknownTopic, UnknownGroup):
             queue = await self._client.admin.describe_queue(self._topic(lane), self._topic(lane))
@@ -315,6 +344,22 @@ class ClusterPort(RealPort):
             fair=fair,
         ) as worker:
             yield _Taker(worker)
+
+
+async def withdraw_unheld(client: Client, group: str, records: Iterable[Record[Any, Any]]) -> dict[str, bool]:
+    """Cancel the messages that nobody holds. Returns their keys, each with whether it may have run."""
+    keys: dict[TopicPartition, dict[int, bytes]] = {}
+    for record in records:
+        keys.setdefault(TopicPartition(record.topic, record.partition), {})[record.offset] = record.key
+    try:
+        answers = await cancel_unheld(client.connection, group, keys, client.connection.deadline(None))
+    except InvalidRequest:  # an older broker: each is searched for by its key
+        return {}
+    return {
+        keys[place][offset].decode(): not never_ran
+        for place, settled in answers.items()
+        for offset, never_ran in settled.items()
+    }
 
 
 def _headers(call: bytes, trace: TraceContext | None) -> dict[str, bytes] | None:

@@ -16,11 +16,13 @@ from millpond._core.tasks.port import (
     Found,
     History,
     Outgoing,
+    Page,
     Place,
     Put,
     Repeated,
     Stored,
     Withdrawal,
+    peeked_page,
 )
 from millpond._core.tasks.ticks import next_run
 from millpond.tasks import session
@@ -221,6 +223,9 @@ class MemoryPort:
         return [it.found for it in self.messages.values() if (it.sent.lane, it.place) == (lane, place)][
             :limit
         ]
+
+    async def page(self, lane: str, place: Place, _cursor: object) -> Page:
+        return await peeked_page(self, lane, place)
 
     async def count(self, lane: str) -> dict[Place, int]:
         places: tuple[Place, ...] = ("ready", "leased", "waiting", "dead")

@@ -28,7 +28,7 @@ from typing import Any, Final, get_type_hints
 from msgspec import Raw, msgpack
 
 from millpond import _system
-from millpond._core.tasks.port import Port
+from millpond._core.tasks.port import Page, Place, Port, peeked_page
 from millpond._transport.tasks import Tasks
 from millpond.tasks.backends.base import RealPort, Taker
 from millpond.tasks.backends.directory import DirectoryPort
@@ -84,6 +84,9 @@ class SharedDirectory(RealPort):
         if name not in _CALLS:
             raise AttributeError(name)
         return lambda *given: self._call(name, given)
+
+    async def page(self, lane: str, place: Place, _cursor: object) -> Page:
+        return await peeked_page(self, lane, place)
 
     async def _call(self, name: str, given: tuple[Any, ...]) -> Any:
         deadline = None
