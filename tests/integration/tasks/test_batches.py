@@ -153,3 +153,10 @@ def test_waiting_jobs_of_a_batch_are_cancelled_together(world, batch_id, monkeyp
     assert batch.counts()["cancelled"] == 60
     world.start()
     assert others.results(30) == sorted(ran)
+
+
+@in_memory
+def test_a_job_of_a_batch_with_an_id_begins_without_a_write(world, monkeypatch):
+    batch = shop(world)[0].using(id="january").enqueue_many(FIVE)
+    monkeypatch.delattr(Jobs, "write")
+    assert batch.results() == [0, 1, 2, 3, 4]

@@ -111,6 +111,7 @@ def plan(
             enqueued_ms=now_ms,
             member=Member(batch, index, size, collects) if then else None,
             former_due_ms=repeats_until_ms,
+            is_fixed=not call.key,
         )
         for index, call in enumerate(calls)
     ]

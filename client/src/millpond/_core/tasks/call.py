@@ -97,6 +97,8 @@ class Call(Struct, frozen=True, omit_defaults=True):
     """Whether a worker has to know each field of the arguments. Earlier SDKs did not ask for that."""
     fair: str = ""
     """A digest of what the job takes turns by. Equal values give the same one in all tasks."""
+    is_fixed: bool = False
+    """Whether it has a token only because it may be sent twice, as a job of a batch or a schedule may."""
 
     @property
     def message_key(self) -> str:
@@ -105,7 +107,7 @@ class Call(Struct, frozen=True, omit_defaults=True):
     @property
     def is_replaceable(self) -> bool:
         """Whether `debounce` can replace it until it begins. Workers store `has_begun` only for these."""
-        return bool(self.token) and self.batch_size is None
+        return bool(self.token) and self.batch_size is None and not self.is_fixed
 
     @property
     def last_due_ms(self) -> int:
