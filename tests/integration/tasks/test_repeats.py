@@ -78,3 +78,11 @@ def test_an_edit_that_commits_after_a_later_one_has_run_repeats_that_one_once(wo
     for _ in range(2):
         assert world.app.send(slow).result() == 2
     assert ran == [2, 2]
+
+
+def test_an_edit_replaces_a_job_that_waits_for_its_retry(world):
+    invert = world.app.task(retries=[86_400])(lambda number: 1 / number).using(id="a", debounce=0.05)
+    world.start()
+    world.until_state(invert.enqueue(0), "retrying")
+    job = invert.enqueue(2)
+    assert (job.info().arguments, job.result(30)) == ({"number": 2}, 0.5)
