@@ -160,3 +160,15 @@ def test_a_job_of_a_batch_with_an_id_begins_without_a_write(world, monkeypatch):
     batch = shop(world)[0].using(id="january").enqueue_many(FIVE)
     monkeypatch.delattr(Jobs, "write")
     assert batch.results() == [0, 1, 2, 3, 4]
+
+
+@in_memory
+def test_other_jobs_under_the_id_of_a_batch_are_not_dropped_in_silence(world, caplog):
+    named = shop(world)[0].using(id="january")
+    named.enqueue_many(FIVE)
+    assert not named.enqueue_many(FIVE).is_new
+    assert not caplog.text
+    assert len(named.enqueue_many(FIVE[1:])) == 5
+    assert "batch january exists with other jobs" in caplog.text
+    with pytest.raises(InvalidRequest, match="bill"):
+        world.app.task(lambda number: number).using(id="january").enqueue_many(FIVE)

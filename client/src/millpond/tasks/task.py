@@ -23,7 +23,7 @@ from millpond.tasks.options import KeyLimit, TaskOptions, settings_of
 from millpond.tasks.session import Work, new_id
 from millpond.tasks.signature import Signature
 from millpond.wire.companions import Priority
-from millpond.wire.errors import InvalidArguments, InvalidConfig
+from millpond.wire.errors import InvalidArguments, InvalidConfig, InvalidRequest
 
 if TYPE_CHECKING:
     from millpond.tasks.app import App
@@ -229,6 +229,8 @@ class Bound(Generic[P, R]):
     def _submit_many(self, planned: Planned) -> Work[Batch[R]]:
         async def submit(jobs: Jobs) -> Batch[R]:
             app, (record, found) = self._task.app, await enqueue_batch(jobs, planned)
+            if record.task not in ("", planned.record.task) and app.find_task(record.task) is not self._task:
+                raise InvalidRequest(reason=f"batch {record.name} exists, with jobs of {record.task}")
             members = [Job[R](app, each.id, record.lane, is_new=each.is_new) for each in found]
             return batch_of(app, record, members, is_new=record.token == planned.record.token)
 
