@@ -15,7 +15,7 @@ from tests.support.clock import FakeClock, in_virtual_time
 from tests.support.marks import kinds_of, may_select
 from tests.support.seeds import IS_SEARCH
 
-# As `millpond._transport` has it; tests import grpc by themselves, some before it. See there.
+# As `millpond._runtime` has it; tests import grpc by themselves, some before it. See there.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
 

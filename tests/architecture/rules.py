@@ -36,7 +36,7 @@ class Unit(NamedTuple):
     layer: int
 
 
-_SDK: Final = Unit("the SDK's surface", 3)
+_SDK: Final = Unit("the SDK's surface", 5)
 _BROKER: Final = Unit("the broker", 12)
 _BROKER_TOP: Final = Unit("the broker's top", 14)
 
@@ -73,8 +73,11 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond._streams": Unit("_streams", 1),
         "millpond.errors": Unit("errors", 1),  # public names for the table in wire
         "millpond._core": Unit("_core", 1),
-        "millpond._transport": Unit("_transport", 2),
-        "millpond._local": Unit("_local", 2),
+        "millpond._runtime": Unit("_runtime", 2),
+        "millpond._tracing": Unit("_tracing", 2),
+        "millpond._runner": Unit("_runner", 3),
+        "millpond._transport": Unit("_transport", 4),
+        "millpond._local": Unit("_local", 4),
         "millpond": _SDK,  # the package itself; a module that is not in this table is a finding
         "millpond.producer": _SDK,
         "millpond.transaction": _SDK,
@@ -104,11 +107,11 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond.tasks": _SDK,
         "millpond.sentry": _SDK,
         "millpond.sqlalchemy": _SDK,
-        "millpond.embedded": Unit("embedded", 3),
-        "millpond.cli": Unit("cli", 4),
-        "millpond.django": Unit("django", 5),
-        "millpond.celery": Unit("celery", 5),
-        "millpond.__main__": Unit("the command's module", 5),
+        "millpond.embedded": Unit("embedded", 5),
+        "millpond.cli": Unit("cli", 6),
+        "millpond.django": Unit("django", 7),
+        "millpond.celery": Unit("celery", 7),
+        "millpond.__main__": Unit("the command's module", 7),
         "millpond_broker": Unit("the broker's name", 0),  # an empty package: importing it is free
         "millpond_broker.v1": Unit("the messages between brokers", 0),
         "millpond_broker.platforms": Unit("platforms", 0),
@@ -251,7 +254,7 @@ _PROTOBUF_USERS: Final = (
 )
 FENCES: Final = (
     Fence("grpc", ("millpond._transport", "millpond_broker.rpc")),
-    Fence("opentelemetry", ("millpond._transport",)),
+    Fence("opentelemetry", ("millpond._tracing",)),
     Fence("grpc_health", ("millpond_broker.rpc",)),
     Fence("grpc_reflection", ("millpond_broker.rpc",)),
     Fence("prometheus_client", ("millpond_broker.observe",)),
@@ -274,8 +277,8 @@ FENCES: Final = (
     Fence("asgiref", ("millpond.django",)),
     Fence("sqlalchemy", ("millpond.sqlalchemy",)),
     Fence("sentry_sdk", ("millpond.sentry",)),
-    Fence("gevent", ("millpond._transport.green", "millpond.celery._green_limits")),
-    Fence("greenlet", ("millpond._transport.green",)),
+    Fence("gevent", ("millpond._runtime.green", "millpond.celery._green_limits")),
+    Fence("greenlet", ("millpond._runtime.green",)),
     Fence("click", ("millpond.cli",)),
     Fence("rich", ("millpond.cli",)),
     Fence("nanoarrow", ("millpond._core.consumer.arrow",)),

@@ -12,7 +12,7 @@ import pytest
 
 from millpond._local.ports import free_ports
 from millpond._local.process import COMMAND
-from millpond._transport import process
+from millpond._runtime import process
 from millpond.client import connect
 from tests.support.cluster import values
 from tests.support.waiting import block_until

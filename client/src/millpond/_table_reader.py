@@ -15,12 +15,12 @@ from millpond._core.consumer.fetch_buffer import FetchedBatch, FetchedDivergence
 from millpond._core.consumer.whole import lacks_records, transaction_of
 from millpond._core.held_batches import HeldBatches, Offsets
 from millpond._core.retry import Deadline
+from millpond._runtime.tasks import Tasks
 from millpond._transport.admin.ends import find_ends, written_ends
 from millpond._transport.admin.offsets import OffsetQuestion
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.look_ahead import LookAhead
 from millpond._transport.retry import is_transient
-from millpond._transport.tasks import Tasks
 from millpond.consumer import Consumer
 from millpond.wire.errors import MillpondError, OperationTimeout, UnknownTopic
 from millpond.wire.record import TopicPartition

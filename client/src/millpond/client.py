@@ -12,13 +12,13 @@ from millpond._core.durations import Duration, in_seconds
 from millpond._core.keys.entries import check_lazy_options
 from millpond._core.serdes import Deserializer, Key, MaybeNone, Serializer, Value
 from millpond._core.timestamps import check_number
-from millpond._transport import at_exit
+from millpond._runtime import at_exit
+from millpond._runtime.leaving import Delivering
+from millpond._runtime.signatures import shows_options_of
 from millpond._transport.authorization import Authorization, authorization_of
 from millpond._transport.connection import Connection
 from millpond._transport.default_address import default_bootstrap
 from millpond._transport.keys import KeyStreams
-from millpond._transport.leaving import Delivering
-from millpond._transport.signatures import shows_options_of
 from millpond._transport.tls import ClientTls, FilePath, TlsFiles, switch, tls_files
 from millpond.consumer import Consumer, ConsumerOptions
 from millpond.group_consumer import GROUP_OPTIONS, NEED_GROUP, BoundConsumer, GroupConsumer

@@ -36,6 +36,7 @@ from millpond._core.durations import Duration, in_seconds
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Deserializer
 from millpond._core.timestamps import milliseconds
+from millpond._runtime.opening import Openable
 from millpond._transport.admin.ends import find_ends, stop_offsets
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, check_partition, list_offsets
@@ -43,7 +44,6 @@ from millpond._transport.connection import Connection
 from millpond._transport.consumer.beginnings import start_offset
 from millpond._transport.consumer.own_end import OwnEnd
 from millpond._transport.consumer.stream import FetchStreams
-from millpond._transport.opening import Openable
 from millpond.wire.errors import (
     ClientClosed,
     InvalidConfig,

@@ -34,6 +34,8 @@ from millpond._core.consumer.share import InHand, Share
 from millpond._core.consumer.subscription import assign, subscribed
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.retry import Deadline
+from millpond._runtime.own_loop import clock_of
+from millpond._runtime.tasks import Tasks
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import past_the_end
 from millpond._transport.connection import Connection
@@ -44,8 +46,6 @@ from millpond._transport.consumer.giving_up import PartitionReleaser
 from millpond._transport.consumer.group_end import GroupEnd
 from millpond._transport.consumer.membership import Membership
 from millpond._transport.consumer.reading_task import ReadingTask
-from millpond._transport.own_loop import clock_of
-from millpond._transport.tasks import Tasks
 from millpond.consumer import TROUBLE_CHECK_SECONDS, Consumer, OnRevoke
 from millpond.wire.errors import (
     ClientClosed,

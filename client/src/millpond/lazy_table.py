@@ -16,9 +16,9 @@ from millpond._core.keys.entries import Entry, Write, checked_version, outcomes_
 from millpond._core.keys.router import Call, check_indexed
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Deserializer, Serializer
+from millpond._runtime.opening import Openable
 from millpond._transport.connection import Connection
 from millpond._transport.keys import KeyStreams
-from millpond._transport.opening import Openable
 from millpond.wire.errors import MillpondError, VersionConflict
 from millpond.wire.keys import ABSENT
 

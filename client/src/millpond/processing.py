@@ -15,8 +15,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from millpond._core.worker.messages import Message, Verdict
-from millpond._transport.runner.job import finished, is_asynchronous, needs_awaiting
-from millpond._transport.tasks import Tasks
+from millpond._runner.job import finished, is_asynchronous, needs_awaiting
+from millpond._runtime.tasks import Tasks
 from millpond.changes import Changes
 from millpond.group_consumer import GroupConsumer
 from millpond.transaction import Transaction

@@ -22,9 +22,9 @@ from millpond._core.producer.batch import Ack
 from millpond._core.producer.partition_queue import IN_FLIGHT_MAX
 from millpond._core.producer.sender import SenderOptions
 from millpond._core.serdes import Deserializer, Serializer, Value, encode_with
-from millpond._transport import at_exit
+from millpond._runtime import at_exit
+from millpond._runtime.leaving import Delivering
 from millpond._transport.connection import Connection
-from millpond._transport.leaving import Delivering
 from millpond._transport.producer.delivery import Delivery, SendResult
 from millpond._transport.producer.expiry import expiring, expiring_column
 from millpond._transport.producer.pipeline import Pipeline

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar
 
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.worker.messages import RemoteFailure
-from millpond._transport.runner.calls import Call, ThreadCalls, send_note
-from millpond._transport.runner.job import is_asynchronous
-from millpond._transport.runner.running import validate_run_arguments
+from millpond._runner.calls import Call, ThreadCalls, send_note
+from millpond._runner.job import is_asynchronous
+from millpond._runner.running import validate_run_arguments
 from millpond.wire.errors import ClientClosed, InvalidConfig
 
 if TYPE_CHECKING:
-    from millpond._transport.runner.process_calls import ProcessCalls
+    from millpond._runner.process_calls import ProcessCalls
 
 __all__ = ["RemoteFailure", "Runner"]
 
@@ -65,7 +65,7 @@ class Runner(Generic[A, R]):
         self._is_closed = False
         self._calls: ThreadCalls | ProcessCalls
         if run_in == "process":
-            from millpond._transport.runner import process_calls  # noqa: PLC0415 - it loads multiprocessing
+            from millpond._runner import process_calls  # noqa: PLC0415 - it loads multiprocessing
 
             self._calls = process_calls.ProcessCalls(work)
         elif on_start is not None:

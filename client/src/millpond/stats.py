@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from millpond._core.counters import SECONDS, Counters
 from millpond._core.exposition import family, histogram, sample
+from millpond._runtime.tasks import Tasks
 from millpond._transport.connection import Connection
-from millpond._transport.tasks import Tasks
 
 _log: Final = logging.getLogger("millpond")
 

@@ -36,15 +36,15 @@ from millpond._core.retry import Deadline
 from millpond._core.scopes import entered
 from millpond._core.serdes import Deserializer, SerdeContext, Serializer, decode_with
 from millpond._core.table_values import TableValues
+from millpond._runtime.locks import reentrant_lock
+from millpond._runtime.opening import Openable
+from millpond._runtime.tasks import Tasks
 from millpond._table_reader import RETRY_SECONDS, ReadAgain, TableReader
 from millpond._transport.admin.ends import find_ends
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion
 from millpond._transport.connection import Connection
-from millpond._transport.locks import reentrant_lock
-from millpond._transport.opening import Openable
 from millpond._transport.retry import is_transient
-from millpond._transport.tasks import Tasks
 from millpond.producer import Producer
 from millpond.wire.batch import Batch
 from millpond.wire.errors import (

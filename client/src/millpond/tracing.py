@@ -20,13 +20,13 @@ from functools import partial
 from typing import Any, Final
 
 from millpond._core.tracing import Span, Tracer, broker_spans
+from millpond._runtime.tasks import Tasks
+from millpond._tracing.current import Surroundings, within
+from millpond._tracing.otlp import Collector
+from millpond._tracing.span_file import SpanFile
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.admin.topics import create_topic
 from millpond._transport.connection import Connection
-from millpond._transport.otlp import Collector
-from millpond._transport.span_file import SpanFile
-from millpond._transport.tasks import Tasks
-from millpond._transport.tracing import Surroundings, within
 from millpond.producer import Producer
 from millpond.wire.companions import TRACES
 from millpond.wire.errors import InvalidConfig, MillpondError, TopicExists, UnknownTopic

@@ -19,12 +19,12 @@ from millpond._core.serdes import Deserializer
 from millpond._core.timestamps import seconds
 from millpond._core.worker.messages import Message, Settlement
 from millpond._core.worker.traced import traced
+from millpond._runner.running import RunOptions, validate_run_arguments
+from millpond._runner.termination import on_sigterm
+from millpond._runtime.opening import Openable
+from millpond._tracing.current import in_trace
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.connection import Connection
-from millpond._transport.opening import Openable
-from millpond._transport.runner.running import RunOptions, validate_run_arguments
-from millpond._transport.runner.termination import on_sigterm
-from millpond._transport.tracing import in_trace
 from millpond._transport.worker.message_source import MessageSource
 from millpond._transport.worker.queue_end import begin_at_end
 from millpond._transport.worker.replies import Replies

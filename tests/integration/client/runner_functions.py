@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 from millpond import Runner
-from millpond._transport.tracing import current_trace
+from millpond._tracing.current import current_trace
 
 
 def act(what):

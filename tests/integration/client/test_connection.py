@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
+from millpond._runtime.tasks import Tasks
 from millpond._transport.connection import Connection
-from millpond._transport.tasks import Tasks
 from millpond.errors import ClientClosed, ClusterUnavailable, OperationTimeout
 from tests.support.scripted_broker import ScriptedBroker
 

@@ -14,13 +14,13 @@ import pytest
 
 import millpond
 from millpond._local.up.checks import CONFIG
+from millpond._runtime.tasks import Tasks
 from millpond._transport.admin import status
 from millpond._transport.admin.schemas import ask_now
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import METADATA, NOTHING
 from millpond._transport.core_channels import LEFT_MAX
 from millpond._transport.gateways.writing import BatchWriter
-from millpond._transport.tasks import Tasks
 from millpond._transport.tunnel import open_tunnel
 from millpond.errors import BrokerNotReady, ClusterUnavailable
 from millpond.testing import LocalCluster

@@ -10,7 +10,7 @@ import threading
 import pytest
 
 from millpond import RemoteFailure, Runner
-from millpond._transport.tracing import within
+from millpond._tracing.current import within
 from millpond.errors import ClientClosed, InvalidConfig
 from millpond.wire.trace_context import TraceContext
 from tests.integration.client import runner_functions as functions

@@ -12,7 +12,7 @@ import pytest
 import pytest_asyncio
 
 import millpond
-from millpond._transport import process
+from millpond._runtime import process
 from millpond.client import Client
 from millpond.errors import (
     ClientClosed,

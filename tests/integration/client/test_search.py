@@ -12,7 +12,8 @@ import pytest_asyncio
 
 import millpond
 from millpond._core.cluster_view import Unreached
-from millpond._transport import channel, process, search, sign_in, watch
+from millpond._runtime import process
+from millpond._transport import channel, search, sign_in, watch
 from millpond._transport.admin.topics import ADMIN
 from millpond._transport.channel import Link, may_have_arrived
 from millpond._transport.connection import METADATA, NOTHING

@@ -7,8 +7,9 @@ import grpc.aio
 import pytest
 
 import millpond
+from millpond._runtime import process
 from millpond._streams.frame_socket import connect
-from millpond._transport import channel, process, stream_pump
+from millpond._transport import channel, stream_pump
 from millpond._transport.gateways import writing
 from millpond._transport.http2 import session
 from millpond.errors import BrokerNotReady, MillpondError

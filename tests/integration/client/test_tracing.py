@@ -201,7 +201,7 @@ async def test_a_collector_that_hangs_holds_up_no_other_export(
         threads.append(threading.current_thread())
         answers.wait()
 
-    monkeypatch.setattr("millpond._transport.otlp.OtlpExporter.write", hang)
+    monkeypatch.setattr("millpond._tracing.otlp.OtlpExporter.write", hang)
     async with millpond_cluster.client(tracing=Tracing(otlp=True)) as client, client.producer() as producer:
         try:
             await client.admin.create_topic(millpond_topic, partitions=1)

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from millpond._core.cluster_view import Unreached
-from millpond._transport import process
+from millpond._runtime import process
 from millpond._transport.channel import Link, may_have_arrived
 from millpond._transport.connection import METADATA, NOTHING
 from millpond._transport.http2 import session

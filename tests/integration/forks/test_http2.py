@@ -12,7 +12,7 @@ from h2.connection import H2Connection
 from h2.events import StreamEnded
 from hyperframe.frame import GoAwayFrame
 
-from millpond._transport import process
+from millpond._runtime import process
 from millpond._transport.channel import Link, may_have_arrived
 from millpond._transport.connection import METADATA, NOTHING
 from millpond._transport.http2 import session

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from millpond import embedded
-from millpond._transport.runner import tasks
+from millpond._runner import tasks
 from tests.integration.handlers import misbehaving
 
 WAYS = {

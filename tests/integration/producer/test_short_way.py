@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 
 import millpond
-from millpond._transport import process
+from millpond._runtime import process
 from millpond._transport.producer.pipeline import YIELD_SECONDS
 from millpond.errors import ClientClosed, ForkedClient, InvalidRequest
 from tests.integration.producer.test_sending import records_of

@@ -19,7 +19,7 @@ from types import FrameType
 import pytest
 
 import millpond
-from millpond._transport import loop_thread
+from millpond._runtime import loop_thread
 from millpond.errors import (
     BufferFull,
     ClientClosed,

@@ -10,7 +10,7 @@ from contextlib import closing
 
 import pytest
 
-from millpond._transport.tracing import Surroundings
+from millpond._tracing.current import Surroundings
 from millpond.errors import QueueFull
 from millpond.tasks import App, JobFailed, Progress, TaskAdmin, current, list_apps
 from millpond.tracing import Tracing, continuing

@@ -9,8 +9,8 @@ from contextlib import suppress
 
 import pytest
 
+from millpond._runtime.loop_thread import LoopThread
 from millpond._transport.consumer import binding
-from millpond._transport.loop_thread import LoopThread
 from millpond.errors import CommitFenced, DeserializationError, InvalidConfig, TransactionAborted
 from tests.integration.transactions.conftest import committed, fill, numbers, take
 from tests.support.waiting import until

@@ -23,10 +23,10 @@ import grpc.aio
 import millpond
 import millpond.worker
 from millpond import _system
-from millpond._transport import own_loop, process
+from millpond._runtime import own_loop, process
+from millpond._runtime.tasks import Tasks
 from millpond._transport.connection import Connection
 from millpond._transport.producer import pipeline
-from millpond._transport.tasks import Tasks
 from millpond._transport.worker import message_source as taking
 from millpond.backup import writing
 from millpond.client import Client as SdkClient

@@ -12,7 +12,7 @@ from random import Random
 from typing import Any, Final
 from unittest.mock import patch
 
-from millpond._transport import at_exit
+from millpond._runtime import at_exit
 from millpond_broker.core.storage import compaction
 from millpond_broker.replication import cleaner
 from millpond_broker.storage import compacting

@@ -20,7 +20,7 @@ ROOT = Path(millpond.__file__).parent
 PUBLIC = (
     *("*.py", "sync/*.py", "testing/cluster.py", "backup/*.py"),
     *(f"embedded/{name}.py" for name in ("opening", "queue", "producing", "table", "worker")),
-    *("_core/worker/messages.py", "_transport/producer/topic.py", "_transport/runner/running.py"),
+    *("_core/worker/messages.py", "_transport/producer/topic.py", "_runner/running.py"),
 )
 NO_DURATIONS = {"factor", "rate", "share"}
 NOT_FOR_PROGRAMS = {
@@ -33,7 +33,7 @@ NOT_FOR_PROGRAMS = {
     "tracing.py:Exporter.close",
     "_core/worker/messages.py:Holder.wait",
     "_core/worker/messages.py:LocalHolder.wait",
-    "_transport/runner/running.py:validate_run_arguments",
+    "_runner/running.py:validate_run_arguments",
 }
 
 

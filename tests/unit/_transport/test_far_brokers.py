@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from millpond._core.cluster_view import Unreached
+from millpond._runtime.tasks import Tasks
 from millpond._transport.connection import METADATA, Connection
 from millpond._transport.detours import Detours
-from millpond._transport.tasks import Tasks
 from millpond.errors import ClusterUnavailable, OperationTimeout
 from tests.sim.loop import SimLoop, simulated
 

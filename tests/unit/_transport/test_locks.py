@@ -5,7 +5,7 @@ import sys
 
 PROGRAM = """
 import signal
-from millpond._transport.locks import reentrant_lock
+from millpond._runtime.locks import reentrant_lock
 
 signal.signal(signal.SIGALRM, signal.default_int_handler)
 for _ in range(500):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from millpond._transport import loop_thread
+from millpond._runtime import loop_thread
 
 
 def test_the_loop_is_closed_only_after_the_tasks_of_grpc_have_ended(monkeypatch):

@@ -10,7 +10,7 @@ import pytest
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
 from millpond._core.tracing import Span
-from millpond._transport.otlp import Collector, OtlpExporter
+from millpond._tracing.otlp import Collector, OtlpExporter
 from millpond.errors import InvalidConfig
 from millpond.tracing import Tracing
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from millpond._core.tracing import Span
-from millpond._transport.span_file import SpanFile
+from millpond._tracing.span_file import SpanFile
 
 
 def spans(first, count):

@@ -9,10 +9,10 @@ import grpc
 import grpc.aio
 import pytest
 
+from millpond._runtime.tasks import Tasks
 from millpond._streams.outbox import Outbox
 from millpond._transport.consumer.stream import FETCH
 from millpond._transport.stream_pump import StreamPump
-from millpond._transport.tasks import Tasks
 from millpond.v1.fetch_pb2 import FetchResponse
 
 

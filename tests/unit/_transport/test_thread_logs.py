@@ -9,8 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from millpond._transport import thread_logs
-from millpond._transport.thread_logs import KEPT_MAX, ThreadLogs
+from millpond._runtime import thread_logs
+from millpond._runtime.thread_logs import KEPT_MAX, ThreadLogs
 
 LOGGER = logging.getLogger("millpond")
 

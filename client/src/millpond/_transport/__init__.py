@@ -2,18 +2,8 @@
 
 `connection` has the state of one client, and `channel` calls and streams to one broker. `retry` repeats calls
 to leaders and coordinators, and `stream_pump` runs a stream. `convert` turns messages into the types of
-`_core` and back. `tasks` owns background tasks, `opening` and `leaving` implement `async with`. `process`
-checks for forks and patched modules, and `at_exit` delivers records when the program ends. `http2` replaces
-gRPC's core in forked processes. `watch` keeps the view of the cluster up to date.
+`_core` and back. `http2` replaces gRPC's core in forked processes. `watch` keeps the view of the cluster up
+to date.
 """
 
-import os
-
-# Read when grpc is first imported. By default grpc writes a line to stderr for every connection that a
-# restarting broker closes.
-os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
-
-# Read at the same time. grpc's own handling of fork() cannot stop the threads that serve an event loop: of
-# 300 children that only exited, 37 crashed with it, and none without. A client that is open at a fork cannot
-# be used in the child anyway and raises an error there; new ones use `http2` instead of gRPC's core.
-os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+from millpond import _runtime  # noqa: F401 - it prepares the environment for grpc

@@ -17,14 +17,14 @@ from google.protobuf.message_factory import GetMessageClass
 
 from millpond import _system
 from millpond._core.cluster_view import NotTrusted, Unreached, is_turned_away
+from millpond._runner import forks  # noqa: F401 - it takes the sockets of links from forked children
+from millpond._runtime import process
 from millpond._streams.frame_socket import FrameSocket, connect, framed
 from millpond._streams.notices import SIGNS_KEY, TICKET_BYTES, WISH_KEY, Offer, wish
-from millpond._transport import process
 from millpond._transport.authorization import Authorization, TokenFile
 from millpond._transport.convert import call_metadata, error_in
 from millpond._transport.core_channels import CoreChannels
 from millpond._transport.proxies import BROKEN, ProxySigns
-from millpond._transport.runner import forks  # noqa: F401 - it takes the sockets of links from forked children
 from millpond._transport.tls import ClientTls, why_unreached
 from millpond.wire.cluster_id import BROKER_ID_KEY, CLUSTER_ID_KEY, OTHER_BROKER_KEY, OTHER_CLUSTER_KEY
 from millpond.wire.errors import (

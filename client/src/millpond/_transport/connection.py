@@ -17,16 +17,16 @@ from millpond._core.cluster_view import ClusterView, NotReady, TopicView, Unreac
 from millpond._core.counters import Telemetry
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.retry import Deadline
+from millpond._runtime import at_exit, process
+from millpond._runtime.own_loop import OwnLoop
+from millpond._runtime.tasks import Tasks
 from millpond._streams.notices import GREETING_METHODS
 from millpond._streams.race import race
-from millpond._transport import at_exit, process
 from millpond._transport.authorization import Authorization, with_certificate_hint
 from millpond._transport.channel import Link, may_have_arrived
 from millpond._transport.convert import update_of
 from millpond._transport.detours import Detours
-from millpond._transport.own_loop import OwnLoop
 from millpond._transport.patience import silence_limit
-from millpond._transport.tasks import Tasks
 from millpond._transport.tls import ClientTls
 from millpond._transport.watch import METADATA, NOTHING, RETRY, Watch
 from millpond.v1 import metadata_pb2

@@ -18,13 +18,13 @@ from weakref import WeakValueDictionary
 from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.keys.router import Call, Message, Router
 from millpond._core.retry import Deadline
+from millpond._runtime.tasks import Tasks
 from millpond._streams.outbox import Messages, Outbox
 from millpond._transport.channel import WRITE_ERRORS
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
 from millpond._transport.producer import pipeline
 from millpond._transport.stream_pump import StreamPump
-from millpond._transport.tasks import Tasks
 from millpond.v1 import keys_pb2 as pb
 from millpond.wire.errors import ClientClosed, ClusterUnavailable, MillpondError, OperationTimeout, Outcome
 from millpond.wire.keys import KeyOutcome, KeyResult

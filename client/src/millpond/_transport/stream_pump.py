@@ -20,6 +20,8 @@ import grpc.aio
 from google.protobuf.descriptor import ServiceDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
+from millpond._runner import forks
+from millpond._runtime.tasks import Tasks, end
 from millpond._streams.frame_socket import FrameSocket
 from millpond._streams.notices import (
     ALIVE,
@@ -39,8 +41,6 @@ from millpond._streams.race import HANDSHAKE_SECONDS_MAX
 from millpond._transport.channel import MESSAGE_BYTES_MAX, WRITE_ERRORS, Link, read_within
 from millpond._transport.patience import silence_limit
 from millpond._transport.proxies import BROKEN
-from millpond._transport.runner import forks
-from millpond._transport.tasks import Tasks, end
 from millpond._transport.watch import METADATA, NOTHING
 from millpond.wire.errors import ClusterUnavailable, MillpondError, OperationTimeout
 

@@ -19,11 +19,11 @@ from google.protobuf.message import DecodeError
 
 from millpond._core.cluster_view import ClusterView, Unreached, is_permanent_failure, may_be_balancer
 from millpond._core.retry import Backoff
+from millpond._runtime.tasks import Tasks
 from millpond._streams.notices import ALIVE
 from millpond._transport.channel import Link
 from millpond._transport.patience import WholeMessages
 from millpond._transport.search import Found, Search
-from millpond._transport.tasks import Tasks
 from millpond.v1 import metadata_pb2
 from millpond.wire.errors import (
     BrokerNotReady,

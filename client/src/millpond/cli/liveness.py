@@ -10,7 +10,7 @@ from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from millpond import _system
-from millpond._transport.runner.forks import private
+from millpond._runner.forks import private
 from millpond.cli.output import say
 
 Troubles = Callable[[], list[str]]

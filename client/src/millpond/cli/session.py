@@ -262,7 +262,7 @@ def with_client(
 
 def _run_beside_program(work: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Like `asyncio.run`, but `sys.exit()` in a task of the user's program ends only that task."""
-    from millpond._transport.runner.job import is_from_signal  # noqa: PLC0415 - only one command needs it
+    from millpond._runner.job import is_from_signal  # noqa: PLC0415 - only one command needs it
 
     async def until_done() -> T:
         return await main

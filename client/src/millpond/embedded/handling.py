@@ -8,10 +8,10 @@ from contextlib import suppress
 from typing import Any
 
 from millpond._core.worker.messages import Message
-from millpond._transport.runner import forks
-from millpond._transport.runner.handlers import Handlers, Work
-from millpond._transport.runner.running import made
-from millpond._transport.runner.waiters import Waiters
+from millpond._runner import forks
+from millpond._runner.handlers import Handlers, Work
+from millpond._runner.running import made
+from millpond._runner.waiters import Waiters
 from millpond.embedded.work import Group, Taker
 
 

@@ -19,9 +19,9 @@ from millpond._core.durations import Duration, in_seconds
 from millpond._core.serdes import Key, MaybeNone, Value
 from millpond._core.timestamps import seconds
 from millpond._core.worker.messages import Message, reason_of
-from millpond._transport.own_loop import run_to_end
-from millpond._transport.runner.running import RunOptions, validate_run_arguments
-from millpond._transport.runner.termination import on_sigterm
+from millpond._runner.running import RunOptions, validate_run_arguments
+from millpond._runner.termination import on_sigterm
+from millpond._runtime.own_loop import run_to_end
 from millpond.embedded.handling import Handling
 from millpond.embedded.running import Begun
 from millpond.embedded.sending import has_expired

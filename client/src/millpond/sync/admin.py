@@ -7,7 +7,7 @@ from functools import partial, wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from millpond import admin as asyncio_admin
-from millpond._transport.loop_thread import LoopThread
+from millpond._runtime.loop_thread import LoopThread
 
 T = TypeVar("T")
 P = ParamSpec("P")

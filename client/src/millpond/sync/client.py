@@ -13,9 +13,9 @@ from millpond import worker as asyncio_worker
 from millpond._core.durations import Duration
 from millpond._core.keys.entries import check_lazy_options
 from millpond._core.serdes import Deserializer, Key, MaybeNone, Serializer, Value
-from millpond._transport.failing import with_callers_error
-from millpond._transport.loop_thread import LoopThread
-from millpond._transport.signatures import shows_options_of
+from millpond._runtime.failing import with_callers_error
+from millpond._runtime.loop_thread import LoopThread
+from millpond._runtime.signatures import shows_options_of
 from millpond._transport.tls import FilePath
 from millpond.consumer import ConsumerOptions
 from millpond.group_consumer import GroupConsumer

@@ -6,9 +6,9 @@ from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, Self
 
-from millpond._transport.failing import with_callers_error
-from millpond._transport.loop_thread import LoopThread
-from millpond._transport.opening import Openable
+from millpond._runtime.failing import with_callers_error
+from millpond._runtime.loop_thread import LoopThread
+from millpond._runtime.opening import Openable
 
 
 class Closing:

@@ -13,8 +13,8 @@ from millpond import consumer as asyncio_consumer
 from millpond._core.consumer.arrow import ArrowRecords
 from millpond._core.consumer.record_batch import RecordBatch
 from millpond._core.durations import Duration
+from millpond._runtime.loop_thread import LoopThread
 from millpond._transport.consumer.callbacks import CallbacksDue
-from millpond._transport.loop_thread import LoopThread
 from millpond.group_consumer import GroupConsumer
 from millpond.sync.closing import Closing
 from millpond.wire.errors import InvalidRequest, MillpondError

@@ -8,7 +8,7 @@ from typing import Generic, TypeVar
 from millpond import lazy_table as asyncio_table
 from millpond._core.durations import Duration
 from millpond._core.keys.entries import Entry, Write
-from millpond._transport.loop_thread import LoopThread
+from millpond._runtime.loop_thread import LoopThread
 from millpond.sync.closing import Closing
 from millpond.wire.errors import VersionConflict
 

@@ -7,7 +7,7 @@ from typing import Generic, TypeVar
 
 from millpond import table as asyncio_table
 from millpond._core.durations import Duration
-from millpond._transport.loop_thread import LoopThread
+from millpond._runtime.loop_thread import LoopThread
 from millpond.sync.closing import Closing
 
 K = TypeVar("K")

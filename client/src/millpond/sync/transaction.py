@@ -7,7 +7,7 @@ from typing import Any, Self
 
 from millpond import transaction as asyncio_transaction
 from millpond._core.worker.messages import Message
-from millpond._transport.loop_thread import LoopThread
+from millpond._runtime.loop_thread import LoopThread
 from millpond.receipts import Received
 from millpond.sync.consumer import Consumer
 

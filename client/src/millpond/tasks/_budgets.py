@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from millpond._core.tasks.call import Call
 from millpond._core.worker.messages import SLOTS_MAX, Limit, Message
-from millpond._transport.tasks import Tasks
+from millpond._runtime.tasks import Tasks
 from millpond.tasks._overflow import Overflow
 
 SOON_SECONDS: Final = 0.5

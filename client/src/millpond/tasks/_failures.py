@@ -14,7 +14,7 @@ from millpond._core.tasks.attempts import Ended, Ending
 from millpond._core.tasks.call import Call
 from millpond._core.tasks.status import Status
 from millpond._core.worker.messages import RemoteFailure
-from millpond._transport.runner.job import finished, is_from_signal, needs_awaiting
+from millpond._runner.job import finished, is_from_signal, needs_awaiting
 from millpond.tasks.failure import FailedAttempt
 from millpond.tasks.hooks import LoopUser
 

@@ -10,8 +10,8 @@ from contextlib import suppress
 from contextvars import Context
 from typing import Final
 
-from millpond._transport.runner.job import is_asynchronous
-from millpond._transport.tasks import Tasks
+from millpond._runner.job import is_asynchronous
+from millpond._runtime.tasks import Tasks
 from millpond.runner import Runner
 from millpond.tasks._failures import Hook, call_async, call_plain, log_failure, name_of
 from millpond.tasks._trackers import trackers

@@ -8,7 +8,7 @@ from typing import Any
 from millpond._core.tasks.attempts import Ending
 from millpond._core.worker.messages import Message
 from millpond._core.worker.traced import TracedMessage
-from millpond._transport.tracing import programs_span, programs_tracer
+from millpond._tracing.current import programs_span, programs_tracer
 from millpond.tasks.context import Current
 from millpond.wire.trace_context import context_in
 

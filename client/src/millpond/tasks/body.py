@@ -18,8 +18,7 @@ from msgspec import Raw
 from millpond._core.tasks.attempts import Ending
 from millpond._core.tasks.call import VALUE_BYTES_MAX, decode_call
 from millpond._core.worker.messages import reason_of, safe_text
-from millpond._transport import process
-from millpond._transport.runner.job import (
+from millpond._runner.job import (
     call_with_hooks,
     end_forked_child,
     finished,
@@ -27,6 +26,7 @@ from millpond._transport.runner.job import (
     needs_awaiting,
     surrounded,
 )
+from millpond._runtime import process
 from millpond.tasks._trackers import trackers
 from millpond.tasks.app import App, apps
 from millpond.tasks.context import Current, Fail, Snooze, running

@@ -23,9 +23,9 @@ from millpond._core.tasks.jobs import Jobs, progress_key, start_key
 from millpond._core.tasks.port import Put
 from millpond._core.tasks.status import FAILED_MS, Progress
 from millpond._core.worker.messages import Message
-from millpond._transport.runner.failures import DescribedError, Failures
-from millpond._transport.runner.job import JOBS_LOG
-from millpond._transport.tasks import Tasks
+from millpond._runner.failures import DescribedError, Failures
+from millpond._runner.job import JOBS_LOG
+from millpond._runtime.tasks import Tasks
 from millpond.runner import Runner
 from millpond.tasks import body
 from millpond.tasks._abandoned import REMARK, stand_in

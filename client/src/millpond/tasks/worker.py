@@ -27,9 +27,9 @@ from millpond._core.tasks.call import TaskInfo, check_queue_name, encode, lane_o
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.releases import LOOK_MS, Declarer
 from millpond._core.timestamps import seconds
-from millpond._transport.runner import running as runner
-from millpond._transport.runner.termination import on_sigterm
-from millpond._transport.tasks import Tasks, end
+from millpond._runner import running as runner
+from millpond._runner.termination import on_sigterm
+from millpond._runtime.tasks import Tasks, end
 from millpond.tasks._budgets import Budget, Gate
 from millpond.tasks._metrics import Metrics, prometheus
 from millpond.tasks._overruns import Overruns

@@ -24,7 +24,7 @@ _NAME_CHARACTERS_MAX = 100
 
 def pytest_unconfigure() -> None:
     """Do not report records that tests lost on purpose when the process exits."""
-    if (at_exit := sys.modules.get("millpond._transport.at_exit")) is not None:
+    if (at_exit := sys.modules.get("millpond._runtime.at_exit")) is not None:
         at_exit.forgive()
 
 

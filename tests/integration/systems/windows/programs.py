@@ -18,7 +18,7 @@ import millpond
 import millpond.cli
 import millpond.sync
 from millpond import _system
-from millpond._transport.span_file import SpanFile
+from millpond._tracing.span_file import SpanFile
 
 VALUES = [b"a", b"line\r\n\x1a", b"x" * 300_000]
 HOLD = "import socket, sys; socket.create_connection(('127.0.0.1', int(sys.argv[1]))).recv(1)"

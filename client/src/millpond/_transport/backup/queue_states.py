@@ -10,9 +10,9 @@ from typing import Final
 
 from millpond._core.backup.snapshot import QueueProgress
 from millpond._core.retry import Deadline
+from millpond._runtime.tasks import Tasks
 from millpond._transport.backup import calls
 from millpond._transport.connection import Connection
-from millpond._transport.tasks import Tasks
 from millpond.wire.errors import MillpondError
 from millpond.wire.record import TopicPartition
 

@@ -17,9 +17,9 @@ from millpond._core.consumer.share import Share
 from millpond._core.producer.draft import current_draft
 from millpond._core.producer.transaction import TransactionWrites
 from millpond._core.retry import Deadline
+from millpond._runtime.failing import is_failing
 from millpond._transport.consumer.membership import Membership
 from millpond._transport.consumer.reading_task import Hand, ReadingTask, stranded_hands
-from millpond._transport.failing import is_failing
 from millpond.wire.errors import CommitFenced, MillpondError, TransactionAborted
 
 if TYPE_CHECKING:

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 from millpond._core.consumer.member import Partition, Told
 from millpond._core.consumer.share import Share
+from millpond._runtime.tasks import Tasks
 from millpond._transport.consumer.binding import Binding
 from millpond._transport.consumer.callbacks import Callbacks
-from millpond._transport.tasks import Tasks
 from millpond.wire.record import TopicPartition
 
 

@@ -17,12 +17,12 @@ from millpond._core.cluster_view import ClusterView, is_turned_away
 from millpond._core.consumer import member as core
 from millpond._core.consumer.member import Member, Partition, Position
 from millpond._core.retry import Backoff, Deadline
+from millpond._runtime.tasks import Tasks
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
 from millpond._transport.retry import find_coordinator
 from millpond._transport.stream_pump import StreamPump
-from millpond._transport.tasks import Tasks
 from millpond.v1 import groups_pb2
 from millpond.wire.errors import (
     BrokerNotReady,

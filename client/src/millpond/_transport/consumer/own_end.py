@@ -10,10 +10,10 @@ from typing import Final
 from millpond._core.consumer.fetch_buffer import FetchedBatch
 from millpond._core.consumer.fetcher import Fetcher
 from millpond._core.retry import Deadline
+from millpond._runtime.tasks import Tasks
 from millpond._transport.admin.ends import Logs
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.whole_ends import Ask, Questions, WholeEnds, find_whole_ends
-from millpond._transport.tasks import Tasks
 from millpond.wire.errors import BrokerNotReady, MillpondError
 from millpond.wire.record import TopicPartition
 

@@ -14,12 +14,12 @@ from typing import Final
 from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.cursor import FetchAsk, FetchedPart, Session
 from millpond._core.consumer.fetcher import Fetcher
+from millpond._runtime.tasks import Tasks
 from millpond._streams.outbox import Messages, Outbox
 from millpond._transport.channel import Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
 from millpond._transport.stream_pump import HALF_CLOSE_SECONDS, StreamPump, until_ended
-from millpond._transport.tasks import Tasks
 from millpond.v1 import fetch_pb2
 from millpond.wire.allocator import keep_freed_memory
 from millpond.wire.errors import ClusterUnavailable, InternalError, MillpondError

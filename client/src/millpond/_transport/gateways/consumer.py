@@ -32,11 +32,11 @@ from millpond._core.consumer.member import (
 )
 from millpond._core.gateways.known_member import KnownMember
 from millpond._core.retry import Deadline
+from millpond._runtime.opening import Openable
 from millpond._transport.admin import groups as calls
 from millpond._transport.admin.offsets import past_the_end
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.membership import Membership, group_offsets, positions_of
-from millpond._transport.opening import Openable
 from millpond.v1 import groups_pb2
 from millpond.wire.errors import (
     CommitFenced,

@@ -12,13 +12,13 @@ from functools import partial
 from typing import Final, Literal, NamedTuple
 
 from millpond._core.cluster_view import ClusterView, TopicView
+from millpond._runtime.tasks import Tasks
 from millpond._streams.outbox import Messages, Outbox
 from millpond._transport.channel import Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
 from millpond._transport.producer.stream import ACKS, HALF_CLOSE_SECONDS, PRODUCE, UNREAD_SECONDS
 from millpond._transport.stream_pump import GRPC_PROBES_MAX, PROBE_SECONDS, StreamPump, until_ended
-from millpond._transport.tasks import Tasks
 from millpond.v1 import produce_pb2 as pb
 from millpond.wire.batch import MESSAGE_BATCHES_MAX
 from millpond.wire.errors import (

@@ -8,10 +8,10 @@ from concurrent.futures import Future
 from threading import Thread
 from typing import Any, Self
 
+from millpond._runtime.own_loop import run_to_end
+from millpond._runtime.tasks import Tasks
 from millpond._transport.http2.call import Call, as_headers
 from millpond._transport.http2.session import CLOSED, Session
-from millpond._transport.own_loop import run_to_end
-from millpond._transport.tasks import Tasks
 from millpond._transport.tls import ClientTls
 
 

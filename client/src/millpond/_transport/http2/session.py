@@ -20,11 +20,11 @@ from h2.errors import ErrorCodes
 from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes
 
+from millpond._runner import forks
+from millpond._runtime import process
+from millpond._runtime.tasks import Tasks
 from millpond._streams.frame_socket import FrameSocket, connect, framed
 from millpond._streams.race import HANDSHAKE_SECONDS_MAX
-from millpond._transport import process
-from millpond._transport.runner import forks
-from millpond._transport.tasks import Tasks
 from millpond.wire.frame_buffer import BUFFER_BYTES, FrameBuffer
 
 CONNECT_SECONDS: Final = 2.0

@@ -25,9 +25,9 @@ from millpond._core.producer.batch import PendingBatch, UnawaitedFailures
 from millpond._core.producer.sender import Sender, SenderOptions
 from millpond._core.producer.transaction import TransactionWrites
 from millpond._core.retry import Deadline
+from millpond._runtime.locks import reentrant_lock
+from millpond._runtime.own_loop import clock_of
 from millpond._transport.connection import Connection
-from millpond._transport.locks import reentrant_lock
-from millpond._transport.own_loop import clock_of
 from millpond._transport.producer.delivery import resolve
 from millpond._transport.producer.stream import ProduceStreams
 from millpond.wire.errors import ClientClosed, DeliveryFailed, InvalidRequest, OperationTimeout, caused

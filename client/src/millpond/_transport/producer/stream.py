@@ -17,14 +17,14 @@ from typing import Any, Final
 
 from millpond._core.cluster_view import ClusterView
 from millpond._core.producer.sender import UNCONNECTED_SECONDS, Attempt, Sender, Session
+from millpond._runtime.own_loop import clock_of
+from millpond._runtime.tasks import Tasks
 from millpond._streams.outbox import Messages, Outbox
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
-from millpond._transport.own_loop import clock_of
 from millpond._transport.search import COMPARE_SECONDS
 from millpond._transport.stream_pump import PROBE_SECONDS, StreamPump, until_ended
-from millpond._transport.tasks import Tasks
 from millpond.v1 import produce_pb2
 from millpond.wire.allocator import keep_freed_memory
 from millpond.wire.errors import ClusterUnavailable, InternalError, MillpondError, Unauthenticated

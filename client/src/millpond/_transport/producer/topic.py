@@ -21,8 +21,8 @@ from millpond._core.queue_lanes import check_companion
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Encode, SerdeContext
 from millpond._core.timestamps import milliseconds
+from millpond._runtime.process import check_clock
 from millpond._transport.admin.topics import create_companion
-from millpond._transport.process import check_clock
 from millpond._transport.producer.delivery import Delivery, SendResult, claim
 from millpond._transport.producer.pipeline import Pipeline
 from millpond._transport.producer.send_many import SendMany, columns_of

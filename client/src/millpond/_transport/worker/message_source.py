@@ -12,12 +12,12 @@ from typing import Any, Final
 from millpond._core.consumer.record_batch import Reading
 from millpond._core.worker.messages import Message
 from millpond._core.worker.prefetcher import Prefetcher
+from millpond._runner import forks
+from millpond._runner.handlers import Handlers, Work
+from millpond._runner.running import made
+from millpond._runner.waiters import Waiters
+from millpond._runtime.tasks import Tasks
 from millpond._transport.connection import Connection
-from millpond._transport.runner import forks
-from millpond._transport.runner.handlers import Handlers, Work
-from millpond._transport.runner.running import made
-from millpond._transport.runner.waiters import Waiters
-from millpond._transport.tasks import Tasks
 from millpond._transport.worker.queue_end import queue_end
 from millpond._transport.worker.streams import WorkerOptions, WorkerStreams
 from millpond._transport.worker.watchdog import Pulse, unwatch, watch

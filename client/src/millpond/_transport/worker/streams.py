@@ -17,12 +17,12 @@ from millpond._core.worker.lane import HUNGRY_SECONDS, Lane, Leased, Partition, 
 from millpond._core.worker.messages import Verdict
 from millpond._core.worker.prefetcher import AHEAD_SECONDS, Prefetcher
 from millpond._core.worker.ready import Now
+from millpond._runtime.tasks import Tasks
 from millpond._streams.outbox import Messages, Outbox
 from millpond._transport.channel import Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
 from millpond._transport.stream_pump import HALF_CLOSE_SECONDS, StreamPump, until_ended
-from millpond._transport.tasks import Tasks
 from millpond._transport.worker.watchdog import Pulse
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import (

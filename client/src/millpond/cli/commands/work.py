@@ -189,7 +189,7 @@ def command(
 
 
 def _check_handler_usage(handler: Any) -> None:
-    from millpond._transport.runner.job import check_handler  # noqa: PLC0415 - --help does not need it
+    from millpond._runner.job import check_handler  # noqa: PLC0415 - --help does not need it
 
     try:
         check_handler(handler)

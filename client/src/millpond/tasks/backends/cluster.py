@@ -25,8 +25,8 @@ from millpond._core.tasks.port import (
     Stored,
     Withdrawal,
 )
+from millpond._tracing.current import current_trace
 from millpond._transport.admin.single_messages import cancel_unheld
-from millpond._transport.tracing import current_trace
 from millpond.admin.queue_contents import QueueMessage
 from millpond.client import Client
 from millpond.producer import Producer

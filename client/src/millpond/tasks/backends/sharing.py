@@ -29,7 +29,7 @@ from msgspec import Raw, msgpack
 
 from millpond import _system
 from millpond._core.tasks.port import Page, Place, Port, peeked_page
-from millpond._transport.tasks import Tasks
+from millpond._runtime.tasks import Tasks
 from millpond.tasks.backends.base import RealPort, Taker
 from millpond.tasks.backends.directory import DirectoryPort
 from millpond.wire.errors import (

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from millpond._core.durations import Duration
 from millpond._core.tasks.jobs import Jobs
+from millpond._runtime import at_exit  # noqa: F401 - its exit handler has to run after the one below
+from millpond._runtime.loop_thread import LoopThread
+from millpond._runtime.tasks import Tasks
 from millpond._system import at_fork
-from millpond._transport import at_exit  # noqa: F401 - its exit handler has to run after the one below
-from millpond._transport.loop_thread import LoopThread
-from millpond._transport.tasks import Tasks
 from millpond.tasks.backends.base import Backend
 from millpond.tasks.session import Session, Work
 from millpond.wire.errors import ClientClosed, MillpondError, OperationTimeout, Outcome

@@ -17,7 +17,7 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import connections
 from django.utils import autoreload
 
-from millpond._transport.runner.job import JOBS_LOG, is_asynchronous
+from millpond._runner.job import JOBS_LOG, is_asynchronous
 from millpond.cli.supervising import supervised
 from millpond.django.project import discover
 from millpond.tasks import App, FailedAttempt

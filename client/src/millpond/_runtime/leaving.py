@@ -7,8 +7,8 @@ import logging
 from types import TracebackType
 from typing import Final
 
-from millpond._transport import at_exit
-from millpond._transport.opening import Openable
+from millpond._runtime import at_exit
+from millpond._runtime.opening import Openable
 from millpond.wire.errors import DeliveryFailed
 
 _log: Final = logging.getLogger("millpond")

@@ -12,10 +12,10 @@ from contextvars import Context, copy_context
 from typing import Any, Final
 
 from millpond._core.worker.messages import Message
-from millpond._transport import process
-from millpond._transport.runner.handlers import Handlers, Slot, Source, Work
-from millpond._transport.runner.job import end_forked_child, finished, is_from_signal, surrounded
-from millpond._transport.tasks import Tasks
+from millpond._runner.handlers import Handlers, Slot, Source, Work
+from millpond._runner.job import end_forked_child, finished, is_from_signal, surrounded
+from millpond._runtime import process
+from millpond._runtime.tasks import Tasks
 from millpond.wire.record import NO_HEADERS
 
 STUBBORN_SECONDS: Final = 5.0

@@ -23,13 +23,13 @@ from typing import Any
 from millpond import _system
 from millpond._core.receipts import Receipt
 from millpond._core.worker.messages import Message, reason_of, reply_of
-from millpond._transport.own_loop import run_to_end
-from millpond._transport.runner import forks, running
-from millpond._transport.runner.failures import described
-from millpond._transport.runner.frames import READ_BYTES, Frames, LeaseFacts, Setup, frame
-from millpond._transport.runner.handlers import Handlers, Work
-from millpond._transport.runner.job import finished, is_asynchronous
-from millpond._transport.runner.waiters import Waiters
+from millpond._runner import forks, running
+from millpond._runner.failures import described
+from millpond._runner.frames import READ_BYTES, Frames, LeaseFacts, Setup, frame
+from millpond._runner.handlers import Handlers, Work
+from millpond._runner.job import finished, is_asynchronous
+from millpond._runner.waiters import Waiters
+from millpond._runtime.own_loop import run_to_end
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.record import NO_HEADERS
 

@@ -15,11 +15,11 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from millpond import _system
-from millpond._transport import process
-from millpond._transport.locks import reentrant_lock
-from millpond._transport.own_loop import OwnLoop
-from millpond._transport.tasks import Tasks
-from millpond._transport.thread_logs import ThreadLogs, fill_level_caches
+from millpond._runtime import process
+from millpond._runtime.locks import reentrant_lock
+from millpond._runtime.own_loop import OwnLoop
+from millpond._runtime.tasks import Tasks
+from millpond._runtime.thread_logs import ThreadLogs, fill_level_caches
 from millpond.wire.errors import ClientClosed, ForkedClient, InvalidRequest, Outcome
 
 T = TypeVar("T")

@@ -12,12 +12,12 @@ from itertools import count
 from typing import Any
 
 from millpond._core.worker.messages import LocalHolder, Message, RemoteFailure, reason_of
-from millpond._transport.runner.calls import Call, send_note
-from millpond._transport.runner.failures import described
-from millpond._transport.runner.handlers import Work
-from millpond._transport.runner.job import finished, is_asynchronous
-from millpond._transport.runner.pool import ProcessHandlers
-from millpond._transport.tracing import current_trace, in_trace
+from millpond._runner.calls import Call, send_note
+from millpond._runner.failures import described
+from millpond._runner.handlers import Work
+from millpond._runner.job import finished, is_asynchronous
+from millpond._runner.pool import ProcessHandlers
+from millpond._tracing.current import current_trace, in_trace
 from millpond.wire.errors import ClientClosed
 from millpond.wire.record import NO_HEADERS
 

@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any, Final, Protocol
 
 from millpond import _system
-from millpond._transport import process
+from millpond._runtime import process
 from millpond.wire.errors import ClientClosed, DeliveryFailed
 
 LOST_STATUS: Final = 120

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from millpond import _system
-from millpond._transport import process
+from millpond._runtime import process
 
 LEFT_SECONDS: Final = 1.0
 """How long cancelled tasks may take to end before their loop is closed."""
@@ -24,7 +24,7 @@ class OwnLoop(asyncio.SelectorEventLoop):
         self.green: Any = None
         """The module for gevent, if that has patched threads."""
         if process.is_green():
-            from millpond._transport import green  # noqa: PLC0415 - it needs gevent
+            from millpond._runtime import green  # noqa: PLC0415 - it needs gevent
 
             self.green = green
         super().__init__(self.green and self.green.Selector())

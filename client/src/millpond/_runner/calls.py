@@ -12,9 +12,9 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, Final
 
-from millpond._transport import process
-from millpond._transport.runner.handlers import ABANDONED_MAX
-from millpond._transport.runner.job import end_forked_child
+from millpond._runner.handlers import ABANDONED_MAX
+from millpond._runner.job import end_forked_child
+from millpond._runtime import process
 from millpond.wire.errors import ClientClosed, OperationTimeout
 
 send_note: Final[ContextVar[Callable[[Any], object] | None]] = ContextVar("millpond_note", default=None)

@@ -9,10 +9,10 @@ from concurrent.futures import Future
 from contextvars import copy_context
 from typing import Any, Literal, TypedDict
 
-from millpond._transport.runner.handlers import Handlers, Pool, Reply, Source, Work
-from millpond._transport.runner.job import Around, Handler, check_handler, finished, is_asynchronous, logged
-from millpond._transport.runner.tasks import TaskHandlers
-from millpond._transport.runner.threads import ThreadHandlers
+from millpond._runner.handlers import Handlers, Pool, Reply, Source, Work
+from millpond._runner.job import Around, Handler, check_handler, finished, is_asynchronous, logged
+from millpond._runner.tasks import TaskHandlers
+from millpond._runner.threads import ThreadHandlers
 from millpond.wire.errors import InvalidConfig
 
 is_importing_main = False
@@ -72,7 +72,7 @@ def validate_run_arguments(
 async def made(source: Source, work: Work) -> Handlers:
     """Create the task, thread or process handlers for `work`. Without a pool, call `on_start` first."""
     if work.pool is not None:
-        from millpond._transport.runner.pool import ProcessHandlers  # noqa: PLC0415 - it loads multiprocessing
+        from millpond._runner.pool import ProcessHandlers  # noqa: PLC0415 - it loads multiprocessing
 
         return ProcessHandlers(source, work)
     if work.on_start is not None and may_block(work.handler, work.on_start):

@@ -16,7 +16,7 @@ from functools import lru_cache, partial
 from typing import Any, Final
 
 from millpond import _system
-from millpond._transport import process
+from millpond._runtime import process
 
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 

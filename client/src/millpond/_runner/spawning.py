@@ -18,9 +18,9 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import Any, Final, Self
 
 from millpond import _system
-from millpond._transport.runner import forks
-from millpond._transport.runner.frames import READ_BYTES, Frames, Setup, frame
-from millpond._transport.runner.handlers import Work
+from millpond._runner import forks
+from millpond._runner.frames import READ_BYTES, Frames, Setup, frame
+from millpond._runner.handlers import Work
 
 END_SECONDS: Final = 5.0
 """How long a process without jobs may take to exit, including its exit handlers. Then it is killed."""
@@ -30,7 +30,7 @@ REAP_SECONDS: Final = 0.005
 
 _PROGRAM: Final = (
     "import json, sys; sys.path[:] = json.loads(sys.argv[1]);"
-    "from millpond._transport.runner.child import main; "
+    "from millpond._runner.child import main; "
     "main(*sys.argv[2:])"
 )
 _OF_MAIN: Final = ("sys_argv", "init_main_from_name", "init_main_from_path")

@@ -18,9 +18,9 @@ from typing import Any, Final
 from millpond._core.worker.messages import Message, Settlement
 from millpond._core.worker.prefetcher import AHEAD_SECONDS as GIVE_BACK_SECONDS
 from millpond._core.worker.prefetcher import SOON_SECONDS
-from millpond._transport import process
-from millpond._transport.runner.handlers import Handlers, Slot, Source, Work
-from millpond._transport.runner.job import call_with_hooks, end_forked_child, finished, needs_awaiting
+from millpond._runner.handlers import Handlers, Slot, Source, Work
+from millpond._runner.job import call_with_hooks, end_forked_child, finished, needs_awaiting
+from millpond._runtime import process
 from millpond.wire.record import NO_HEADERS
 
 AHEAD_SECONDS: Final = 0.05

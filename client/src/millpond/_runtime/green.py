@@ -19,7 +19,7 @@ from gevent.monkey import get_original
 from gevent.selectors import GeventSelector
 
 from millpond import _system
-from millpond._transport import process
+from millpond._runtime import process
 
 _Seen: TypeAlias = tuple[asyncio.AbstractEventLoop | None, tuple[Any, ...]]
 """What a running loop sets in its thread: itself, and the hooks of asynchronous generators."""

@@ -17,11 +17,11 @@ from itertools import count
 from typing import Any, Final
 
 from millpond._core.worker.messages import Message, RemoteFailure, Verdict
-from millpond._transport.runner.failures import DescribedError, Failures
-from millpond._transport.runner.frames import LeaseFacts
-from millpond._transport.runner.handlers import Handlers, Slot, Source, Work
-from millpond._transport.runner.job import log_job
-from millpond._transport.runner.spawning import Process, setup_of
+from millpond._runner.failures import DescribedError, Failures
+from millpond._runner.frames import LeaseFacts
+from millpond._runner.handlers import Handlers, Slot, Source, Work
+from millpond._runner.job import log_job
+from millpond._runner.spawning import Process, setup_of
 from millpond.wire.errors import InvalidConfig, InvalidRequest, LeaseLost, MillpondError
 
 CANCEL_SECONDS: Final = 1.0

@@ -1,0 +1,1 @@
+"""The current trace context, and the exporters of spans."""
