@@ -44,7 +44,7 @@ UV_HOME := $(CURDIR)/.tools/uv
 UV := UV_SYSTEM_CERTS=1 '$(UV_HOME)/bin/uv' --quiet
 MAIN_JOB := '$(CURDIR)/tests/integration/systems/main_job.py'
 # Quick tests of what libraries do for us, which also run on the lowest versions of those.
-ON_THE_LOWEST := tests/unit/wire/test_cron.py tests/unit/wire/test_compression.py tests/unit/gateway/test_bodies.py
+ON_THE_LOWEST := tests/unit/sdk/wire/test_cron.py tests/unit/sdk/wire/test_compression.py tests/unit/gateway/test_bodies.py
 
 # The stubs are made by a generator of its own, pinned, because older generators make stubs that load on a
 # wider range of protobuf releases. PROTOBUF_OLDEST is the lower bound in pyproject.toml.

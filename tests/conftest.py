@@ -59,7 +59,7 @@ FIRST = (
 """What begins first when several workers share the tests: files that take minutes, and those that wait for
 processes. What only computes fills the gaps, so that no worker is left alone with a long file at the end.
 """
-APART = ("tests/property", "tests/unit/sim")
+APART = ("tests/property", "tests/unit/harness/sim")
 """Their tests share nothing, so each goes to the next free worker. Those of other files share brokers, and
 stay together.
 """

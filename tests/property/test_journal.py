@@ -25,7 +25,7 @@ from hypothesis.stateful import (
 from millpond.wire.errors import StorageFull
 from millpond_broker.metadata.journal import Entry, EntryKind, Journal, JournalFailed
 from tests.sim.disk import SimulatedCrash
-from tests.unit.metadata.builders import FILE, HOME, disk, made
+from tests.unit.broker.metadata.builders import FILE, HOME, disk, made
 
 State = tuple[tuple[Entry, ...], int, str | None]
 """Entries with what was forgotten at the front left in, term, vote."""

@@ -18,7 +18,7 @@ from millpond_broker.core.cluster import planner
 from millpond_broker.core.metadata import brokers as broker_commands
 from millpond_broker.core.metadata import partition_transitions, replicas, topics
 from tests.property.metadata_world import Violation, World, run
-from tests.unit.core.metadata import test_elections, test_isr_changes
+from tests.unit.broker.core.metadata import test_elections, test_isr_changes
 
 
 @settings(max_examples=40)

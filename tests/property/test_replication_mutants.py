@@ -29,7 +29,7 @@ from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 from tests.property.replica_judge import Violation
 from tests.property.replica_models import Plan
 from tests.property.replicas import run
-from tests.unit.core.replication import test_leader_stories as stories
+from tests.unit.broker.core.replication import test_leader_stories as stories
 
 SEEDS_MAX = 200
 

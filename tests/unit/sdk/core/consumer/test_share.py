@@ -1,0 +1,146 @@
+"""What a consumer in a group has finished with, and when it gives partitions up."""
+
+from __future__ import annotations
+
+from millpond._core.consumer.record_batch import Reading
+from millpond._core.consumer.share import InHand, Share
+from millpond._core.serdes import decode_with
+from millpond.wire.errors import DeserializationError
+from tests.support.fakes.leader import TOPIC_ID
+from tests.unit.sdk.core.consumer.test_reader import Table
+
+
+class Consumer:
+    """A share of partitions 0 and 1, and what it commits and releases."""
+
+    group = "g"
+
+    def __init__(self, reading=Reading()):  # noqa: B008 - immutable
+        self.table = Table(reading)
+        self.committed = {}
+        self.released = []
+        self.interruptions = 0
+        self.share = Share(self, self.table.fetcher, self.table.hand, self._interrupt)
+        for partition, cursor in enumerate(self.table.cursors):
+            self.share.begin((TOPIC_ID, partition), cursor)
+
+    def _interrupt(self):
+        self.interruptions += 1
+
+    def commit(self, offsets, _told, *, may_wait):
+        self.committed |= {partition: position.next_offset for (_, partition), position in offsets.items()}
+
+    def release(self, partitions):
+        self.released += [partition for _, partition in partitions]
+
+    def take(self):
+        """As a program does that iterates."""
+        self.share.asked()
+        value = self.table.take_record()
+        self.share.touch()
+        self.share.handed_out(InHand.RECORD)
+        return value
+
+    def commits(self):
+        self.share.commit_finished(lambda _: None, may_wait=True)
+        return self.committed
+
+    def revoke(self, partition):
+        self.share.revoke([(TOPIC_ID, partition)])
+        return [number for _, number in self.share.free]
+
+
+def test_a_record_is_finished_when_the_next_is_asked_for():
+    consumer = Consumer()
+    consumer.table.deal(0, 0, [b"a", b"b"])
+    consumer.table.deal(1, 0, [b"c"])
+    assert consumer.commits() == {}
+    assert consumer.take() == b"a"
+    assert consumer.commits() == {}
+    assert consumer.take() == b"b"
+    assert consumer.commits() == {0: 1}
+    assert consumer.take() == b"c"
+    assert consumer.commits() == {0: 2}
+    consumer.share.asked()
+    assert consumer.commits() == {0: 2, 1: 1}
+
+
+def test_records_that_are_taken_without_asking_count_too():
+    """Most are: the program is only interrupted after many."""
+    consumer = Consumer()
+    consumer.table.deal(0, 0, [b"a", b"b", b"c"])
+    consumer.take()
+    consumer.table.hand.at += 2
+    assert consumer.commits() == {0: 2}
+
+
+def test_a_partition_is_free_when_nothing_of_it_is_in_hand():
+    """Rule G4: the rest of its batch is not handed out."""
+    consumer = Consumer()
+    consumer.table.deal(0, 0, [b"a", b"b"])
+    consumer.table.deal(1, 0, [b"c"])
+    assert consumer.take() == b"a"
+    assert consumer.revoke(1) == [1]
+    assert consumer.revoke(0) == [1]
+    assert consumer.interruptions == 2
+    consumer.share.asked()
+    assert consumer.share.free == [(TOPIC_ID, 1), (TOPIC_ID, 0)]
+    assert not consumer.table.hand.load(0.0)
+    consumer.share.release(consumer.share.free, lambda _: None)
+    assert (consumer.committed, consumer.released) == ({0: 1}, [1, 0])
+
+
+def test_nothing_of_a_lost_partition_is_committed():
+    consumer = Consumer()
+    consumer.table.deal(0, 0, [b"a", b"b"])
+    consumer.take()
+    consumer.share.lose([(TOPIC_ID, 0)])
+    consumer.share.asked()
+    assert consumer.commits() == {}
+    assert not consumer.table.hand.load(0.0)
+
+
+def test_records_finished_after_their_partition_was_lost_are_remembered_for_its_return():
+    consumer = Consumer()
+    partition = (TOPIC_ID, 0)
+    consumer.table.deal(0, 0, [b"a", b"b", b"c"])
+    consumer.take()
+    consumer.take()
+    consumer.share.lose([partition], is_fenced=True)
+    assert consumer.share.has_dropped_in_hand
+    consumer.share.asked()
+    assert not consumer.share.has_dropped_in_hand
+    assert consumer.share.take_missed()
+    dropped = consumer.share.take_dropped(partition)
+    assert dropped is not None
+    assert dropped.next_offset == 2
+    assert consumer.share.take_dropped(partition) is None
+
+
+def test_a_record_that_could_not_be_read_counts_once_the_program_goes_on():
+    """An error that ends the program must not skip it."""
+    consumer = Consumer(Reading(None, decode_with(int, "value_deserializer"), deliver_bad=False))
+    consumer.table.deal(0, 0, [b"1", b"x", b"3"])
+    assert consumer.take() == 1
+    consumer.share.asked()
+    try:
+        consumer.table.hand.load(0.0)
+    except DeserializationError:
+        consumer.share.touch()
+        consumer.share.handed_out(InHand.ALL)
+    assert consumer.commits() == {0: 1}
+    consumer.share.asked()
+    assert consumer.commits() == {0: 2}
+
+
+def test_a_position_that_was_set_back_is_committed():
+    consumer = Consumer()
+    consumer.table.deal(0, 0, [b"a", b"b"])
+    consumer.take()
+    consumer.take()
+    assert consumer.commits() == {0: 1}
+    cursor = consumer.table.cursors[0]
+    consumer.table.fetcher.seek(cursor.key, 0)
+    consumer.table.hand.moved(cursor)
+    consumer.share.moved(cursor)
+    assert consumer.commits() == {0: 0}
