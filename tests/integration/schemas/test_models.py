@@ -15,7 +15,7 @@ import pytest
 from millpond import Json, embedded
 from millpond.errors import DeserializationError, InvalidRecord
 from millpond.serde import Avro, JsonSchema
-from tests.integration.client.models import Item, Order, Price, price_of
+from tests.integration.schemas.models import Item, Order, Price, price_of
 from tests.support.waiting import block_until
 
 TEA = Order(item="tea", count=2)

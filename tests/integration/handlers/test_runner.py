@@ -13,7 +13,7 @@ from millpond import RemoteFailure, Runner
 from millpond._tracing.current import within
 from millpond.errors import ClientClosed, InvalidConfig
 from millpond.wire.trace_context import TraceContext
-from tests.integration.client import runner_functions as functions
+from tests.integration.handlers import runner_functions as functions
 from tests.support.waiting import until
 
 

@@ -21,7 +21,7 @@ from millpond.errors import (
     UnknownTopic,
 )
 from millpond.testing import LocalCluster
-from tests.integration.client.writing import KEPT, NOW_MS, write
+from tests.integration.consumer.writing import KEPT, NOW_MS, write
 
 
 async def test_a_topic_is_created_with_numbers_resolved_and_usable_at_once(

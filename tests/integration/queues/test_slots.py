@@ -10,7 +10,7 @@ import pytest
 from millpond import testing
 from millpond._core.worker import lease
 from millpond.errors import InvalidRequest
-from tests.integration.client import runner_functions
+from tests.integration.handlers import runner_functions
 from tests.support.waiting import until
 
 

@@ -11,8 +11,8 @@ import pytest
 import millpond
 from millpond.errors import InvalidConfig, UnknownTopic
 from millpond_broker.queues.dead_letters import DeadLetters
-from tests.integration.client import runner_functions
-from tests.integration.client.test_runner import is_alive
+from tests.integration.handlers import runner_functions
+from tests.integration.handlers.test_runner import is_alive
 from tests.support.served_broker import serving
 from tests.support.waiting import until
 

@@ -25,7 +25,7 @@ from millpond.errors import (
 from millpond.group_consumer import GroupConsumer
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.groups.state import Position
-from tests.integration.client.scripted_groups import ScriptedCoordinator
+from tests.integration.groups.scripted_groups import ScriptedCoordinator
 from tests.support.awake import awake
 from tests.support.fakes.leader import TOPIC_ID
 from tests.support.scripted_broker import ScriptedBroker

@@ -14,7 +14,7 @@ from millpond.client import Client
 from millpond.consumer import Start
 from millpond.errors import MillpondError, OffsetOutOfRange
 from millpond.testing import LocalCluster
-from tests.integration.client.writing import KEPT, write
+from tests.integration.consumer.writing import KEPT, write
 from tests.support.leaks import descriptors
 from tests.support.waiting import until
 

@@ -15,7 +15,7 @@ import millpond.sync
 from millpond.client import Client
 from millpond.errors import GroupNotEmpty, UnknownGroup, UnknownTopic
 from millpond.testing import LocalCluster
-from tests.integration.client.writing import write
+from tests.integration.consumer.writing import write
 from tests.support.waiting import until
 
 Place = tuple[int, int]
@@ -59,7 +59,7 @@ async def test_a_group_reads_everything_although_a_member_is_killed(
 
     worker = (
         "-m",
-        "tests.integration.client.group_worker",
+        "tests.integration.groups.group_worker",
         millpond_cluster.bootstrap,
         millpond_topic,
         group,

@@ -8,7 +8,7 @@ import pytest
 
 from millpond.client import Client
 from millpond.errors import InvalidRequest, UnknownPartition, UnknownTopic
-from tests.integration.client.writing import KEPT, write
+from tests.integration.consumer.writing import KEPT, write
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
