@@ -4,7 +4,8 @@ Others are held elsewhere: batches that come after their marker and hold up read
 apache/kafka#12392), markers that are repeated (apache/kafka#21176), producers that are forgotten too early
 (apache/kafka#8960) and commits that are confirmed twice (redpanda-data/redpanda#17921) in
 `tests/property/transaction_world.py`; groups that go back after a commit whose answer was lost
-(redpanda-data/redpanda#9571) in `tests/unit/broker/core/groups/test_transactions.py`; records that are lost with
+(redpanda-data/redpanda#9571) in `tests/unit/broker/core/groups/test_transactions.py`; records that
+are lost with
 their leader before the commit (redpanda-data/redpanda#6018) in `test_transactions.py`.
 """
 

@@ -26,6 +26,8 @@ PACKAGES: Final = (
     "millpond_broker.rpc",
     "millpond._core",
     "millpond._transport",
+    "millpond._runner",
+    "millpond._runtime",
     "millpond.wire",
 )
 """Whose lines are counted."""

@@ -17,7 +17,7 @@ from millpond._local.process import BrokerProcess
 from millpond._local.up import restarts, supervisor
 from millpond._local.up.supervisor import Supervisor, SupervisorOptions
 
-STANDIN = Path(__file__).parents[2] / "standin.py"
+STANDIN = Path(__file__).parents[1] / "standin.py"
 
 
 @pytest.fixture(autouse=True)
