@@ -91,6 +91,7 @@ nav:
       - reference/errors.md
       - reference/metrics.md
       - reference/limits.md
+      - reference/differences.md
       - reference/formats.md
   - About:
       - about/comparison.md
