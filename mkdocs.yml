@@ -93,6 +93,8 @@ nav:
       - reference/limits.md
       - reference/differences.md
       - reference/formats.md
+      - Gateways and Celery:
+          - reference/behaviour/mqtt.md
   - About:
       - about/comparison.md
       - about/benchmarks.md
