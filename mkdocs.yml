@@ -95,6 +95,7 @@ nav:
       - reference/formats.md
       - Gateways and Celery:
           - reference/behaviour/mqtt.md
+          - reference/behaviour/http.md
   - About:
       - about/comparison.md
       - about/benchmarks.md
