@@ -84,7 +84,8 @@ def test_the_programs_of_a_page_print_what_it_shows(page, tmp_path):
 
 
 def test_the_fragments_are_python():
-    fragments = [(page, code) for page in PAGES for _, code, _ in blocks(page.read_text(), "py")]
+    pages = [*PAGES, *sorted((ROOT / "docs/reference/behaviour").glob("*.md"))]
+    fragments = [(page, code) for page in pages for _, code, _ in blocks(page.read_text(), "py")]
     assert fragments
     for page, code in fragments:
         compile(code, page.name, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
