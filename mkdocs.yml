@@ -86,6 +86,20 @@ nav:
           - reference/api/backup.md
           - reference/api/embedded.md
           - reference/api/testing.md
+      - The SDK in detail:
+          - reference/behaviour/producing.md
+          - reference/behaviour/consuming.md
+          - reference/behaviour/work-queues.md
+          - reference/behaviour/scheduling.md
+          - reference/behaviour/requests.md
+          - reference/behaviour/tables.md
+          - reference/behaviour/transactions.md
+          - reference/behaviour/types.md
+          - reference/behaviour/schemas.md
+          - reference/behaviour/web.md
+          - reference/behaviour/testing.md
+          - reference/behaviour/tracing.md
+          - reference/behaviour/systems.md
       - reference/cli.md
       - reference/configuration.md
       - reference/errors.md
