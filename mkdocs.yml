@@ -110,6 +110,7 @@ nav:
       - Gateways and Celery:
           - reference/behaviour/mqtt.md
           - reference/behaviour/http.md
+          - reference/behaviour/kafka.md
   - About:
       - about/comparison.md
       - about/benchmarks.md
