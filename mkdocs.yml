@@ -111,6 +111,7 @@ nav:
           - reference/behaviour/mqtt.md
           - reference/behaviour/http.md
           - reference/behaviour/kafka.md
+          - reference/behaviour/equivalents.md
   - About:
       - about/comparison.md
       - about/benchmarks.md
