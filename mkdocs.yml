@@ -112,6 +112,8 @@ nav:
           - reference/behaviour/http.md
           - reference/behaviour/kafka.md
           - reference/behaviour/equivalents.md
+      - Running a cluster:
+          - reference/behaviour/deploying.md
   - About:
       - about/comparison.md
       - about/benchmarks.md
