@@ -114,6 +114,7 @@ nav:
           - reference/behaviour/equivalents.md
       - Running a cluster:
           - reference/behaviour/deploying.md
+          - reference/behaviour/proxies.md
   - About:
       - about/comparison.md
       - about/benchmarks.md
