@@ -115,6 +115,7 @@ nav:
       - Running a cluster:
           - reference/behaviour/deploying.md
           - reference/behaviour/proxies.md
+          - reference/behaviour/kubernetes.md
   - About:
       - about/comparison.md
       - about/benchmarks.md

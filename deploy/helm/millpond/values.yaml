@@ -45,7 +45,7 @@ broker:
 
 # Encryption, for brokers and all gateways.
 tls:
-  # A Secret with the keys tls.crt, tls.key and ca.crt. docs/operate/kubernetes.md has the names that its certificate needs.
+  # A Secret with the keys tls.crt, tls.key and ca.crt. docs/reference/behaviour/kubernetes.md has the names that its certificate needs.
   secretName: ""
   # Have cert-manager make that Secret, with all the names: {name: my-authority, kind: ClusterIssuer}.
   issuerRef: {}
