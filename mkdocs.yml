@@ -116,6 +116,7 @@ nav:
           - reference/behaviour/deploying.md
           - reference/behaviour/proxies.md
           - reference/behaviour/kubernetes.md
+          - reference/behaviour/monitoring.md
   - About:
       - about/comparison.md
       - about/benchmarks.md
