@@ -117,6 +117,7 @@ nav:
           - reference/behaviour/proxies.md
           - reference/behaviour/kubernetes.md
           - reference/behaviour/monitoring.md
+          - reference/behaviour/security.md
   - About:
       - about/comparison.md
       - about/benchmarks.md
