@@ -118,6 +118,7 @@ nav:
           - reference/behaviour/kubernetes.md
           - reference/behaviour/monitoring.md
           - reference/behaviour/security.md
+          - reference/behaviour/rights.md
   - About:
       - about/comparison.md
       - about/benchmarks.md

@@ -1,7 +1,7 @@
 """Which rights each call needs: one row for each method of every service.
 
-`rpc.gate` applies the rows to requests, and docs/operate/rights.md has them as a table. Fields are named by
-their path in the request; those that are `bytes` have the id of a topic.
+`rpc.gate` applies the rows to requests, and docs/reference/behaviour/rights.md has them as a table. Fields
+are named by their path in the request; those that are `bytes` have the id of a topic.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class MethodRights(NamedTuple):
     unless: tuple[Callable[[Any], bool], tuple[RequiredRight, ...]] | None = None
     """A predicate on the request, and the needs that replace `needs` if it holds."""
     note: str = ""
-    """A remark for this method's row in docs/operate/rights.md."""
+    """A remark for this method's row in docs/reference/behaviour/rights.md."""
 
 
 def _topic(operation: Operation, field: str) -> RequiredRight:
