@@ -119,6 +119,7 @@ nav:
           - reference/behaviour/monitoring.md
           - reference/behaviour/security.md
           - reference/behaviour/rights.md
+          - reference/behaviour/scaling-and-upgrades.md
   - About:
       - about/comparison.md
       - about/benchmarks.md
