@@ -120,6 +120,7 @@ nav:
           - reference/behaviour/security.md
           - reference/behaviour/rights.md
           - reference/behaviour/scaling-and-upgrades.md
+          - reference/behaviour/backup.md
   - About:
       - about/comparison.md
       - about/benchmarks.md
