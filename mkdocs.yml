@@ -121,6 +121,7 @@ nav:
           - reference/behaviour/rights.md
           - reference/behaviour/scaling-and-upgrades.md
           - reference/behaviour/backup.md
+          - reference/behaviour/console.md
   - About:
       - about/comparison.md
       - about/benchmarks.md
