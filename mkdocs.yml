@@ -122,6 +122,7 @@ nav:
           - reference/behaviour/scaling-and-upgrades.md
           - reference/behaviour/backup.md
           - reference/behaviour/console.md
+          - reference/behaviour/failures.md
   - About:
       - about/comparison.md
       - about/benchmarks.md
