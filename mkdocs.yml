@@ -130,4 +130,5 @@ nav:
       - internals/architecture.md
       - internals/protocol.md
       - internals/decisions.md
+      - internals/pysyncobj.md
       - internals/contributing.md

@@ -1,6 +1,7 @@
 """A voter's directory at its start: which snapshot counts, what is a crash, and what is damage.
 
-`pysyncobj.md` §7: a crash between a snapshot's rename and what follows it must not look like a gap.
+A crash between a snapshot's rename and what follows it must not look like a gap: see "Starting after a crash"
+in docs/internals/pysyncobj.md.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ in our own format, and the features that would use pickle are not in use (forwar
 transmissions, and its own membership changes).
 
 Names that begin with `_SyncObj__` are private to the library. Therefore its version is asserted; for another
-version, run the fuzz tests again (`tests/sim/raft`).
+version, run the fuzz tests again (`tests/sim/raft`). docs/internals/pysyncobj.md lists its faults.
 """
 
 from __future__ import annotations
