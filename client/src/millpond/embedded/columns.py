@@ -72,7 +72,7 @@ class Column:
 def columns_of(
     pairs: Sequence[Pair], keyless: int, partitions: int, bytes_max: int, way: SendOptions
 ) -> dict[int, Column]:
-    """Group records by place (see `lanes`). Those without a key go to the partition `keyless`.
+    """Group records by place (see `_places`). Those without a key go to the partition `keyless`.
 
     Raises TypeError for anything but bytes or None, and RecordTooLarge.
     """

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Literal
 
-from millpond.embedded.lanes import PARTITIONS_MAX
+from millpond.embedded._places import PARTITIONS_MAX
 from millpond.embedded.queue import Queue
 from millpond.embedded.settings import check_open_files, parse_config
 from millpond.wire.errors import InvalidConfig

@@ -33,11 +33,11 @@ from millpond._core.queue_messages import (
 )
 from millpond._core.schedule_times import when_of
 from millpond._core.serdes import Deserializer, Key, Serializer, Value
+from millpond.embedded._places import TOPIC, Places
 from millpond.embedded.backup import Source, back_up
 from millpond.embedded.columns import Pair, check_record, columns_of, results_of
 from millpond.embedded.commits import Commits
 from millpond.embedded.keys import Keys
-from millpond.embedded.lanes import TOPIC, Lanes
 from millpond.embedded.lazy_table import LazyTable
 from millpond.embedded.logs import close_logs, open_log_whole
 from millpond.embedded.offsets import GroupOffsets
@@ -180,14 +180,14 @@ class Queue:
         def exists(topic: str) -> bool:
             return place(topic, 0).name in set(inventory) or files.exists(place(topic, 0))
 
-        self._lanes = Lanes(self._data, options, open_log=open_single, exists=exists)
-        self._intake = Intake(files, self.path, self._lanes, self._commits, self._arrivals)
+        self._places = Places(self._data, options, open_log=open_single, exists=exists)
+        self._intake = Intake(files, self.path, self._places, self._commits, self._arrivals)
         self._work = WorkQueues(
             files,
             self.path,
             topic=TOPIC,
             settings=settings,
-            lanes=self._lanes,
+            places=self._places,
             is_compacted=config.cleanup_policy != "delete",
             commits=self._commits,
             intake=self._intake,
@@ -204,7 +204,7 @@ class Queue:
             self.path,
             self._config,
             partitions=self._partitions,
-            lanes=self._lanes,
+            places=self._places,
             needs=needs_of(self._work, self._offsets),
             inventory=self._inventory,
             commits=self._commits,
@@ -347,13 +347,13 @@ class Queue:
                 self._check_keyless_allowed()
             columns = columns_of(pairs, self._next_keyless_partition(), len(self._data), bytes_max, way)
             for number in columns:
-                self._lanes.at(number).check_takes_appends()
+                self._places.at(number).check_takes_appends()
             tickets: dict[int, PendingAppend] = {}
             failed: dict[int, MillpondError] = {}
             now_ms = _now_ms()
             for number, column in columns.items():
                 try:
-                    tickets[number] = self._lanes.at(number).append(column.batches(now_ms))
+                    tickets[number] = self._places.at(number).append(column.batches(now_ms))
                 except (StorageFull, StorageFailed, CorruptBatch) as error:
                     failed[number] = error
             unconfirmed = self._confirm_writes(list(tickets.values()))
@@ -753,10 +753,10 @@ class Queue:
         with self._tracked_call():
             self._intake.take_in()
             progress, _ = self._work.logs()
-            scheduled = [] if self._lanes.scheduled is None else [self._lanes.scheduled]
+            scheduled = [] if self._places.scheduled is None else [self._places.scheduled]
             source = Source(
                 self.path,
-                records=lambda: [*self._lanes.messages.values(), *self._work.logs()[1]],
+                records=lambda: [*self._places.messages.values(), *self._work.logs()[1]],
                 positions=[*progress, *scheduled, self._offsets_log],
                 pause=self._intake.scheduler.turn,
                 is_compacted=self._config.cleanup_policy != "delete",

@@ -23,7 +23,7 @@ class Begun(NamedTuple):
     """A message that a handler has started, and the number of its earlier failures."""
 
     partition: int
-    """The message's place (see `lanes`)."""
+    """The message's place (see `_places`)."""
     offset: int
     failures: int
 

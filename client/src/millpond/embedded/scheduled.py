@@ -28,9 +28,9 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from millpond._core.queue_messages import ScheduledMessage
+from millpond.embedded._places import TOPIC, Places, place_of
 from millpond.embedded.columns import BATCH_BYTES_MAX
 from millpond.embedded.commits import Commits
-from millpond.embedded.lanes import TOPIC, Lanes, place_of
 from millpond.embedded.partition import Partition, PendingAppend, RawRecord
 from millpond.embedded.sending import CRON, DUE, GIVEN, ID, next_run
 from millpond.wire import companions
@@ -74,8 +74,8 @@ class _PostingIntent(NamedTuple):
 class Scheduler:
     """Appends scheduled messages to their target logs when they are due. Thread-safe."""
 
-    def __init__(self, lanes: Lanes, commits: Commits) -> None:
-        self._lanes = lanes
+    def __init__(self, places: Places, commits: Commits) -> None:
+        self._places = places
         self._commits = commits
         self.turn: Final = threading.Lock()
         """While this lock is held, no message is posted."""
@@ -102,7 +102,7 @@ class Scheduler:
         """Post messages that are due, and return whether there were any. Errors are logged, since no caller
         waits for the messages.
         """
-        log = self._lanes.scheduled
+        log = self._places.scheduled
         if log is None or not self.turn.acquire(blocking=False):
             return False
         try:
@@ -150,7 +150,7 @@ class Scheduler:
         """Yield the log, if there is one, while the state is current and no posting is under way."""
         with self.turn:
             try:
-                if (log := self._lanes.scheduled) is not None:
+                if (log := self._places.scheduled) is not None:
                     self._catch_up(log)
                     if self._posting is not None:
                         self._complete_posting(log, self._posting)
@@ -186,7 +186,7 @@ class Scheduler:
         if (due := headers.get(DUE)) is not None:
             due_ms, priority = due.decode().split()
             number = int(headers.get(_NUMBER) or record.offset)
-            place, count = place_of(priority), len(self._lanes.partitions)
+            place, count = place_of(priority), len(self._places.partitions)
             if place is None:
                 place = number % count if record.key is None else partition_for(record.key, count)
             size_bytes = len(record.key or b"") + len(record.value or b"") + sum(map(len, headers.values()))
@@ -247,7 +247,7 @@ class Scheduler:
                 headers=[_posted_headers(record) for record in records],
                 producer=Producer(posting.producer_id, 0, posting.sequence),
             )
-            self._wait_durable(self._lanes.at(posting.place).append_once(batch))
+            self._wait_durable(self._places.at(posting.place).append_once(batch))
         runs = [(record, _next_run(record, each)) for each, record in found.items() if CRON in record.headers]
         marker = encode_batch(
             [None, *(record.value for record, _ in runs)],

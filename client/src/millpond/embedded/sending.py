@@ -1,4 +1,4 @@
-"""The options of a produce call: priority, time to live and due time. See `lanes` for places."""
+"""The options of a produce call: priority, time to live and due time. See `_places`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from millpond._core.durations import Duration, ttl_ms
 from millpond._core.schedule_times import When
-from millpond.embedded.lanes import SCHEDULED, place_of
+from millpond.embedded._places import SCHEDULED, place_of
 from millpond.wire.companions import EXPIRES, companion
 from millpond.wire.record import Headers
 from millpond.wire.schedules import AHEAD_MS_MAX, ID_BYTES_MAX

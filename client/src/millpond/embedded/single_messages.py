@@ -18,7 +18,7 @@ from millpond._core.queue_messages import (
     newest,
     with_letter,
 )
-from millpond.embedded.lanes import LETTERS
+from millpond.embedded._places import LETTERS
 from millpond.embedded.partition import Partition, RawRecord
 from millpond.embedded.work import ASK_SECONDS
 from millpond.embedded.work_queues import WorkQueues
@@ -68,16 +68,16 @@ class SingleMessages:
 
     def find(self, group: str, key: bytes) -> MessageStatus | None:
         """Return the message with this key. The dead letters are asked last, as on a cluster."""
-        lanes = [self._find_at(group, place, key) for place in self._work.places() if place != LETTERS]
-        found = newest([each for each in lanes if each is not None])
+        messages = [self._find_at(group, place, key) for place in self._work.sources() if place != LETTERS]
+        found = newest([each for each in messages if each is not None])
         is_open = found is not None and found.state not in ("settled", "dead")
-        if is_open or LETTERS not in self._work.places():
+        if is_open or LETTERS not in self._work.sources():
             return found
         letter = self._find_at(group, LETTERS, key)
         return with_letter(found, [] if letter is None else [letter])
 
     def _find_at(self, group: str, place: int, key: bytes) -> MessageStatus | None:
-        partition = self._work.places()[place]
+        partition = self._work.sources()[place]
         table = self._work.read(group, place, lambda table: table)
         record = None
         with self._searching:
@@ -127,12 +127,12 @@ class SingleMessages:
         return 0
 
     def _place_of(self, found: MessageStatus) -> int:
-        return next(at for at, each in self._work.places().items() if each.log.partition == found.record[:2])
+        return next(at for at, each in self._work.sources().items() if each.log.partition == found.record[:2])
 
     def count(self, group: str) -> WorkCounts:
         """Count a group's messages."""
         describe = partial(administration.describe, now_ms=_now_ms())
-        found = {place: self._work.read(group, place, describe) for place in self._work.places()}
+        found = {place: self._work.read(group, place, describe) for place in self._work.sources()}
         dead = sum(each.dead for each in found.values())
         if (letters := found.get(LETTERS)) is not None:  # redriven ones count as what they are now
             dead -= letters.finished + letters.ready + letters.leased + letters.waiting
@@ -154,7 +154,7 @@ class SingleMessages:
             raise InvalidConfig(key="limit", reason=f"must be at least 1, not {limit}")
         lists = [
             self._list_at(group, place, _LISTED[state], after.get(log.log.partition, 0), min(limit, PAGE))
-            for place, log in self._work.places().items()
+            for place, log in self._work.sources().items()
             if place == LETTERS or state != "dead"
         ]
         found: list[MessageStatus] = []
@@ -167,7 +167,7 @@ class SingleMessages:
     def _list_at(
         self, group: str, place: int, state: State, start: int, size: int
     ) -> Iterator[MessageStatus]:
-        partition, records = self._work.places()[place], dict[int, RawRecord]()
+        partition, records = self._work.sources()[place], dict[int, RawRecord]()
         listing = partial(administration.list_records, state=state, now_ms=_now_ms(), limit=size)
         while page := self._work.read(group, place, partial(listing, start=start)):
             for listed in page:

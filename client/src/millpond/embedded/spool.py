@@ -7,7 +7,7 @@ Only one process can have a queue open, but any number can produce to it (`produ
 file, and holds that file's lock while writing. The process that has the queue open appends the batches to
 their partitions unchanged, and removes a file that has been idle for a while, under its lock. The batches
 carry a producer id and sequence numbers, so that those already in the log are recognised after a crash. The
-leader epoch field, which every log overwrites, holds the place (`lanes`).
+leader epoch field, which every log overwrites, holds the place (`_places`).
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ import time
 from pathlib import Path
 from typing import Final
 
+from millpond.embedded._places import Places
 from millpond.embedded.commits import Commits
-from millpond.embedded.lanes import Lanes
 from millpond.embedded.partition import PendingAppend
 from millpond.embedded.scheduled import Scheduler
 from millpond.embedded.shield import Arrivals
@@ -50,9 +50,11 @@ def framed(batch: Batch, partition: int) -> bytes:
 class Intake:
     """Appends spooled records, and scheduled messages that are due, to the queue's logs. Thread-safe."""
 
-    def __init__(self, files: Files, path: Path, lanes: Lanes, commits: Commits, arrivals: Arrivals) -> None:
-        self._spools = [_Spool(files, path / name, lanes, commits) for name in (DIRECTORY, MORE_DIRECTORY)]
-        self.scheduler: Final = Scheduler(lanes, commits)
+    def __init__(
+        self, files: Files, path: Path, places: Places, commits: Commits, arrivals: Arrivals
+    ) -> None:
+        self._spools = [_Spool(files, path / name, places, commits) for name in (DIRECTORY, MORE_DIRECTORY)]
+        self.scheduler: Final = Scheduler(places, commits)
         self._arrivals = arrivals
         self._due = 0.0
 
@@ -80,10 +82,10 @@ class Intake:
 class _Spool:
     """Reads the files that other processes write to one spool directory into the logs. Thread-safe."""
 
-    def __init__(self, files: Files, directory: Path, lanes: Lanes, commits: Commits) -> None:
+    def __init__(self, files: Files, directory: Path, places: Places, commits: Commits) -> None:
         self._files = files
         self._directory = directory
-        self._lanes = lanes
+        self._places = places
         self._commits = commits
         self._turn = threading.Lock()
         self._positions: dict[str, int] = {}
@@ -147,7 +149,7 @@ class _Spool:
             while (found := _next_batch(file, self._positions.get(name, 0))) is not None:
                 batch, size_bytes = found
                 try:
-                    ticket = self._lanes.at(batch.header.leader_epoch).append_once(batch)
+                    ticket = self._places.at(batch.header.leader_epoch).append_once(batch)
                 except MillpondError as error:
                     if name not in self._troubles:
                         self._troubles.add(name)

@@ -13,7 +13,7 @@ from typing import Any, Final, Literal, Self
 
 from millpond._core.consumer.record_batch import Reading, deserialize_record
 from millpond._core.serdes import Encode, Key, SerdeContext, Serializer, Value, encode_with
-from millpond.embedded.lanes import TOPIC
+from millpond.embedded._places import TOPIC
 from millpond.embedded.partition import Partition, RawRecord
 from millpond.embedded.shield import Arrivals
 from millpond.embedded.spool import POLL_SECONDS

@@ -12,9 +12,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from millpond.embedded._places import Places
 from millpond.embedded.commits import Commits
 from millpond.embedded.keys import Keys
-from millpond.embedded.lanes import Lanes
 from millpond.embedded.partition import Partition
 from millpond.embedded.retention import Needs
 from millpond.wire.errors import MillpondError
@@ -56,7 +56,7 @@ class Upkeep:
         config: TopicConfig,
         *,
         partitions: Sequence[Partition],
-        lanes: Lanes,
+        places: Places,
         needs: Callable[[int], Needs],
         inventory: Inventory,
         commits: Commits,
@@ -67,8 +67,8 @@ class Upkeep:
         self._path = path
         self._config = config
         self._partitions = partitions
-        self._lanes = lanes
-        self._data = lanes.partitions
+        self._places = places
+        self._data = places.partitions
         self._needs = needs
         self._inventory = inventory
         self._commits = commits
@@ -142,7 +142,7 @@ class Upkeep:
         """Delete the records that are past the retention limits, in all logs of messages."""
         self._retention_due = time.monotonic() + RETENTION_SECONDS
         has_limit = self._config.retention_ms is not None or self._config.retention_bytes is not None
-        for place, partition in self._lanes.messages.items():
+        for place, partition in self._places.messages.items():
             needs = self._needs(place) if has_limit else Needs({}, 0)
             with partition.lock:
                 log = partition.log

@@ -28,8 +28,8 @@ from weakref import WeakValueDictionary
 from millpond._core.queue_lanes import DEAD, revived
 from millpond._core.worker.messages import Message
 from millpond._core.worker.prefetcher import FAIR_AHEAD_MAX, READY_BYTES_MAX
+from millpond.embedded._places import LETTERS, Places, priority_at
 from millpond.embedded.commits import Commits
-from millpond.embedded.lanes import LETTERS, Lanes, priority_at
 from millpond.embedded.partition import Partition, RawRecord
 from millpond.embedded.read_ahead import ReadAhead, size_of
 from millpond.embedded.running import Begun, Running
@@ -176,7 +176,7 @@ class Home:
     files: Files
     path: Path
     topic_id: str
-    lanes: Lanes
+    places: Places
     commits: Commits
     intake: Intake
     log: WorkLog
@@ -184,8 +184,8 @@ class Home:
     """The log of dead letters, which is created for the first one."""
 
     def log_at(self, place: int) -> Partition:
-        """Return the log of a lane, or that of the dead letters."""
-        return self.letters() if place == LETTERS else self.lanes.at(place)
+        """Return a log of messages, or that of the dead letters."""
+        return self.letters() if place == LETTERS else self.places.at(place)
 
 
 class Group:
@@ -216,7 +216,7 @@ class Group:
         self._has_trouble = False
         self.failure: BaseException | None = None
         (letters,) = home.log.ask([ReadProgress(self._key(LETTERS))])
-        logs = {**home.lanes.messages, **({LETTERS: home.letters()} if letters.progress.is_closed else {})}
+        logs = {**home.places.messages, **({LETTERS: home.letters()} if letters.progress.is_closed else {})}
         self._tables = self._load_lease_tables(logs, self.running.found, terms)
         """The lease table of each place."""
         self._thread = threading.Thread(target=self._run_thread, name="millpond-work", daemon=True)
@@ -362,7 +362,7 @@ class Group:
             self._disconnect(taker, now_ms)
         has_news = home.intake.look()
         questions = len(self._questions)  # later ones may be about records that the tables do not know yet
-        self._add_new_lanes(
+        self._add_new_places(
             now, has_letters=any(self._questions[at][0] == LETTERS for at in range(questions))
         )
         for number, table in self._tables.items():
@@ -412,11 +412,11 @@ class Group:
             for number, table in self._tables.items():
                 table.connect(taker.name, (), now, taker.terms, redriven_only=number == LETTERS)
 
-    def _add_new_lanes(self, now: float, *, has_letters: bool) -> None:
+    def _add_new_places(self, now: float, *, has_letters: bool) -> None:
         """Load lease tables for logs that the first message of a priority has created meanwhile, and for the
         dead letters if somebody asks about them.
         """
-        logs = self._home.lanes.messages
+        logs = self._home.places.messages
         if has_letters:
             logs = {**logs, LETTERS: self._home.letters()}
         if not logs.keys() <= self._tables.keys():
@@ -458,7 +458,7 @@ class Group:
         got any.
         """
         taker.is_fair, self._leased_bytes = any(table.placement.source for table in self._tables.values()), 0
-        room, count = taker.room(now), len(self._home.lanes.partitions)
+        room, count = taker.room(now), len(self._home.places.partitions)
         if taker.terms.rate:
             room = max(0, min(room, self._bucket.room(taker.terms.rate, now)))
         self._turn += 1

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from millpond._core.consumer.record_batch import Reading
+from millpond.embedded._places import LETTERS, Places
 from millpond.embedded.commits import Commits
-from millpond.embedded.lanes import LETTERS, Lanes
 from millpond.embedded.partition import Partition, RawRecord
 from millpond.embedded.settings import Settings, note_workers
 from millpond.embedded.spool import Intake
@@ -63,7 +63,7 @@ class WorkQueues:
         *,
         topic: str,
         settings: Settings,
-        lanes: Lanes,
+        places: Places,
         is_compacted: bool,
         commits: Commits,
         intake: Intake,
@@ -76,7 +76,7 @@ class WorkQueues:
         self._settings = settings
         self._topic_id = settings.topic_id
         self._is_compacted = is_compacted
-        self._lanes = lanes
+        self._places = places
         self._commits = commits
         self._intake = intake
         self._open_log = open_log
@@ -89,7 +89,7 @@ class WorkQueues:
         self._workers: list[Worker[Any, Any]] = []
         if exists(self._letters_topic):
             self.letters()
-        if exists(PROGRESS) and not lanes.partitions[0].waits_for_sync:
+        if exists(PROGRESS) and not places.partitions[0].waits_for_sync:
             with suppress(CorruptBatch):  # `worker` raises it
                 self._clamp_progress_to_log_ends()
 
@@ -99,7 +99,7 @@ class WorkQueues:
         """
         log = self._work_log()
         for group in log.groups():
-            ends = {place: partition.bounds()[1] for place, partition in self._lanes.messages.items()}
+            ends = {place: partition.bounds()[1] for place, partition in self._places.messages.items()}
             log.ask(
                 [
                     LoadProgress((group, self._topic_id, number), ((0, 0),), end)
@@ -189,7 +189,7 @@ class WorkQueues:
                 self._files,
                 self._path,
                 self._topic_id,
-                self._lanes,
+                self._places,
                 self._commits,
                 self._intake,
                 self._work_log(),
@@ -199,13 +199,13 @@ class WorkQueues:
         return group
 
     def _check_not_compacted(self) -> None:
-        if self._is_compacted and self._lanes.partitions[0].log.options.compaction is not None:
+        if self._is_compacted and self._places.partitions[0].log.options.compaction is not None:
             reason = f"a compacted queue has no workers: {_WHY_NOT_BOTH}"
             raise InvalidConfig(key="cleanup_policy", reason=reason)
 
-    def places(self) -> dict[int, Partition]:
+    def sources(self) -> dict[int, Partition]:
         """The logs that workers take from, by place; the dead letters are the last, if there are any."""
-        return {**self._lanes.messages, **({} if self._letters is None else {LETTERS: self._letters})}
+        return {**self._places.messages, **({} if self._letters is None else {LETTERS: self._letters})}
 
     def change(self, name: str, place: int, function: Callable[[LeaseTable], T]) -> T:
         """Call a function with a group's lease table, and return its result once its changes are stored."""
@@ -222,7 +222,7 @@ class WorkQueues:
                 progress = self._work_log().ask([ReadProgress((name, self._topic_id, place))])[0].progress
         if group is not None:
             return group.ask(place, function)
-        log = self.places()[place]
+        log = self.sources()[place]
         start, end = log.bounds()
         table = LeaseTable(
             progress,
