@@ -12,7 +12,7 @@ from typing import Literal
 import pytest
 
 from millpond import embedded
-from millpond.embedded import queue as queue_module
+from millpond.embedded import _store
 from millpond.errors import ClientClosed, MillpondError, OperationTimeout, StorageFailed
 from tests.unit.sdk.embedded.watched import WAIT_SECONDS_MAX, WatchedFiles
 
@@ -60,7 +60,7 @@ def test_a_clean_close_is_believed_and_nothing_is_verified(directory: Path) -> N
     with embedded.open(directory) as queue:
         queue.produce_many([(b"%d" % n, b"v") for n in range(100)])
     with embedded.open(directory) as queue:
-        assert all(entry.log.recovery.clean_epoch == 0 for entry in queue._partitions)
+        assert all(entry.log.recovery.clean_epoch == 0 for entry in queue._store._partitions)
 
 
 def test_close_waits_for_calls_under_way_and_they_succeed(directory: Path) -> None:
@@ -78,7 +78,7 @@ def test_close_waits_for_calls_under_way_and_they_succeed(directory: Path) -> No
         producing = pool.submit(queue.produce, b"k", b"v")
         assert reached.wait(WAIT_SECONDS_MAX)
         closing = pool.submit(queue.close)
-        while not queue._closing:
+        while not queue._store.closing:
             assert not closing.done()
         with pytest.raises(ClientClosed):
             queue.produce(b"k", b"too late")
@@ -106,7 +106,7 @@ def test_close_gives_up_on_a_call_that_does_not_end_and_may_be_called_again(
             assert go.wait(WAIT_SECONDS_MAX)
 
     files.hook = hold
-    monkeypatch.setattr(queue_module, "_CLOSE_SECONDS_MAX", 0.05)
+    monkeypatch.setattr(_store, "_CLOSE_SECONDS_MAX", 0.05)
     with ThreadPoolExecutor() as pool:
         producing = pool.submit(queue.produce, b"k", b"v")
         assert reached.wait(WAIT_SECONDS_MAX)
@@ -168,7 +168,7 @@ def test_close_makes_what_flush_interval_left_open_durable_and_ends_its_thread(
         queue.produce_many([(b"%d" % n, b"v") for n in range(10)])
     assert threading.active_count() == before
     with embedded.open(directory, flush="interval") as queue:
-        assert all(entry.log.recovery.clean_epoch == 0 for entry in queue._partitions)
+        assert all(entry.log.recovery.clean_epoch == 0 for entry in queue._store._partitions)
         assert queue.stats().records == 10
 
 

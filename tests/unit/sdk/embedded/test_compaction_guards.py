@@ -43,8 +43,8 @@ def test_a_queue_with_workers_of_an_earlier_version_opens_and_loses_no_job(
     expected = extracted("queue", 6, tmp_path)
     with embedded.open(tmp_path, config=COMPACT) as queue:
         queue.produce_many([(b"same", b"first"), (b"same", b"second")])
-        for partition in queue._data:
-            queue._upkeep.compact(partition, is_forced=True)
+        for partition in queue._store.data:
+            queue._store.upkeep.compact(partition, is_forced=True)
         queue.worker(next(iter(expected["queues"]))).close()
         assert len(list(queue.consume("new", timeout=0))) == len(expected["records"]) + 2
     assert "is not compacted, because it has workers" in caplog.text

@@ -76,7 +76,7 @@ class History:
             order[key].append(value)
         assert all(numbers == list(range(len(numbers))) for numbers in offsets.values())
         assert all(values == sorted(values) for values in order.values())
-        committed = queue._offsets.get("group", 0) or 0
+        committed = queue._store.offsets.get("group", 0) or 0
         assert committed in (self.committed, self.committing)
 
 
@@ -233,7 +233,7 @@ def test_a_crash_at_any_operation_undoes_no_outcome_and_loses_no_message(
             queue.close()
         except (SimulatedCrash, MillpondError):
             if queue is not None:
-                for group in queue._work._groups.values():
+                for group in queue._store.work._groups.values():
                     group._thread.join()
         files.crash() if is_power_loss else files.kill()
         with opened(files) as queue:
@@ -256,7 +256,7 @@ def test_a_crash_at_any_operation_loses_and_repeats_nothing_of_others(*, is_powe
                 producer.produce_many([(value, value * 30) for value in values])
                 acknowledged += values
                 if number % 2:
-                    queue._intake.take_in()
+                    queue._store.intake.take_in()
             queue.close()
 
     def prepared(seed: int) -> SimFiles:

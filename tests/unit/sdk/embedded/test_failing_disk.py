@@ -217,11 +217,11 @@ def test_a_producer_is_not_told_of_success_because_another_got_its_offset_after_
     files = SimFiles(Random(1))
     with embedded.open(HOME, partitions=1, files=files) as queue:
         queue.produce(b"k", b"safe")
-        ticket = queue._data[0].append([encode_batch([b"doubtful"], 0)])
+        ticket = queue._store.data[0].append([encode_batch([b"doubtful"], 0)])
         files.fail_next_sync()
-        queue._commits.sync(queue._data)
+        queue._store.commits.sync(queue._store.data)
         assert queue.produce(b"k", b"another") == (0, ticket.base_offset)
-        (error,) = queue._commits.wait([ticket]).values()
+        (error,) = queue._store.commits.wait([ticket]).values()
         assert isinstance(error, StorageFailed)
         assert error.outcome == "unknown"
 
@@ -276,7 +276,7 @@ def test_with_flush_interval_a_failed_partition_stays_offline_until_the_queue_is
     broken, sound = key_of(0, 2), key_of(1, 2)
     queue.produce(broken, b"1")
     files.fail_next_sync(log_path(files, "queue-0-"), written=1.0)
-    queue._commits.sync(queue._partitions)
+    queue._store.commits.sync(queue._store._partitions)
     for _ in range(2):
         with pytest.raises(StorageFailed) as caught:
             queue.produce(broken, b"2")
@@ -342,8 +342,8 @@ def test_every_sound_record_is_handed_out_before_corruption_is_raised(found: str
     if found == "at start":
         files.kill()
         queue = embedded.open(HOME, partitions=2, files=files)
-        queue._closing = True
-        queue._taken.close()
+        queue._store.closing = True
+        queue._store._taken.close()
         (name,) = (entry for entry in files.list(HOME / "partitions") if entry.startswith("queue-0-"))
         files.unlink(HOME / "partitions" / name / "checkpoint")
     with embedded.open(HOME, partitions=2, files=files) as queue:
@@ -405,8 +405,8 @@ def test_records_before_a_batch_whose_columns_make_no_sense_are_handed_out_first
         queue.produce(b"k", b"3")
         header = encode_batch([b"v", b"w"], 0).header
         senseless = seal(header, bytes(header.size_bytes - HEADER_BYTES))
-        ticket = queue._data[0].append([senseless])
-        assert queue._commits.wait([ticket]) == {}
+        ticket = queue._store.data[0].append([senseless])
+        assert queue._store.commits.wait([ticket]) == {}
         queue.produce(b"k", b"behind it")
         received = []
 

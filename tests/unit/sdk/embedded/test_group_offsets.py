@@ -10,7 +10,7 @@ from typing import Literal
 import pytest
 
 from millpond import embedded
-from millpond.embedded import queue as queue_module
+from millpond.embedded import _store
 from millpond.embedded.partition import RawRecord
 from millpond.errors import StorageFull
 from millpond_broker.storage.document import write_document
@@ -23,7 +23,7 @@ LAZY = {"flush_interval_ms": 3_600_000}
 
 def offsets_bytes(queue: embedded.Queue) -> int:
     """Size of the log of committed offsets."""
-    return queue._partitions[-1].log.size_bytes
+    return queue._store._partitions[-1].log.size_bytes
 
 
 def filled(queue: embedded.Queue, records: int) -> list[RawRecord]:
@@ -50,7 +50,7 @@ def test_the_offsets_log_stays_bounded_however_much_is_committed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """30,000 commits here shorten it as often as half a million do at its real segment size."""
-    monkeypatch.setattr(queue_module, "_OFFSETS_SEGMENT_BYTES", 1 << 16)
+    monkeypatch.setattr(_store, "_OFFSETS_SEGMENT_BYTES", 1 << 16)
     files = SimFiles(Random(1))
     with embedded.open(HOME, partitions=1, flush="interval", config=LAZY, files=files) as queue:
         records = filled(queue, 1000)
@@ -71,7 +71,7 @@ def test_the_offsets_log_stays_bounded_when_what_holds_is_larger_than_a_segment(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Many groups: were shortening due again at once, every commit would write all of it."""
-    monkeypatch.setattr(queue_module, "_OFFSETS_SEGMENT_BYTES", 4096)
+    monkeypatch.setattr(_store, "_OFFSETS_SEGMENT_BYTES", 4096)
     files = SimFiles(Random(1))
     with embedded.open(HOME, partitions=1, flush="interval", config=LAZY, files=files) as queue:
         (record,) = filled(queue, 1)
@@ -88,7 +88,7 @@ def test_the_offsets_log_stays_bounded_when_what_holds_is_larger_than_a_segment(
 def test_a_crash_at_any_operation_while_the_offsets_log_is_shortened_loses_no_commit(
     monkeypatch: pytest.MonkeyPatch, flush: Literal["commit", "interval"]
 ) -> None:
-    monkeypatch.setattr(queue_module, "_OFFSETS_SEGMENT_BYTES", 4096)
+    monkeypatch.setattr(_store, "_OFFSETS_SEGMENT_BYTES", 4096)
     prepared = SimFiles(Random(1))
     with embedded.open(HOME, partitions=1, flush=flush, files=prepared) as queue:
         records = filled(queue, 100)
@@ -101,8 +101,8 @@ def test_a_crash_at_any_operation_while_the_offsets_log_is_shortened_loses_no_co
         under_way = ("", 0)
         finished = True
         queue = embedded.open(HOME, partitions=1, flush=flush, files=files)
-        before = queue._partitions[-1].log.log_start
-        for group, offsets in queue._offsets.groups().items():
+        before = queue._store._partitions[-1].log.log_start
+        for group, offsets in queue._store.offsets.groups().items():
             committed[group] = offsets[0]
         try:
             files.crash_after(operations)
@@ -110,7 +110,7 @@ def test_a_crash_at_any_operation_while_the_offsets_log_is_shortened_loses_no_co
                 under_way = (f"group-{n % 3}", records[n].offset + 1)
                 queue.commit(f"group-{n % 3}", records[n])
                 committed[under_way[0]] = under_way[1]
-                if queue._partitions[-1].log.log_start > before and n > 50:
+                if queue._store._partitions[-1].log.log_start > before and n > 50:
                     break
         except SimulatedCrash:
             finished = False
@@ -121,17 +121,17 @@ def test_a_crash_at_any_operation_while_the_offsets_log_is_shortened_loses_no_co
             files.kill()
         with embedded.open(HOME, partitions=1, flush=flush, files=files) as queue:
             for group, offset in committed.items():
-                found = queue._offsets.get(group, 0)
+                found = queue._store.offsets.get(group, 0)
                 assert found == offset or (group, found) == under_way
         if finished:
-            assert queue._partitions[-1].log.log_start > before, "the log was shortened meanwhile"
+            assert queue._store._partitions[-1].log.log_start > before, "the log was shortened meanwhile"
             break
 
 
 def test_a_full_disk_while_the_offsets_log_is_shortened_does_not_fail_the_commit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(queue_module, "_OFFSETS_SEGMENT_BYTES", 4096)
+    monkeypatch.setattr(_store, "_OFFSETS_SEGMENT_BYTES", 4096)
     files = SimFiles(Random(1))
     with embedded.open(HOME, partitions=1, files=files) as queue:
         records = filled(queue, 200)
@@ -156,13 +156,13 @@ def lose_records_but_not_commits(files: SimFiles, *, keep: int, records: int) ->
     """A queue with flush=interval whose power loss took records that a group had committed."""
     queue = embedded.open(HOME, partitions=1, flush="interval", config=LAZY, files=files)
     queue.produce_many([(b"k", b"old %d" % n) for n in range(keep)])
-    queue._commits.sync(queue._partitions)
+    queue._store.commits.sync(queue._store._partitions)
     for n in range(keep, records):
         queue.produce(b"k", b"old %d" % n)
     first, *_, last = queue.consume("group", timeout=0)
     queue.commit("group", last)
     queue.commit("other", first)
-    queue._commits.sync(queue._partitions[1:])
+    queue._store.commits.sync(queue._store._partitions[1:])
     end_thread(queue)
     files.crash()
 
@@ -197,7 +197,7 @@ def test_taking_a_commit_back_is_durable_before_new_records_can_be() -> None:
         queue = embedded.open(HOME, partitions=1, flush="interval", config=LAZY, files=files)
         end = queue.stats().partitions[0].log_end
         queue.produce_many([(b"k", b"new %d" % n) for n in range(20)])
-        queue._commits.sync(queue._partitions[:1])
+        queue._store.commits.sync(queue._store._partitions[:1])
         end_thread(queue)
         files.crash()
         with embedded.open(HOME, partitions=1, flush="interval", files=files) as queue:
@@ -215,7 +215,7 @@ def test_a_commit_past_the_end_is_not_believed_though_the_offsets_log_is_damaged
         write_document(files, path.with_name("checkpoint"), "checkpoint", DURABLE)
         files.flip_bit(path, (files.list(path.parent)[path.name] - 10) * 8)
         with embedded.open(HOME, partitions=1, flush="interval", config=LAZY, files=files) as queue:
-            assert queue._offsets.damage is not None
+            assert queue._store.offsets.damage is not None
             end = queue.stats().partitions[0].log_end
             queue.produce_many([(b"k", b"new %d" % n) for n in range(20)])
             found = [record.value for record in queue.consume("group", timeout=0)]

@@ -100,7 +100,7 @@ def test_a_distant_message_keeps_no_others_on_disk_and_backups_follow(
         for _ in range(10):
             producer.schedule(None, b"soon", delay=0)
             assert next(records).value == b"soon"
-        start, end = queue._places.scheduled.bounds()
+        start, end = queue._store.places.scheduled.bounds()
         assert end - start < 10
         queue.backup(copy)
         killed = shutil.copytree(directory, directory.with_name("killed"))

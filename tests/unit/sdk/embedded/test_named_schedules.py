@@ -72,7 +72,7 @@ def test_a_schedule_that_is_replaced_while_it_is_posted_does_not_come_back(tmp_p
         monkeypatch.setattr(scheduled, "_next_run", replace_meanwhile)
         queue.schedule(None, b"tick", every=60, id="tick")
         clock[0] += 60_000
-        queue._intake.take_in()
+        queue._store.intake.take_in()
         clock[0] += 1000
     clock[0] += HOUR_MS
     assert [each.value for each in posted(path)] == [b"tick", b"once"]

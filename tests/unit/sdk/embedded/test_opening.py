@@ -241,8 +241,8 @@ def crashed(directory: Path) -> None:
     """A queue with one more record that no clean close vouches for: recovery has work to do."""
     queue = embedded.open(directory, files=WatchedFiles(syncs_really=False))
     queue.produce(b"k", b"w")
-    queue._closing = True
-    queue._taken.close()
+    queue._store.closing = True
+    queue._store._taken.close()
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.EMFILE, errno.ENOSPC])

@@ -12,8 +12,7 @@ from typing import Any
 import pytest
 
 from millpond import embedded
-from millpond.embedded import opening, upkeep
-from millpond.embedded import queue as queue_module
+from millpond.embedded import _writer, opening, upkeep
 from tests.unit.sdk.embedded.watched import WAIT_SECONDS_MAX, WatchedFiles, key_of
 
 # --- stats ----------------------------------------------------------------------------------------
@@ -89,7 +88,7 @@ def test_stats_taken_while_writers_go_on_add_up(directory: Path) -> None:
 def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[int]]:
     """The wall clock of the queue, in ms; and retention looks at every produce."""
     now = [1_800_000_000_000]
-    for module in (queue_module, upkeep):
+    for module in (_writer, upkeep):
         monkeypatch.setattr(module, "_now_ms", lambda: now[0])
     monkeypatch.setattr(upkeep, "RETENTION_SECONDS", 0.0)
     monkeypatch.setattr(opening, "OsFiles", lambda: WatchedFiles(syncs_really=False))

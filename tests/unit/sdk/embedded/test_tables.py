@@ -53,8 +53,8 @@ def test_large_batches_with_missing_ends_are_passed_over(directory: Path) -> Non
     with embedded.open(directory, partitions=1, config={"cleanup_policy": "compact"}) as queue:
         queue.produce_many([(b"first", large), (b"a", b"1"), (b"b", b"1")])
         queue.produce_many([(b"a", large), (b"b", b"2")])
-        queue._upkeep.compact(queue._data[0], is_forced=True)
-        assert [record.offset for record in queue._data[0].read(1, 1 << 20)] == [3, 4]
+        queue._store.upkeep.compact(queue._store.data[0], is_forced=True)
+        assert [record.offset for record in queue._store.data[0].read(1, 1 << 20)] == [3, 4]
         with queue.table() as table:
             assert sorted(table) == [b"a", b"b", b"first"]
 
@@ -64,8 +64,8 @@ def test_compaction_leaves_the_latest_records_and_everything_else_works(director
         for round_ in range(20):
             queue.produce_many([(b"%d" % number, b"%d" % round_) for number in range(50)])
         before = sum(entry.size_bytes for entry in queue.stats().partitions)
-        for partition in queue._data:
-            queue._upkeep.compact(partition, is_forced=True)
+        for partition in queue._store.data:
+            queue._store.upkeep.compact(partition, is_forced=True)
         assert sum(entry.size_bytes for entry in queue.stats().partitions) < before / 4
         records = list(queue.consume("readers", timeout=0))
         assert sorted((record.key, record.value) for record in records) == sorted(
@@ -102,7 +102,7 @@ def test_keys_that_retention_removes_leave_the_table(directory):
     with embedded.open(directory, partitions=1, config=config) as queue, queue.table() as table:
         for number in range(20):
             table.set(b"%d" % number, os.urandom(2000))
-        queue._upkeep.retain()
+        queue._store.upkeep.retain()
         table.catch_up()
         assert b"0" not in table
         assert table.copy() == {record.key: record.value for record in queue.consume("all", timeout=0)}
@@ -122,9 +122,9 @@ def test_a_table_that_has_missed_a_tombstone_drops_the_key(directory):
         queue.produce(b"gone", b"1")
         assert is_stuck.wait(60)
         queue.produce(b"gone", None)
-        while queue._data[0].read(0, 1 << 20)[0].key == b"gone":
+        while queue._store.data[0].read(0, 1 << 20)[0].key == b"gone":
             queue.produce(b"kept", b"2")
-            queue._upkeep.compact(queue._data[0], is_forced=True)
+            queue._store.upkeep.compact(queue._store.data[0], is_forced=True)
         may_go_on.set()
         table.catch_up()
         assert table.copy() == {b"kept": b"2"}

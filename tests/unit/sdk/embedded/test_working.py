@@ -185,7 +185,7 @@ def test_messages_wait_for_a_disk_that_cannot_be_read(
     monkeypatch.setattr(work, "TROUBLE_SECONDS", 0.01)
     with embedded.open(directory, partitions=2) as queue:
         places = queue.produce_many([(b"%d" % number, b"v") for number in range(20)])
-        partition, is_broken = queue._data[0], True
+        partition, is_broken = queue._store.data[0], True
         read = partition.read
 
         def fails(*arguments):
@@ -233,7 +233,7 @@ def test_the_log_of_outcomes_stays_small(directory: Path, monkeypatch: pytest.Mo
         for message in worker._taker.begun.copy().values():
             if message[0] not in kept:
                 message[0].ack().result(WAIT_SECONDS)
-        stored = queue._work._stored
+        stored = queue._store.work._stored
         assert stored is not None
         assert stored.log.log_start > 0
     with embedded.open(directory) as queue, queue.worker("g") as worker:

@@ -164,9 +164,9 @@ def key_of(partition: int, partitions: int) -> bytes:
 
 def end_thread(queue: embedded.Queue) -> None:
     """A simulated death of the process does not end the real thread of flush=interval."""
-    with queue._changed:
-        queue._closing = True
-        queue._changed.notify_all()
-    queue._upkeep.stop()
-    queue._shield.stop()
-    queue._shield.join(10)
+    with queue._store._changed:
+        queue._store.closing = True
+        queue._store._changed.notify_all()
+    queue._store.upkeep.stop()
+    queue._store.shield.stop()
+    queue._store.shield.join(10)
