@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 
+from tests.architecture.headings import _FENCED, anchors
+
 ROOT = Path(__file__).parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 BROKER = ROOT / "broker/src/millpond_broker"
 
 _LINK = re.compile(r"\]\((?!https?:)([^)#\s]*)(?:#([^)\s]+))?\)")
 _FILE = re.compile(r"`(\w+/[\w/]+\.py)`")
-_HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
-_FENCED = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
 
 SOURCE_ROOTS = (
     ROOT,
@@ -22,15 +22,6 @@ SOURCE_ROOTS = (
 )
 PLACEHOLDER = "/F.py"
 """In "where a new feature goes"."""
-
-
-def anchors(page: Path) -> set[str]:
-    """What a link may name in a page: its headings, as hosts of repositories write them."""
-    headings = _HEADING.findall(_FENCED.sub("", page.read_text(encoding="utf-8")))
-    found = [re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings]
-    return {
-        f"{each}-{before}" if (before := found[:at].count(each)) else each for at, each in enumerate(found)
-    }
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)

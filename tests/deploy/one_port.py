@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 
-from tests.integration.manual.test_pages import follow_quickstart
+from tests.integration.manual.quickstart import follow_quickstart
 
 
 def main(address, victim):

@@ -14,7 +14,7 @@ from millpond_broker.core.metadata.commands import TOPIC_SETTINGS_LEVEL
 from tests.support.fakes.brokers import Brokers, Node, brokers
 from tests.support.seeds import seeds
 from tests.support.waiting import until
-from tests.unit.broker.replication.test_cleaner import clean, put, table
+from tests.unit.broker.replication.cleaning import clean, put, table
 
 pytestmark = pytest.mark.virtual_time
 

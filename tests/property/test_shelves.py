@@ -16,7 +16,7 @@ from millpond_broker.core.cluster.internal_topics import QUEUES
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, SHELF_LEVEL
 from millpond_broker.core.queues import supply
 from millpond_broker.queues import transfers
-from tests.property.test_giving_up import damage
+from tests.property.damaging import damage
 from tests.sim.cluster import script
 from tests.sim.cluster.group import COORDINATORS, small_coordinators
 from tests.sim.cluster.script import play, state_of, within

@@ -20,8 +20,8 @@ from millpond_broker import stopped
 from millpond_broker.storage.cluster_record import DirectoryRole, read_cluster_record, write_cluster_record
 from millpond_broker.storage.files import OsFiles
 from tests.integration.backup import everything
-from tests.integration.cluster import test_disasters as disasters
-from tests.integration.cluster.test_disasters import millpond
+from tests.integration.cluster import disasters
+from tests.integration.cluster.disasters import millpond
 from tests.support.cluster import healed
 
 MANUAL = Path(__file__).parents[3] / "docs/operate/backup.md"

@@ -13,7 +13,7 @@ from millpond.v1 import admin_pb2, produce_pb2
 from millpond_broker.core.replication.leader import LeaderTerm
 from millpond_broker.replication.partition import Partition
 from millpond_broker.storage.log import Log
-from tests.integration.broker.test_lifecycle import used_bytes
+from tests.integration.broker.disk_use import used_bytes
 from tests.sim.disk import SimFiles
 from tests.support.raw_client import RawClient, batch, code_of
 from tests.support.served_broker import OPTIONS, serving

@@ -13,36 +13,13 @@ import pytest
 import pytest_asyncio
 
 from millpond.v1 import admin_pb2, groups_pb2, metadata_pb2
+from tests.integration.broker.group_calls import admin, joined
 from tests.integration.broker.members import Member, partitions
 from tests.sim.disk import SimFiles
 from tests.support.raw_client import RawClient, batch, code_of, detail_of
 from tests.support.served_broker import OPTIONS, serving
 
 _numbers = count()
-
-
-async def admin(client, method, **request):
-    """An answer of the coordinator, or the name of the refusal."""
-    message = getattr(groups_pb2, f"{method}Request")(**request)
-    try:
-        return await client.call("GroupService", method, message)
-    except grpc.aio.AioRpcError as error:
-        return code_of(detail_of(error))
-
-
-async def joined(client, group, member_id, *topics, **options):
-    """A member that has joined, however long its coordinator takes to be ready."""
-    async with asyncio.timeout(20):
-        while True:
-            member = Member(client.channel, group, member_id)
-            try:
-                await member.join(*topics, **options)
-            except grpc.aio.AioRpcError as error:
-                if code_of(detail_of(error)) != "COORDINATOR_LOADING":
-                    raise
-                await asyncio.sleep(0.05)
-            else:
-                return member
 
 
 async def failure(member):

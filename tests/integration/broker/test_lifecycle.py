@@ -13,6 +13,7 @@ from millpond.v1 import metadata_pb2, produce_pb2
 from millpond.wire.batch import Producer
 from millpond.wire.errors import DirectoryInUse
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL
+from tests.integration.broker.disk_use import used_bytes
 from tests.sim.disk import SimFiles
 from tests.support.raw_client import RawClient, batch, code_of, detail_of, drain
 from tests.support.served_broker import DiskOnThread, serving
@@ -29,22 +30,6 @@ async def describe(client: RawClient) -> metadata_pb2.ClusterMetadata:
     found = await client.call("MetadataService", "Describe", metadata_pb2.DescribeRequest())
     assert isinstance(found, metadata_pb2.ClusterMetadata)
     return found
-
-
-def used_bytes(disk: SimFiles, directory: Path) -> int:
-    """Lengths of all files below a directory."""
-    return sum(
-        size or (used_bytes(disk, directory / name) if is_directory(disk, directory / name) else 0)
-        for name, size in disk.list(directory).items()
-    )
-
-
-def is_directory(disk: SimFiles, path: Path) -> bool:
-    try:
-        disk.list(path)
-    except NotADirectoryError:
-        return False
-    return True
 
 
 async def test_a_restart_keeps_records_producers_and_topics_under_new_epochs(tmp_path: Path) -> None:

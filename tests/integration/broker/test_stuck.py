@@ -9,7 +9,7 @@ from millpond.v1 import groups_pb2
 from millpond_broker.core.groups import stuck
 from millpond_broker.groups import lag
 from millpond_broker.observe.logs import JsonLines
-from tests.integration.broker.test_groups import admin, joined
+from tests.integration.broker.group_calls import admin, joined
 from tests.support.raw_client import batch
 from tests.support.waiting import until
 

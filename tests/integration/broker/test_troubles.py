@@ -22,7 +22,7 @@ from millpond_broker.replication import troubles as troubles_module
 from millpond_broker.replication.troubles import FEW_LOOKS_MIN, Troubles
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.storage.space import FREE_BYTES_MIN, WatchedFiles
-from tests.integration.broker.test_lifecycle import used_bytes
+from tests.integration.broker.disk_use import used_bytes
 from tests.sim.disk import SimFiles
 from tests.support.raw_client import RawClient, batch, code_of
 from tests.support.served_broker import Served, serving

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 from pathlib import Path
 
-from tests.integration.cli.test_up import row_of_ports, up
+from tests.integration.cli.running_up import row_of_ports, up
 
 
 def test_a_protocol_whose_port_is_taken_is_named_and_left_out(tmp_path: Path) -> None:

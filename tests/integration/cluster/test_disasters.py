@@ -4,8 +4,6 @@ import asyncio
 import re
 import shlex
 import shutil
-import subprocess
-import sys
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -13,29 +11,17 @@ import pytest
 
 from millpond.errors import InternalError
 from millpond.testing import LocalCluster
+from tests.integration.cluster.disasters import VALUES, fill, home, millpond, values
 from tests.support.cluster import HEALED_SECONDS, controller_of, healed
 from tests.support.waiting import until
 
 RUNBOOK = Path(__file__).parents[3] / "docs/operate/runbook.md"
-VALUES = sorted(b"%d" % number for number in range(300))
 
 
 def commands_under(heading):
     """The lines of the runbook's first block of commands under a heading, as words."""
     block = re.search(rf"^#+ {heading}\n.*?```sh\n(.*?)```", RUNBOOK.read_text(), re.DOTALL | re.MULTILINE)
     return [shlex.split(line, comments=True) for line in block[1].splitlines()]
-
-
-async def millpond(words, cwd=None):
-    assert words[0] == "millpond"
-    command = [sys.executable, "-m", *words]
-    return await asyncio.to_thread(
-        subprocess.run, command, cwd=cwd, capture_output=True, text=True, timeout=60
-    )
-
-
-def home(cluster, broker):
-    return cluster.data_dir / f"broker-{broker}"
 
 
 def wipe(cluster, broker):
@@ -48,17 +34,6 @@ def started_with(cluster, broker, flags):
     usual, process._command = process._command, (*process._command, *flags)
     yield
     process._command = usual
-
-
-async def fill(client, topic="orders", **options):
-    await client.admin.create_topic(topic, partitions=3, **options)
-    async with client.producer() as producer:
-        await producer.send_many(topic, VALUES, keys=VALUES)
-
-
-async def values(client, topic="orders"):
-    async with client.consumer(topic, stop="end") as consumer:
-        return sorted([record.value async for record in consumer])
 
 
 async def logged(cluster, broker, text):

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 import millpond
-from tests.integration.cli.test_up import up
+from tests.integration.cli.running_up import up
+from tests.integration.stored.archives import check, extracted
 from tests.integration.stored.make import EXPECTED
-from tests.integration.stored.test_stored import check, extracted
 
 pytestmark = pytest.mark.alone  # the peer ports are in its data, and another test's cluster may have them
 

@@ -19,7 +19,7 @@ import pytest
 from millpond.client import Client
 from millpond.errors import MillpondError, TransactionAborted
 from millpond.testing import LocalCluster
-from tests.integration.cluster.test_transactions import read, write
+from tests.integration.cluster.records import read, write
 from tests.support.cluster import healed
 
 

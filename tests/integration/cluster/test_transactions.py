@@ -6,39 +6,24 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from millpond.client import Client
-from millpond.consumer import Isolation
 from millpond.errors import InvalidRequest, MillpondError, ProducerFenced, TransactionAborted
-from millpond.producer import Producer
 from millpond.testing import LocalCluster
 from millpond.worker import Message
 from tests.integration.cluster import copier
+from tests.integration.cluster.records import PARTITIONS, read, write
 from tests.support.awake import awake
 from tests.support.cluster import controller_of, healed, led_by
 
-PARTITIONS = range(3)
 PORTION = 300
 """Records that are copied between two kills, at least."""
 STANDSTILL_SECONDS = 60.0
 """For so long a copy may make no progress at all."""
-
-
-async def read(client: Client, topic: str, isolation: Isolation = "committed") -> list[bytes | None]:
-    """Everything that is there for this reader now."""
-    async with asyncio.timeout(30), client.consumer(topic, stop="end", isolation=isolation) as consumer:
-        return sorted([record.value async for record in consumer], key=str)
-
-
-async def write(producer: Producer, topic: str, values: Sequence[bytes]) -> None:
-    """One value to each partition in turn."""
-    for number, value in enumerate(values):
-        await producer.enqueue(topic, value, partition=number % len(PARTITIONS))
 
 
 async def test_readers_get_committed_transactions_whole_and_nothing_of_aborted_ones(

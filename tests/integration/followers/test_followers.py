@@ -15,6 +15,7 @@ from millpond.client import Client
 from millpond.errors import NotEnoughBrokers
 from millpond.testing import LocalCluster
 from tests.integration.followers.conftest import BROKERS
+from tests.integration.followers.roles import becomes
 from tests.support.awake import Stalls
 from tests.support.cluster import HEALED_SECONDS, controller_of, healed, led_by, millpond_command
 from tests.support.load import Load, Reading
@@ -26,11 +27,6 @@ STALL_SECONDS = 0.5
 """A longer stall of the machine and an election may together outlast a session."""
 
 
-async def state_of(client: Client, broker_id: int) -> str:
-    """As the cluster sees it."""
-    return next(broker.state for broker in await client.admin.brokers() if broker.id == broker_id)
-
-
 async def move(client: Client, topic: str, to: int) -> None:
     """Begin to move the first partition. A broker that a stall has fenced is waited for."""
     async with asyncio.timeout(HEALED_SECONDS):
@@ -38,12 +34,6 @@ async def move(client: Client, topic: str, to: int) -> None:
             with suppress(NotEnoughBrokers):
                 await client.admin.reassign(topic, {0: [to]})
                 return
-            await asyncio.sleep(0.1)
-
-
-async def becomes(client: Client, broker_id: int, state: str) -> None:
-    async with asyncio.timeout(HEALED_SECONDS):
-        while await state_of(client, broker_id) != state:
             await asyncio.sleep(0.1)
 
 

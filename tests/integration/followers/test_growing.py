@@ -13,8 +13,8 @@ import millpond
 from millpond.client import Client
 from millpond.errors import InvalidRequest
 from millpond.testing import LocalCluster
-from tests.integration.cluster import test_disasters as disasters
-from tests.integration.followers.test_followers import becomes
+from tests.integration.cluster import disasters
+from tests.integration.followers.roles import becomes
 from tests.support.cluster import controller_of, healed, millpond_command
 from tests.support.load import Load
 

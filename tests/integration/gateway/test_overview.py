@@ -6,26 +6,9 @@ import pytest
 
 import millpond.sync
 from millpond.testing import LocalCluster
-from tests.support.gateway import Gateway, running
+from tests.integration.gateway.dead_letters import with_dead_letters
+from tests.support.gateway import running
 from tests.support.waiting import block_until
-
-
-def with_dead_letters(gateway: Gateway, topic: str, reasons: list[str], *, more: int = 0, **headers: str):
-    """Fill the queue `g` of a topic with a dead letter for each reason, and `more` ready messages."""
-    gateway.ok("POST", "/v1/topics", {"name": topic, "partitions": 2, "exist_ok": True}, **headers)
-    gateway.ok("POST", "/v1/queues", {"topic": topic, "group": "g"}, **headers)
-    gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": each} for each in reasons], **headers)
-    left = len(reasons)
-    while left:
-        wanted = {"group": "g", "max": left, "wait": 10}
-        got = gateway.ok("POST", f"/v1/queues/{topic}/receive", wanted, **headers)["messages"]
-        rejected = [{"receipt": it["receipt"], "outcome": "reject", "reason": it["value"]} for it in got]
-        gateway.ok("POST", "/v1/queues/settle", rejected, **headers)
-        left -= len(got)
-    letters = f"/v1/queues/{topic}/messages?state=dead&limit=1000"
-    block_until(lambda: len(gateway.ok("GET", letters, **headers)["messages"]) == len(reasons))
-    if more:
-        gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": "later"}] * more, **headers)
 
 
 def test_dead_letters_without_a_worker_need_attention_until_they_are_purged(gateway, name):

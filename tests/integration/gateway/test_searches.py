@@ -10,7 +10,7 @@ import pytest
 
 from millpond.tasks import App
 from millpond.tasks.backends.cluster import PAGE_OFFSETS, STATE_PARTITIONS
-from tests.integration.gateway.test_overview import with_dead_letters
+from tests.integration.gateway.dead_letters import with_dead_letters
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 

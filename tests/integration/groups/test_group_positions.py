@@ -14,7 +14,7 @@ from millpond.client import Client
 from millpond.errors import CommitFenced, OffsetOutOfRange
 from millpond.gateways import GroupOffset, group_delegate
 from millpond.testing import LocalCluster
-from tests.integration.for_gateways.test_delegates import Changes
+from tests.integration.for_gateways.changes import Changes
 
 
 @pytest_asyncio.fixture

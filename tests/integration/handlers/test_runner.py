@@ -14,15 +14,8 @@ from millpond._tracing.current import within
 from millpond.errors import ClientClosed, InvalidConfig
 from millpond.wire.trace_context import TraceContext
 from tests.integration.handlers import runner_functions as functions
+from tests.integration.handlers.processes import is_alive
 from tests.support.waiting import until
-
-
-def is_alive(pid):
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    return True
 
 
 async def test_a_thread_has_the_callers_variables_and_gives_notes_results_and_exceptions():

@@ -13,7 +13,7 @@ import millpond.sync
 from millpond.testing import LocalCluster
 from tests.integration.kafka.conftest import WAIT_SECONDS
 from tests.integration.kafka.raw import RawClient, part
-from tests.integration.kafka.test_requests import batch, begin_to_read, write
+from tests.integration.kafka.raw_records import batch, begin_to_read, write
 from tests.support.gateway import running
 
 pytestmark = pytest.mark.real

@@ -14,7 +14,7 @@ from millpond.testing import LocalCluster
 from millpond_gateway.kafka.groups.protocol import encode_assignment
 from tests.integration.kafka.deployment import Deployment
 from tests.integration.kafka.raw import RawClient, part
-from tests.integration.kafka.test_transaction_requests import OK, Transactor
+from tests.integration.kafka.transactors import OK, Transactor
 from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.real

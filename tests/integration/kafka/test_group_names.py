@@ -15,8 +15,8 @@ from millpond.errors import Forbidden, UnknownGroup
 from millpond.gateways import GroupOffset, committed_offsets, set_offsets
 from millpond.testing import LocalCluster
 from millpond_broker.groups.lag import label_of
+from tests.integration.kafka.members import Member, coordinator_of
 from tests.integration.kafka.raw import RawClient
-from tests.integration.kafka.test_group_protocol import Member, coordinator_of
 from tests.support import quick
 from tests.support.gateway import running
 from tests.support.waiting import block_until

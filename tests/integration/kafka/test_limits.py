@@ -34,8 +34,8 @@ from millpond_gateway.kafka.protocol.compression import GZIP, LZ4, PIECES_MAX, Z
 from millpond_gateway.kafka.protocol.messages import header_of, types_of
 from millpond_gateway.kafka.protocol.records import HEADER, LENGTH_END, Header
 from tests.integration.kafka.raw import RawClient, part
+from tests.integration.kafka.raw_records import METADATA, OK, read, write
 from tests.integration.kafka.samples import NOW_MS, frame_of, record, request_classes, sample, sealed, varint
-from tests.integration.kafka.test_requests import METADATA, OK, read, write
 from tests.support.gateway import running
 from tests.support.waiting import block_until
 

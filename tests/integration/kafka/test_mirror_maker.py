@@ -8,7 +8,7 @@ from pathlib import Path
 from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import AdminClient, ConfigResource, ConfigSource, NewTopic
 
-from tests.integration.kafka.test_tools import JAVA
+from tests.integration.kafka.jvm import JAVA
 from tests.support.waiting import block_until
 
 PAGE = (Path(__file__).parents[3] / "docs/connect/kafka.md").read_text(encoding="utf-8")

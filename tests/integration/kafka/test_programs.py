@@ -22,7 +22,7 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 from tests.integration.kafka.deployment import Deployment, Kafka, deployed
-from tests.integration.kafka.test_records import read, write
+from tests.integration.kafka.library_records import read, write
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 BUILT: Final = Path(os.environ.get("KAFKA_JARS", ""))

@@ -13,13 +13,11 @@ from typing import Final
 import pytest
 from confluent_kafka import Producer
 
+from tests.integration.kafka.jvm import JARS, JAVA
 from tests.support.awake import awake
 
-JARS: Final = os.environ.get("KAFKA_JARS")
 pytestmark = pytest.mark.skipif(JARS is None, reason="Kafka's tools are not installed: make kafka-check")
 
-JAVA: Final = ("java", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Xshare:auto", "-cp", f"{JARS}/*")
-"""These programs end before it would pay to compile them well."""
 TOOL_SECONDS: Final = 60
 
 

@@ -18,7 +18,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from millpond.errors import MillpondError
 from millpond.testing import LocalCluster
 from millpond_broker.core.cluster.internal_topics import GROUPS, QUEUES, SCHEDULED, TRANSACTIONS
-from tests.architecture.test_manual import anchors
+from tests.architecture.headings import anchors
 from tests.support.awake import awake
 
 ROOT = Path(__file__).parents[3]

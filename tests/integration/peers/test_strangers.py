@@ -17,30 +17,13 @@ from millpond_broker.rpc.peers.handshake_limit import HANDSHAKE_SECONDS_MAX, HAN
 from millpond_broker.rpc.peers.server import CONNECTIONS_MAX, IDLE_MS_MAX, STREAMS_MAX
 from millpond_broker.v1 import peer_pb2 as pb
 from tests.integration.peers.conftest import MakeVoter
+from tests.integration.peers.garbage import GARBAGE, HTTP_GET
 from tests.integration.peers.raw import RawPeer
 from tests.integration.peers.voters import Recorder, Voter, link_all, sockets
 from tests.support.awake import awake
 from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.real
-
-
-TLS_HELLO = bytes.fromhex("16030100c5010000c10303") + bytes(186)
-HTTP_GET = b"GET /metrics HTTP/1.1\r\nHost: broker\r\n\r\n"
-HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-HTTP2_SETTINGS = bytes.fromhex("000000040000000000")
-GARBAGE = {
-    "nothing": b"",
-    "zeros": bytes(4096),
-    "noise": bytes(range(256)) * 64,
-    "TLS": TLS_HELLO,
-    "HTTP/1": HTTP_GET,
-    "half a preface": HTTP2_PREFACE[:10],
-    "a preface": HTTP2_PREFACE,
-    "settings": HTTP2_PREFACE + HTTP2_SETTINGS,
-    "HTTP/2 noise": HTTP2_PREFACE + HTTP2_SETTINGS + bytes(range(256)) * 64,
-    "a frame without end": HTTP2_PREFACE + HTTP2_SETTINGS + bytes.fromhex("ffffff000000000001") + bytes(4096),
-}
 
 
 def log_of(caplog: pytest.LogCaptureFixture, name: str) -> list[dict[str, object]]:

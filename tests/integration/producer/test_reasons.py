@@ -26,8 +26,8 @@ from millpond.errors import (
 )
 from millpond.testing import LocalCluster
 from millpond.v1 import metadata_pb2
-from tests.integration.broker.test_lifecycle import used_bytes
-from tests.integration.producer.test_sending import records_of
+from tests.integration.broker.disk_use import used_bytes
+from tests.integration.producer.reading import records_of
 from tests.sim.disk import SimFiles
 from tests.support.scripted_broker import ScriptedBroker
 from tests.support.served_broker import serving

@@ -25,15 +25,11 @@ from millpond.errors import (
     UnknownPartition,
     UnknownTopic,
 )
+from tests.integration.producer.reading import records_of
 from tests.support.served_broker import Served
 
 NOW_MS = time.time_ns() // 1_000_000
 """Retention leaves nothing of 1970."""
-
-
-async def records_of(client: millpond.Client, topic: str) -> list[millpond.Record[Any, Any]]:
-    async with client.consumer(topic, stop="end") as consumer:
-        return [record async for record in consumer]
 
 
 async def test_a_record_is_where_its_acknowledgement_says(client: millpond.Client, topic: str) -> None:

@@ -12,7 +12,7 @@ import millpond
 from millpond._runtime import process
 from millpond._transport.producer.pipeline import YIELD_SECONDS
 from millpond.errors import ClientClosed, ForkedClient, InvalidRequest
-from tests.integration.producer.test_sending import records_of
+from tests.integration.producer.reading import records_of
 
 
 async def heat(producer: millpond.Producer, topic: str) -> None:

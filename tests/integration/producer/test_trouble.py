@@ -22,7 +22,7 @@ from millpond.errors import (
     UnknownTopic,
 )
 from millpond.testing import LocalCluster
-from tests.integration.producer.test_sending import records_of
+from tests.integration.producer.reading import records_of
 from tests.support.served_broker import Served, serving
 from tests.support.waiting import until
 

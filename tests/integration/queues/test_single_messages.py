@@ -12,7 +12,7 @@ import millpond
 from millpond.errors import InvalidConfig, UnknownTopic
 from millpond_broker.queues.dead_letters import DeadLetters
 from tests.integration.handlers import runner_functions
-from tests.integration.handlers.test_runner import is_alive
+from tests.integration.handlers.processes import is_alive
 from tests.support.served_broker import serving
 from tests.support.waiting import until
 

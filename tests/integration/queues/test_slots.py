@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 
 import pytest
 
@@ -11,22 +10,8 @@ from millpond import testing
 from millpond._core.worker import lease
 from millpond.errors import InvalidRequest
 from tests.integration.handlers import runner_functions
+from tests.integration.queues.tenants import Tenants
 from tests.support.waiting import until
-
-
-class Tenants:
-    """A handler that allows two jobs for each value, which wait until they may end."""
-
-    def __init__(self):
-        self.running, self.most, self.done, self.go = Counter(), Counter(), [], asyncio.Event()
-
-    async def __call__(self, message):
-        if message.take_slot(2, message.value):
-            self.running[message.value] += 1
-            self.most |= self.running
-            await (self.go.wait() if message.value == b"big" else asyncio.sleep(0))
-            self.running[message.value] -= 1
-            self.done.append((message.value, message.attempt))
 
 
 async def test_a_limit_holds_across_workers_partitions_and_priorities(client, name):

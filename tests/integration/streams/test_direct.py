@@ -19,7 +19,7 @@ from millpond_broker.rpc.peers.stream import QUEUED_BYTES_MAX, RECEIVED_BYTES_MA
 from millpond_broker.rpc.ticket_port import GREETINGS_MAX
 from tests.integration.streams.brokers import Broker, acknowledged, push, question, receive
 from tests.integration.streams.conftest import MakeBroker
-from tests.integration.streams.test_streams import taken_until_the_end
+from tests.integration.streams.draining import taken_until_the_end
 from tests.support.waiting import until
 
 

@@ -20,8 +20,8 @@ from millpond_broker.rpc.peers.handshake_limit import HANDSHAKES_MAX
 from millpond_broker.rpc.peers.server import SERVICE
 from millpond_broker.rpc.peers.stream import GrpcPeerStream
 from millpond_broker.v1 import peer_pb2 as pb
+from tests.integration.peers.garbage import GARBAGE
 from tests.integration.peers.raw import RawPeer
-from tests.integration.peers.test_strangers import GARBAGE
 from tests.integration.peers.voters import WAIT_SECONDS
 from tests.integration.streams.brokers import Broker, answer, question, receive
 from tests.integration.streams.conftest import MakeBroker

@@ -28,21 +28,11 @@ from tests.integration.streams.brokers import (
     receive,
 )
 from tests.integration.streams.conftest import MakeBroker
+from tests.integration.streams.draining import taken_until_the_end
 from tests.support.awake import awake
 from tests.support.waiting import until
 
 MIB = 1 << 20
-
-
-async def taken_until_the_end(stream: PeerStream) -> int:
-    """How many messages came before it."""
-    taken = 0
-    async with asyncio.timeout(WAIT_SECONDS):
-        while True:
-            try:
-                taken += len(await stream.receive())
-            except StreamClosed:
-                return taken
 
 
 @pytest.mark.parametrize("purpose", Purpose)

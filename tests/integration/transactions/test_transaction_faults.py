@@ -11,10 +11,10 @@ import pytest
 
 from millpond import TopicPartition
 from millpond._transport.channel import Link
-from millpond.client import Client
 from millpond.errors import TransactionAborted
 from millpond.gateways import transaction_delegate
 from millpond.testing import LocalCluster
+from tests.integration.transactions.committed import read
 
 pytestmark = pytest.mark.real
 
@@ -68,12 +68,6 @@ async def test_a_transaction_is_aborted_if_one_of_its_topics_is_deleted(
             async with producer.transaction():
                 await producer.send(stays, b"next")
         assert await read(client, stays) == [b"next"]
-
-
-async def read(client: Client, topic: str) -> list[bytes | None]:
-    """Everything that is committed."""
-    async with client.consumer(topic, stop="end") as consumer:
-        return [record.value async for record in consumer]
 
 
 async def test_nothing_of_a_transaction_counts_if_a_broker_refuses_one_of_its_records() -> None:

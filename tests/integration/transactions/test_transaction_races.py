@@ -18,7 +18,7 @@ from millpond.errors import (
     Outcome,
     TransactionAborted,
 )
-from tests.integration.transactions.test_transaction_faults import read
+from tests.integration.transactions.committed import read
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from millpond._local.certificates import Authority
 from millpond.errors import InvalidConfig
 from millpond_gateway.shared import certificate
 from tests.support.waiting import until
-from tests.unit.broker.access.test_certificates import install, made
+from tests.unit.broker.access.authorities import install, made
 
 
 async def shown_at(port: int) -> bytes | None:

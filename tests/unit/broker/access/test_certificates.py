@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import datetime as dt
 import re
 import shutil
 import time
-from typing import NamedTuple
 
 import pytest
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import (
     BestAvailableEncryption,
     Encoding,
-    NoEncryption,
     PrivateFormat,
     load_pem_private_key,
 )
@@ -25,6 +21,7 @@ from millpond.wire.errors import InvalidConfig
 from millpond_broker.access import certificates
 from millpond_broker.access.certificates import WARN_SECONDS, CertificateFiles, TlsFiles
 from millpond_broker.rpc.encryption import try_handshake
+from tests.unit.broker.access.authorities import install, made, store
 
 
 @pytest.fixture
@@ -157,43 +154,11 @@ def test_a_certificate_is_reported_two_weeks_before_it_expires(issued):
 # --- certificates that other tools make --------------------------------------------------------------
 
 
-class Made(NamedTuple):
-    certificate: x509.Certificate
-    key: object
-
-
-def made(name, signer=None, *, days=365, key=None, extensions=()):
-    """An authority, unless it gets extensions."""
-    key, now = key or ec.generate_private_key(ec.SECP256R1()), dt.datetime.now(dt.UTC)
-    subject = x509.Name.from_rfc4514_string(f"CN={name}")
-    builder = x509.CertificateBuilder(
-        subject if signer is None else signer.certificate.subject,
-        subject,
-        key.public_key(),
-        x509.random_serial_number(),
-        now - dt.timedelta(days=9),
-        now + dt.timedelta(days=days),
-    )
-    for extension in extensions or [x509.BasicConstraints(ca=True, path_length=None)]:
-        builder = builder.add_extension(extension, critical=False)
-    return Made(builder.sign(key if signer is None else signer.key, hashes.SHA256()), key)
-
-
 def own(signer, *, key=None, usages=()):
     names = x509.SubjectAlternativeName([x509.DNSName("*.brokers.example")])
     return made(
         "broker", signer, key=key, extensions=[names, *([x509.ExtendedKeyUsage(usages)] if usages else [])]
     )
-
-
-def store(path, *chain):
-    path.write_bytes(b"".join(each.certificate.public_bytes(Encoding.PEM) for each in chain))
-    return path
-
-
-def install(issued, *chain):
-    store(issued.certificate, *chain)
-    issued.key.write_bytes(chain[0].key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
 
 
 @pytest.mark.parametrize("is_for_brokers", [False, True])

@@ -10,54 +10,19 @@ import pytest
 from millpond.wire.errors import ErrorCode
 from millpond_broker.core.metadata.apply import HANDLERS, Refused, apply
 from millpond_broker.core.metadata.commands import (
-    AddPartitions,
-    AddVoter,
-    AllocateProducerIds,
-    AlterPartitions,
     Barrier,
     BrokerStart,
-    ChangeMembers,
-    ChangePartitions,
-    ChangeQuota,
-    ChangeRules,
     ClaimController,
     Command,
-    CreateTopic,
-    DeleteQueue,
     DeleteTopic,
     DeleteUser,
-    Election,
-    ElectionKind,
-    ElectLeaders,
     Envelope,
-    FenceBroker,
-    FinishReassignments,
-    ForgetBroker,
-    GiveUp,
-    GiveUpPartitions,
-    InitCluster,
-    InSyncChange,
     InSyncMember,
-    PartitionChange,
-    PartitionSeen,
-    RaiseFeatureLevel,
-    Reassignment,
-    ReassignPartitions,
     RegisterBroker,
-    RemoveVoter,
-    RevokeToken,
-    SetAgreedTime,
-    SetLeaving,
-    SetQueue,
-    SetQueueDefaults,
     SetToken,
     SetTopicConfig,
-    SetUser,
-    StopBroker,
     TruncationReport,
     Undecodable,
-    UnfenceBroker,
-    Voter,
 )
 from millpond_broker.metadata.command_codec import (
     COMMAND_BYTES_MAX,
@@ -71,51 +36,9 @@ from millpond_broker.metadata.command_codec import (
 from millpond_broker.metadata.mapper import Mapper
 from millpond_broker.v1 import commands_pb2 as pb
 from tests.support.builders.metadata import PROPOSER, cluster, id_of
-from tests.unit.broker.core.metadata.test_snapshot import lived
+from tests.unit.broker.core.metadata.full_image import lived
+from tests.unit.broker.metadata.example_commands import EXAMPLES
 
-EXAMPLES: list[Command] = [
-    InitCluster(id_of("c"), (Voter(1, "d"), Voter(2, "e", "host:7071")), 1),
-    RegisterBroker(1, id_of("i"), "d", "a:1", "ä:2", "", "0.1"),
-    ClaimController(1, 2**63),
-    CreateTopic(id_of("t"), "orders", 2, 1, (("b", "2"), ("a", "1")), ((1, 2), (2, 1))),
-    DeleteTopic(id_of("t")),
-    AddPartitions(id_of("t"), 4, ((1,), ())),
-    SetTopicConfig(id_of("t"), (("a", ""),), ("b", "c")),
-    ChangePartitions(
-        (
-            PartitionChange(id_of("t"), 0, None, 0, (1,), (), 0),
-            PartitionChange(id_of("t"), 2**32 - 1, 0, 7, (), (3, 1), 9),
-        )
-    ),
-    AllocateProducerIds(1, 2**40, 1000),
-    Barrier(),
-    AddVoter(Voter(3, "f", "host:7071"), (1, 2)),
-    RemoveVoter(2**31 - 1, (1, 2**31 - 1)),
-    RaiseFeatureLevel(2, (BrokerStart(1, 2**40), BrokerStart(2, 0))),
-    FenceBroker(1, 2**40),
-    UnfenceBroker(2, 9),
-    StopBroker(3, 1),
-    AlterPartitions(
-        1, 2**40, (InSyncChange(id_of("t"), 7, 3, 9, (InSyncMember(1, 4, 9), InSyncMember(2, 5)), (3,)),)
-    ),
-    GiveUpPartitions(1, 4, (GiveUp(id_of("t"), 0, 9, True), GiveUp(id_of("t"), 1, 0))),
-    ElectLeaders((Election(id_of("t"), 0, 1, 9, ElectionKind.UNCLEAN), Election(id_of("t"), 1, 2, 3, 77))),
-    ReassignPartitions((Reassignment(id_of("t"), 0, (3, 2, 1), 9),)),
-    FinishReassignments((PartitionSeen(id_of("t"), 0, 9),)),
-    SetQueue(id_of("t"), "mailers", (("rate", "2"), ("order", "key")), ("lease",)),
-    DeleteQueue(id_of("t"), "mailers"),
-    SetQueueDefaults("mail-*", (("rate", "2"),)),
-    SetToken("0a1b", "billing", b"#" * 32, 2**40),
-    RevokeToken("0a1b"),
-    SetUser("anna", b"s" * 16, 15_000, b"k" * 32, b"v" * 32),
-    DeleteUser("anna"),
-    ChangeRules((("alice", "read", "topic", "a*"), ("", "", "", "")), (("*", "administer", "cluster", ""),)),
-    ChangeMembers("role:billing", ("alice", "bob"), ("carol",)),
-    ChangeQuota("tenant:acme", (("topics", 10), ("write_rate", 2**63)), ("groups",)),
-    SetLeaving((2, 5)),
-    ForgetBroker(2, "old", "new", loses_records=True),
-    SetAgreedTime(2**41),
-]
 FULL: list[Command] = [
     RegisterBroker(
         *(1, id_of("i"), "d", "a:1", "b:2", "r", "0.1"),

@@ -12,9 +12,7 @@ from millpond.wire.errors import NotADataDirectory
 from millpond_broker.core.metadata.apply import BrokerState, digest
 from millpond_broker.core.metadata.commands import (
     AddVoter,
-    Command,
     CreateTopic,
-    Envelope,
     RemoveVoter,
     Voter,
 )
@@ -38,17 +36,11 @@ from tests.support.fakes.followers import DATA, Following, play
 from tests.support.fakes.streams import MemoryStream
 from tests.support.fakes.voters import CLUSTER_ID, MemoryLog, address_of, directory_of, incarnation_of
 from tests.support.waiting import until
+from tests.unit.broker.metadata.observing import as_voter, decide
 
 
 def topic(number: int) -> CreateTopic:
     return CreateTopic(b"%016d" % number, f"t-{number}", 3, 2, (), ((2, 1, 3),))
-
-
-def decide(cluster: Following, command: Command) -> int:
-    """It is committed; at which index."""
-    voters = cluster.voters
-    epoch = voters.logs[1].image.controller_epoch
-    return voters.commit(Envelope(b"p" * 16, len(voters.envelopes), epoch, command)).index
 
 
 def test_a_broker_that_does_not_vote_has_what_is_committed_as_it_comes() -> None:
@@ -317,14 +309,6 @@ def test_a_crash_before_a_new_voter_is_recorded_has_no_effect() -> None:
 
 
 # --- voters that come and go ------------------------------------------------------------------------------
-
-
-def as_voter(cluster: Following, broker_id: int) -> MemoryLog:
-    """What it would open as a voter: empty, until it is added and hears of it."""
-    log = MemoryLog(cluster.voters, broker_id)
-    cluster.voters.logs[broker_id] = log
-    cluster.voters.behind.add(broker_id)
-    return log
 
 
 def test_a_new_voter_prepares_its_log_and_observes_until_it_has_caught_up() -> None:

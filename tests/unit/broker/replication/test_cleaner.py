@@ -20,46 +20,21 @@ from millpond_broker.core.replication.follower_progress import Followers
 from millpond_broker.core.replication.leader import Acks, Leader
 from millpond_broker.core.storage import compaction
 from millpond_broker.core.storage.retention import nothing_needed
-from millpond_broker.replication.cleaner import PassResult
 from millpond_broker.storage.cleaning import CleaningJob
 from millpond_broker.storage.segment import segment_path
 from tests.support.fakes.brokers import TOPIC, Brokers, Node, brokers
 from tests.support.waiting import until
+from tests.unit.broker.replication.cleaning import clean, put, table
 
 pytestmark = pytest.mark.virtual_time
 
 CONFIG = (("cleanup_policy", "compact"), ("delete_retention_ms", "0"), ("segment_bytes", "4096"))
 
 
-def put(cluster: Brokers, key: bytes | None, value: bytes | None) -> None:
-    """Write a record."""
-    data = encode_batch([value], 1000, keys=None if key is None else [key]).data
-    cluster.leader().partition().produce(bytes(data), Acks.ALL, None)
-
-
 def fill(cluster: Brokers, records: int = 200) -> None:
     """Write ten keys again and again."""
     for number in range(records):
         put(cluster, b"key %d" % (number % 10), b"%d" % number)
-
-
-def table(node: Node) -> dict[bytes | None, bytes | None]:
-    """What a reader of this replica's log makes of it."""
-    log, found = node.log(), dict[bytes | None, bytes | None]()
-    position = log.log_start
-    while stored := log.read(position, 1 << 20, log.log_end):
-        for item in stored:
-            decoded = decode_batch(item.batch)
-            found.update(zip(decoded.keys or (), decoded.values, strict=False))
-        position = stored[-1].batch.header.next_offset
-    return {key: value for key, value in found.items() if value is not None}
-
-
-async def clean(node: Node) -> PassResult:
-    """Have its log cleaned whatever is in it."""
-    result = await node.partitions.cleaner.clean(node.partition(), is_forced=True)
-    assert result is not None
-    return result
 
 
 async def test_each_replica_cleans_its_own_log_and_keeps_the_same_values() -> None:

@@ -9,7 +9,7 @@ from millpond_broker.replication.latest_batches import BYTES_MAX, LatestBatches
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.options import CompactionOptions, LogOptions
 from tests.support.builders.storage import DIRECTORY, EPOCH, EVERYTHING, PARTITION, batch, disk, sync, tiny
-from tests.unit.broker.storage.test_mending import compact
+from tests.unit.broker.storage.compacting import compact
 
 
 def test_memory_and_disk_agree() -> None:

@@ -24,7 +24,7 @@ from millpond_broker.schedules import coordinator as coordinators
 from millpond_broker.schedules import log as scheduled_log
 from tests.support.fakes.brokers import TOPIC
 from tests.support.waiting import until
-from tests.unit.broker.schedules.test_coordinator import TARGET, YEAR_MS, Schedules, schedules
+from tests.unit.broker.schedules.coordinators import TARGET, YEAR_MS, Schedules, schedules
 
 pytestmark = pytest.mark.virtual_time
 

@@ -16,7 +16,7 @@ from millpond_broker.serving.admin_voters import Voters
 from tests.support.fakes.followers import Following, play
 from tests.support.fakes.voters import address_of, directory_of
 from tests.support.waiting import until
-from tests.unit.broker.metadata.test_observers import as_voter, decide
+from tests.unit.broker.metadata.observing import as_voter, decide
 
 
 @dataclass

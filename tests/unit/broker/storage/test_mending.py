@@ -13,7 +13,6 @@ from millpond.wire.batch import Producer, decode_batch, encode_batch
 from millpond.wire.errors import CorruptBatch
 from millpond.wire.frame import FRAME_BYTES
 from millpond_broker.core.transactions.log import Transaction, marker
-from millpond_broker.storage.cleaning import CleaningReport, clean
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.mending import Mending, Unmendable
 from millpond_broker.storage.options import CompactionOptions, LogOptions
@@ -37,6 +36,7 @@ from tests.support.builders.storage import (
     tiny,
 )
 from tests.support.seeds import seeds
+from tests.unit.broker.storage.compacting import compact
 
 BATCH_BYTES = STORED_BYTES + VALUE_BYTES
 OPTIONS = per_segment(4, VALUE_BYTES)
@@ -195,18 +195,6 @@ def test_a_crash_at_any_step_leaves_the_damaged_segment_or_the_mended_one(offset
 
 
 # --- compacted logs ----------------------------------------------------------------------------------------
-
-
-def compact(files: SimFiles, log: Log, *, settled_below: int, now_ms: int) -> None:
-    job = log.plan_cleaning(
-        below=log.log_end, settled_below=settled_below, now_ms=now_ms, unique=str(now_ms), is_forced=True
-    )
-    assert job is not None
-    for result in clean(files, job):
-        if isinstance(result, CleaningReport):
-            log.note_cleaned(result)
-        else:
-            assert log.put_cleaned(job, result)
 
 
 def table(log: Log) -> dict[bytes | None, bytes]:

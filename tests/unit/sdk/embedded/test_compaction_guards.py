@@ -9,7 +9,7 @@ import pytest
 
 from millpond import embedded
 from millpond.errors import InvalidConfig
-from tests.integration.stored.test_stored import extracted
+from tests.integration.stored.archives import extracted
 from tests.support.awake import awake
 
 COMPACT = {"cleanup_policy": "compact"}

@@ -9,7 +9,7 @@ import pytest
 
 from millpond import embedded
 from millpond.errors import InvalidConfig
-from tests.integration.queues.test_slots import Tenants
+from tests.integration.queues.tenants import Tenants
 from tests.support.waiting import block_until, until
 
 

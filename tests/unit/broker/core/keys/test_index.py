@@ -6,34 +6,13 @@ from random import Random
 
 import pytest
 
-from millpond.wire.batch import Batch, Producer, encode_batch
+from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.companions import EXPIRES
 from millpond.wire.record import Headers
 from millpond_broker.core.keys.index import STEP_RECORDS, KeyIndex, digest_of
 from millpond_broker.core.keys.slots import NEVER, Slots
-from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.core.transactions.log import Transaction, marker
-
-
-class Log:
-    """Batches in memory, with the state of their producers."""
-
-    def __init__(self):
-        self.batches, self.producers, self.end = [], Producers(), 0
-
-    def append(self, batch):
-        self.batches.append(Batch(batch.header._replace(base_offset=self.end), batch.data))
-        self.producers.observe(self.batches[-1].header)
-        self.end = self.batches[-1].header.next_offset
-
-    def apply_to(self, index):
-        index.feed(
-            [each for each in self.batches if each.header.base_offset >= index.end],
-            self.producers.transactions,
-        )
-        while index.is_busy:
-            index.work(1)
-        return index
+from tests.unit.broker.core.keys.logs import Log
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -10,7 +10,7 @@ from millpond.wire.errors import TooManyKeys
 from millpond.wire.keys import KeyOutcome, KeyWrite
 from millpond_broker.core.keys.index import KeyIndex
 from millpond_broker.core.keys.writes import Round, batch_of, decide
-from tests.unit.broker.core.keys.test_index import Log
+from tests.unit.broker.core.keys.logs import Log
 
 FULL = TooManyKeys(topic="t", partition=0, limit=1)
 

@@ -22,7 +22,7 @@ from millpond_broker.core.metadata.commands import (
 )
 from millpond_broker.storage.options import log_options_of
 from tests.support.builders.metadata import Cluster, id_of, topic
-from tests.unit.broker.core.metadata.test_queues import at_level
+from tests.unit.broker.core.metadata.levels import at_level
 
 EMAILS = id_of("emails")
 QUEUE = SetQueue(EMAILS, "mailers")

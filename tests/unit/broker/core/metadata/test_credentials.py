@@ -22,7 +22,7 @@ from millpond_broker.core.metadata.commands import (
 )
 from millpond_broker.core.metadata.credentials import FORGOTTEN_MS
 from tests.support.builders.metadata import Cluster
-from tests.unit.broker.core.metadata.test_queues import at_level
+from tests.unit.broker.core.metadata.levels import at_level
 
 HASH = b"#" * 32
 VERIFIER = Verifier(b"s" * 16, 15_000, b"k" * 32, b"v" * 32)

@@ -12,9 +12,7 @@ from millpond.wire.errors import ErrorCode, InvalidConfig
 from millpond_broker.core.metadata.apply import digest, from_snapshot, to_snapshot
 from millpond_broker.core.metadata.commands import (
     QUEUE_SETTINGS_LEVEL,
-    BrokerStart,
     DeleteQueue,
-    RaiseFeatureLevel,
     SetQueue,
     SetQueueDefaults,
 )
@@ -28,7 +26,8 @@ from millpond_broker.core.queues.settings import (
     settings_of,
     to_pairs,
 )
-from tests.support.builders.metadata import Cluster, cluster, id_of, topic
+from tests.support.builders.metadata import Cluster, id_of, topic
+from tests.unit.broker.core.metadata.levels import at_level
 
 ALL = (
     ("retries", "5000,60000"),
@@ -41,14 +40,6 @@ ALL = (
     ("rate", "2.5"),
     ("paused", "true"),
 )
-
-
-def at_level(level: int) -> Cluster:
-    made = cluster(1)
-    for each in range(2, level + 1):
-        made.must(RaiseFeatureLevel(each, (BrokerStart(1, made.image.brokers[1].epoch),)))
-    made.must(topic("emails", (1,)))
-    return made
 
 
 @pytest.fixture

@@ -21,51 +21,19 @@ from millpond_broker.core.metadata.apply import (
 from millpond_broker.core.metadata.commands import (
     AllocateProducerIds,
     Barrier,
-    ChangePartitions,
-    ClaimController,
-    Command,
     DeleteTopic,
-    InitCluster,
-    SetTopicConfig,
-    Voter,
 )
 from millpond_broker.metadata.command_codec import decode_snapshot
 from tests.support.builders.metadata import (
-    CLUSTER,
     PROPOSER,
     Cluster,
-    change,
-    disk_of,
     id_of,
     registration,
     topic,
 )
+from tests.unit.broker.core.metadata.full_image import lived
 
 ROOT = Path(__file__).parents[5]
-
-
-def lived() -> MetadataImage:
-    """An image in which every field has something."""
-    c = Cluster()
-    commands: list[Command] = [
-        InitCluster(CLUSTER, (Voter(2, disk_of(2)), Voter(1, disk_of(1)))),
-        registration(2),
-        registration(1),
-        registration(3),
-        ClaimController(1, 3),
-        topic("orders", (1, 2, 3), (2, 3, 1), min_insync=3, config={"segment_ms": "7", "flush": "interval"}),
-        topic("billing", (1,), config={"retention_ms": "-1"}),
-        topic("billing", (1,)),
-        SetTopicConfig(id_of("orders"), (("retention_bytes", "9"),), ()),
-        AllocateProducerIds(1, 3, 1000),
-        DeleteTopic(id_of("gone")),
-        registration(2, start=2),
-    ]
-    for command in commands:
-        c.do(command)
-    old = c.partition("orders")
-    c.do(ChangePartitions((change("orders", old, leader=None), change("gone", old))))
-    return c.image
 
 
 @pytest.mark.parametrize("image", [EMPTY, lived()], ids=["empty", "lived"])
@@ -121,7 +89,7 @@ def test_a_snapshot_of_a_later_format_is_refused() -> None:
 
 def test_the_digest_does_not_depend_on_the_process() -> None:
     """Hashes of text differ between processes; the order of nothing may follow them."""
-    program = "from tests.unit.broker.core.metadata.test_snapshot import *; print(digest(lived()).hex())"
+    program = "from tests.unit.broker.core.metadata.full_image import *; print(digest(lived()).hex())"
     said = {
         subprocess.run(
             [sys.executable, "-c", program],

@@ -7,7 +7,7 @@ from millpond_broker.core.queues.administration import State, change, describe, 
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Settlement, Verdict
 from millpond_broker.core.queues.progress import Progress
-from tests.unit.broker.core.queues.test_lease_table import MS, Queue
+from tests.unit.broker.core.queues.leasing import MS, Queue
 
 
 def changed(queue, settle=(), reopen=()):

@@ -12,7 +12,7 @@ from millpond_broker.core.queues.leases import Verdict
 from millpond_broker.core.queues.machine import Loaded
 from millpond_broker.core.queues.messages import decode_reply, encode_reply
 from millpond_broker.core.queues.restoring import RestoreSteps
-from tests.unit.broker.core.queues.test_lease_table import MS, Queue
+from tests.unit.broker.core.queues.leasing import MS, Queue
 
 
 def fail_over(queue):

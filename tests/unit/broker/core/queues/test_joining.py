@@ -9,8 +9,8 @@ from millpond_broker.core.queues import joining
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Settled, Verdict
 from millpond_broker.core.transactions.log import Transaction
-from tests.unit.broker.core.queues.test_lease_table import Queue
-from tests.unit.broker.core.queues.test_receiving import after_a_fail_over, now_ms, received, settled
+from tests.unit.broker.core.queues.leasing import Queue
+from tests.unit.broker.core.queues.receipts import after_a_fail_over, now_ms, received, settled
 
 TRANSACTION = Transaction(16, 3)
 

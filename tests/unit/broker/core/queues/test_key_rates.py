@@ -16,8 +16,8 @@ from millpond_broker.core.queues.machine import changed
 from millpond_broker.core.queues.progress import Change, Limit, Redelivery
 from millpond_broker.core.queues.settings import QueueSettings
 from tests.support.small_bounds import SMALL_BOUNDS
-from tests.unit.broker.core.queues.test_placement import ACK, HOUR, KEY, Queue
-from tests.unit.broker.core.queues.test_slots import Group, Leader
+from tests.unit.broker.core.queues.placing import ACK, HOUR, KEY, Queue
+from tests.unit.broker.core.queues.slots import Group, Leader
 
 UNSTARTED = {"verdict": Verdict.RELEASE, "is_unstarted": True}
 

@@ -8,7 +8,7 @@ from millpond.wire.batch import Batch, encode_batch
 from millpond.wire.errors import InvalidRequest
 from millpond_broker.core.queues import key_search
 from millpond_broker.core.queues.key_search import KeySearch, Log
-from tests.unit.broker.core.queues.test_lease_table import Queue
+from tests.unit.broker.core.queues.leasing import Queue
 
 
 class Keys:

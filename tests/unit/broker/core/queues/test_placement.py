@@ -8,22 +8,15 @@ from collections import Counter
 import pytest
 
 from millpond.wire.ranges import Range
-from millpond_broker.core.coordination import load, slices
-from millpond_broker.core.queues import messages
-from millpond_broker.core.queues.administration import State, change, describe, list_records, locate
+from millpond_broker.core.queues.administration import State, change, describe, locate
 from millpond_broker.core.queues.cancelling import cancel
-from millpond_broker.core.queues.lease_table import LeaseTable
-from millpond_broker.core.queues.leases import Settlement, Terms, Verdict
+from millpond_broker.core.queues.leases import Terms, Verdict
 from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, ReadProgress, StoreProgress
-from millpond_broker.core.queues.placement.record_keys import hashed
 from millpond_broker.core.queues.progress import Limit
 from millpond_broker.core.queues.restoring import RestoreSteps
 from tests.support.seeds import seeds
 from tests.support.small_bounds import SMALL_BOUNDS
-
-KEY = "g", "t", 0
-HOUR = 3600.0
-ACK = {"verdict": Verdict.ACK}
+from tests.unit.broker.core.queues.placing import ACK, HOUR, KEY, Queue
 
 
 @pytest.fixture(autouse=True)
@@ -34,105 +27,6 @@ def small_bounds(monkeypatch):
 
 def fail(delay_s=HOUR):
     return {"verdict": Verdict.NACK, "delay_s": delay_s, "reason": "down"}
-
-
-class Queue:
-    """A partition with these keys, its coordinator, and one worker that keeps the order of what it has."""
-
-    def __init__(self, keys, size_bytes=0, **terms):
-        self.keys, self.size_bytes = [key.encode() for key in keys], size_bytes
-        self.terms = Terms(retries_s=[1.0] * 99, follows_order=True)._replace(**terms)
-        self.now, self.machine, self.begun, self.done = 100.0, QueueMachine(), [], []
-        self.take_over()
-
-    @property
-    def now_ms(self):
-        return round(1000 * self.now)
-
-    def ask(self, request):
-        decision = self.machine.decide(messages.decode_request(messages.encode_request(request)), self.now_ms)
-        for event in decision.events:
-            self.machine.apply(event)
-        return messages.decode_reply(messages.encode_reply(decision.reply))
-
-    def take_over(self):
-        """Replace the coordinator and the leader."""
-        records, self.machine = [it for part in slices(self.machine) for it in part], QueueMachine()
-        load(self.machine, records)
-        loaded, now = self.ask(LoadProgress(KEY, ((0, 0),), len(self.keys))), self.now
-        self.load, self.step = loaded.load, 0
-        self.table = LeaseTable(
-            loaded.progress,
-            load=self.load,
-            epoch_start=len(self.keys),
-            epoch_began=now,
-            now=now,
-            jitter=float,
-            is_quiet=True,
-        )
-        self.table.allow_shelving()
-        self.shelf = loaded.progress.shelf
-        self.connect()
-
-    def connect(self):
-        self.held, self.failed = {}, set()
-        self.table.interrupted.clear()
-        self.table.connect("w", (), self.now, self.terms)
-
-    def lead(self):
-        table, span = self.table, range(len(self.keys))
-        table.advance(0, len(span))
-        table.renew("w", self.now)
-        table.tick(self.now, self.now_ms)
-        while table.wanted_key is not None:
-            keys = hashed(span, span, self.keys, table.placement.source, self.size_bytes)
-            table.take_keys(keys, self.now, self.now_ms)
-        if table.interrupted:
-            self.connect()
-
-    def store(self):
-        if (step := self.table.next_change()) is not None:
-            self.step += 1
-            reply = self.ask(StoreProgress(KEY, self.load, self.step, step))
-            self.table.stored(self.now, self.now_ms, *(reply or ()))
-        if not self.table.changes.has_changes:  # as in the SDK, only followers wait for a failed message
-            self.failed = {
-                at for at in self.failed if any(self.line(it) == self.line(at) for it in self.held)
-            }
-
-    def line(self, offset):
-        return {"none": offset, "key": self.keys[offset], "strict": 0}[self.terms.order]
-
-    def work(self, handle, credit):
-        for lease in self.table.take("w", credit, self.now):
-            for offset in range(*lease.records):
-                assert offset not in self.held
-                self.held[offset] = lease, self.now + lease.wait_s
-                self.failed.discard(offset)
-        busy = set()
-        for offset in sorted({*self.held, *self.failed}):
-            lease, begin_at = self.held.get(offset, (None, float("inf")))
-            if self.line(offset) not in busy and begin_at <= self.now and (outcome := handle(offset, lease)):
-                del self.held[offset]
-                self.begun.append(offset)
-                (self.done.append if outcome is ACK else self.failed.add)(offset)
-                self.table.settle(
-                    "w", Settlement(None, lease.ticket, Range(offset, offset + 1), **outcome), self.now_ms
-                )
-            busy.add(self.line(offset))
-
-    def run(self, handle=lambda *_: ACK, steps=400, credit=5):
-        for _ in range(steps):
-            self.now += 0.05
-            self.lead()
-            self.work(handle, credit)
-            self.store()
-
-    def counts(self):
-        return describe(self.table, self.now_ms)[:3]
-
-    def listed(self, state, **more):
-        return [each.offset for each in list_records(self.table, state, self.now_ms, 0, 1000, **more)]
 
 
 def in_an_outage(**terms):

@@ -23,7 +23,7 @@ from millpond_broker.peers import replication_messages as replication
 from millpond_broker.rpc.peers import control_codec, observer_codec, replication_codec
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
 from millpond_broker.v1 import control_pb2, replication_pb2, subscription_pb2
-from tests.unit.broker.metadata.test_command_codec import EXAMPLES
+from tests.unit.broker.metadata.example_commands import EXAMPLES
 
 u32 = st.integers(0, (1 << 32) - 1)
 u64 = st.integers(0, (1 << 64) - 1)

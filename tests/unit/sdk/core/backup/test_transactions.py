@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from millpond._core.backup.transactions import LateTransactions
 from millpond_broker.core.transactions.log import Transaction, marker
-from tests.unit.broker.core.transactions.test_log import Log
+from tests.unit.broker.core.transactions.logs import Log
 
 WHOLE, DIVIDED, NEXT, AFTER, BESIDE = (
     Transaction(*each) for each in ((1, 0), (1, 1), (1, 2), (2, 0), (3, 0))

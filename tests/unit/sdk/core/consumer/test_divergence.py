@@ -5,7 +5,7 @@ from __future__ import annotations
 from millpond._core.consumer.fetch_buffer import FetchedDivergence
 from millpond.wire.record import TopicPartition
 from tests.support.fakes.leader import Leader, Log, cluster
-from tests.unit.sdk.core.consumer.test_fetcher import exchange, fetcher, opened, values
+from tests.unit.sdk.core.consumer.fetching import exchange, fetcher, opened, values
 
 
 def test_records_that_replaced_lost_ones_are_read_from_where_the_log_diverged() -> None:

@@ -6,7 +6,6 @@ import random
 
 import pytest
 
-from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.cursor import PING_AFTER_SECONDS, PONG_WITHIN_SECONDS, FetchedPart, Session
 from millpond._core.consumer.fetch_buffer import FetchedBatch, FetchedError, FetchedGap
 from millpond._core.consumer.fetcher import CORRUPT_ATTEMPTS, Fetcher
@@ -24,48 +23,9 @@ from millpond.wire.errors import (
 from millpond.wire.header import HEADER_BYTES
 from millpond.wire.record import TopicPartition
 from tests.support.fakes.leader import TOPIC_ID, Leader, Log, cluster, placed
+from tests.unit.sdk.core.consumer.fetching import exchange, fetcher, opened, values
 
 KEY = TopicPartition("t", 0)
-
-
-def fetcher(
-    *partitions: int, buffer_bytes: int = 1 << 20, raise_on_gap: bool = False, stop_at: int | None = None
-) -> Fetcher:
-    made = Fetcher(buffer_bytes=buffer_bytes, raise_on_gap=raise_on_gap, jitter=lambda: 0.0)
-    for partition in partitions or (0,):
-        made.add(TopicPartition("t", partition), TOPIC_ID, 0, stop_at=stop_at)
-    return made
-
-
-def opened(made: Fetcher, view: ClusterView | None = None, now: float = 0.0) -> Session:
-    (session,) = made.plan(view or cluster(1), now)
-    return session
-
-
-def exchange(made: Fetcher, session: Session, leader: Leader, now: float = 0.0) -> None:
-    """Everything that both ends have to say, until neither has more."""
-    for _ in range(1000):
-        ask = made.take_request(session, now)
-        if ask is not None:
-            leader.take(ask)
-        parts = leader.respond()
-        if parts or leader.pong:
-            leader.pong = 0
-            made.received(session, parts, now)
-        elif ask is None:
-            return
-    raise AssertionError("they never stop talking")
-
-
-def values(made: Fetcher, now: float = 0.0) -> list[bytes]:
-    """Take everything that can be handed out."""
-    found: list[bytes] = []
-    while (item := made.pop(now)) is not None:
-        assert isinstance(item, FetchedBatch), item
-        for part in open_batch(item, Reading()):
-            assert isinstance(part, RecordBatch), part
-            found += part.values
-    return found
 
 
 def test_a_cursor_is_subscribed_where_its_leader_is() -> None:

@@ -7,7 +7,7 @@ from millpond._core.consumer.share import InHand, Share
 from millpond._core.serdes import decode_with
 from millpond.wire.errors import DeserializationError
 from tests.support.fakes.leader import TOPIC_ID
-from tests.unit.sdk.core.consumer.test_reader import Table
+from tests.unit.sdk.core.consumer.reading import Table
 
 
 class Consumer:

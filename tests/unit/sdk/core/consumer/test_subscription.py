@@ -10,7 +10,7 @@ from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.subscription import Subscription, assign
 from millpond.wire.errors import UnknownPartition
 from millpond.wire.record import TopicPartition
-from tests.unit.sdk.core.test_cluster_view import topic, update
+from tests.unit.sdk.core.views import topic, update
 
 VIEW = ClusterView().updated(
     update(

@@ -11,6 +11,7 @@ from millpond._core.producer.sender import SILENT_SECONDS, UNCONNECTED_SECONDS
 from millpond.errors import ClusterUnavailable, Outcome
 from millpond.wire.record import NO_HEADERS
 from tests.unit.sdk.core.producer.produce_world import World
+from tests.unit.sdk.core.producer.sending import run, send
 
 FIRST = Preferred(lambda *_: 0)
 
@@ -20,26 +21,6 @@ def world():
     made = World(0, faults=0.0, delivery_timeout=120.0)
     made.accumulator.choose = lambda _count: 0
     return made
-
-
-def send(world, value, key=None, partition=None):
-    batch, _ = world.topic.add(value, key, NO_HEADERS, partition, None)
-    world.end_tick()
-    return batch
-
-
-def run(world, seconds=0.0, reached=(2,)):
-    """After that time, these brokers take and acknowledge whatever there is for them."""
-    world.now += seconds
-    world.look()
-    for number, wire in world.wires.items():
-        while wire.broker in reached and (world.write(number) or wire.out):
-            world.serve(wire)
-            for partition in range(wire.broker - 1, len(world.logs), 2):
-                world.commit(partition)
-            world.sender.answered(wire.session, list(wire.back), world.now)
-            wire.back.clear()
-    world.check()
 
 
 def test_a_broker_without_a_connection_is_avoided_reported_and_used_again_when_it_is_back(world):

@@ -2,7 +2,7 @@
 
 from millpond._core.producer.sender import SORTING_COST
 from tests.unit.sdk.core.producer.produce_world import World
-from tests.unit.sdk.core.producer.test_diverting import run, send
+from tests.unit.sdk.core.producer.sending import run, send
 
 
 def test_idle_partitions_are_not_visited_and_the_least_recently_served_is_first():

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.unit.sdk.core.worker.test_prefetcher import Worker
+from tests.unit.sdk.core.worker.workers import Worker
 
 
 def plan(lane, now, epoch=1):

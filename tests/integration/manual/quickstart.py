@@ -1,0 +1,64 @@
+"""Follows the quickstart as its reader would."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+ROOT = Path(__file__).parents[3]
+QUICKSTART = ROOT / "docs/start/quickstart.md"
+BLOCK = re.compile(r"^```(\w+)\n(.*?)^```\n(?:\n```text\n(.*?)^```\n)?", re.MULTILINE | re.DOTALL)
+SECONDS_MAX = 90
+WORKER = "millpond tasks run "
+
+
+def blocks(text, *languages):
+    """The language, the code and the output of each block."""
+    return [found.groups() for found in BLOCK.finditer(text) if found[1] in languages]
+
+
+def run(cluster, directory, workers, block):
+    """Run a block as a reader would, compare its output with the page, and return it."""
+    language, code, shown = block
+    name = named[1] if (named := re.match(r"# (\w+\.py)\n", code)) else "example.py"
+    (directory / name).write_text(code)
+    command = [sys.executable, name] if language == "python" else ["bash", "-ec", code]
+    variables = {
+        "MILLPOND_BOOTSTRAP": cluster.bootstrap,
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+    }
+    if code.startswith(WORKER):
+        workers.close()
+        worker = subprocess.Popen(["bash", "-ec", f"exec {code}"], cwd=directory, env=os.environ | variables)
+        workers.callback(worker.wait, SECONDS_MAX)
+        workers.callback(worker.terminate)
+        return ""
+    done = subprocess.run(
+        command,
+        cwd=directory,
+        env=os.environ | variables,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=SECONDS_MAX,
+        check=False,
+    )
+    assert done.returncode == 0, f"{code}\n{done.stdout}\n{done.stderr}"
+    assert shown is None or done.stdout == shown, f"{code}\n{done.stderr}"
+    return done.stdout
+
+
+def follow_quickstart(cluster, tmp_path):
+    _, _, steps = QUICKSTART.read_text().partition("\n## Run a task\n")
+    before, after = steps.split("\n## Kill a broker\n")
+    with ExitStack() as workers:
+        printed = [run(cluster, tmp_path, workers, block) for block in blocks(before, "sh", "python")]
+        assert any(output.endswith("created\npaid\n") for output in printed)
+        assert any("not enough values" in output for output in printed), "the failed job's error"
+        cluster.kill(0)
+        (last,) = blocks(after, "sh")
+        assert "created\npaid\nshipped\ndelivered\n" in run(cluster, tmp_path, workers, last)

@@ -1,0 +1,46 @@
+"""A reader over a fetcher of two partitions."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from millpond._core.consumer.cursor import FetchedPart
+from millpond._core.consumer.fetch_buffer import FetchedDivergence, FetchedGap
+from millpond._core.consumer.fetcher import Fetcher
+from millpond._core.consumer.reader import RecordReader
+from millpond._core.consumer.record_batch import Reading
+from millpond.wire.record import TopicPartition
+from tests.support.fakes.leader import TOPIC_ID, cluster, placed
+
+
+class Table:
+    """A hand over a fetcher of partitions 0 and 1, and what it was dealt."""
+
+    def __init__(self, reading: Reading = Reading(), stop_at: int | None = None) -> None:  # noqa: B008 - immutable
+        self.gaps: list[FetchedGap] = []
+        self.divergences: list[FetchedDivergence] = []
+        self.fetcher = Fetcher(buffer_bytes=1 << 20, raise_on_gap=False, jitter=lambda: 0.0)
+        self.cursors = [
+            self.fetcher.add(TopicPartition("t", partition), TOPIC_ID, 0, stop_at=stop_at)
+            for partition in (0, 1)
+        ]
+        (self.session,) = self.fetcher.plan(cluster(1, 1), 0.0)
+        self.hand: RecordReader[object, object] = RecordReader(
+            self.fetcher, reading, self.gaps.append, self.divergences.append
+        )
+
+    def deal(self, partition: int, offset: int, values: Sequence[bytes], log_start: int = 0) -> None:
+        batch = placed(values, offset)
+        end = batch.header.next_offset
+        part = FetchedPart(partition + 1, bytes(batch.data), end, log_start, None)
+        self.fetcher.received(self.session, [part], 0.0)
+
+    def take_record(self) -> object:
+        if self.hand.at >= len(self.hand.records):
+            assert self.hand.load(0.0)
+        self.hand.at += 1
+        return self.hand.records[self.hand.at - 1].value
+
+    @property
+    def positions(self) -> list[int]:
+        return [self.hand.position(cursor) for cursor in self.cursors]
