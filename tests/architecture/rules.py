@@ -36,7 +36,7 @@ class Unit(NamedTuple):
     layer: int
 
 
-_SDK: Final = Unit("the SDK's surface", 5)
+_SDK: Final = Unit("the SDK's surface", 6)
 _BROKER: Final = Unit("the broker", 12)
 _BROKER_TOP: Final = Unit("the broker's top", 14)
 
@@ -78,6 +78,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond._runner": Unit("_runner", 3),
         "millpond._transport": Unit("_transport", 4),
         "millpond._local": Unit("_local", 4),
+        "millpond._transactions": Unit("_transactions", 5),
         "millpond": _SDK,  # the package itself; a module that is not in this table is a finding
         "millpond.producer": _SDK,
         "millpond.transaction": _SDK,
@@ -107,11 +108,11 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond.tasks": _SDK,
         "millpond.sentry": _SDK,
         "millpond.sqlalchemy": _SDK,
-        "millpond.embedded": Unit("embedded", 5),
-        "millpond.cli": Unit("cli", 6),
-        "millpond.django": Unit("django", 7),
-        "millpond.celery": Unit("celery", 7),
-        "millpond.__main__": Unit("the command's module", 7),
+        "millpond.embedded": Unit("embedded", 6),
+        "millpond.cli": Unit("cli", 7),
+        "millpond.django": Unit("django", 8),
+        "millpond.celery": Unit("celery", 8),
+        "millpond.__main__": Unit("the command's module", 8),
         "millpond_broker": Unit("the broker's name", 0),  # an empty package: importing it is free
         "millpond_broker.v1": Unit("the messages between brokers", 0),
         "millpond_broker.platforms": Unit("platforms", 0),

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.commits import seconds_to_commit
@@ -36,6 +36,8 @@ from millpond._core.durations import Duration, in_seconds
 from millpond._core.retry import Deadline
 from millpond._runtime.own_loop import clock_of
 from millpond._runtime.tasks import Tasks
+from millpond._transactions.offsets import ConsumerPart
+from millpond._transactions.parts import AnyProducer, HasPart, ProducerPart, part_of, parts_in
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import past_the_end
 from millpond._transport.connection import Connection
@@ -58,9 +60,6 @@ from millpond.wire.errors import (
     caused,
 )
 from millpond.wire.record import Record, TopicPartition
-
-if TYPE_CHECKING:
-    from millpond.producer import Producer
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -90,11 +89,11 @@ class _LeaveGroupAtExit:
 
     async def deliver(self, timeout: float) -> None:
         """Commit the finished records, and leave the group."""
-        self._consumer._binding.ends(getattr(sys, "last_value", None))  # noqa: SLF001 - its other half
+        part_of(self._consumer).binding.ends(getattr(sys, "last_value", None))
         await self._consumer.close(timeout)
 
 
-class GroupConsumer(Consumer[K, V]):
+class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
     """Reads topics together with the other consumers that name the same `group`.
 
     Each partition is read by one member, from the group's last committed offset. `start` applies where the
@@ -128,7 +127,7 @@ class GroupConsumer(Consumer[K, V]):
         commit_interval: Duration = 1.0,
         assignor: Literal["balanced", "range", "round-robin"] = "balanced",
         session_timeout: Duration = 10.0,
-        producer: Producer[Any, Any] | None = None,
+        producer: AnyProducer | None = None,
         on_assign: OnRevoke | None = None,
         on_revoke: OnRevoke | None = None,
         on_lost: OnRevoke | None = None,
@@ -158,12 +157,13 @@ class GroupConsumer(Consumer[K, V]):
             session_s=session_timeout,
             progress=self._apply_member_events,
         )
-        self._transactional = None if producer is None else producer._transactions()  # noqa: SLF001 - its other half
+        self._transactional = None if producer is None else part_of(producer).transactions()
         self._create_components(is_auto=commit == "auto" and producer is None)
 
     def _create_components(self, *, is_auto: bool) -> None:
         connection, opens = self._connection, self._connection.transactional_opens
-        had_producer = any(getattr(each, "_transactional", None) for each in [*connection.children.values()])
+        had_producer = any(each.transactional for each in parts_in(connection, ProducerPart))
+        had_producer |= any(each.transactional for each in parts_in(connection, ConsumerPart))
         self._share = Share(self._member, self._fetcher, self._hand, self._interrupt)
         self._reader = ReadingTask(self._group, self._put_back, self._interrupt)
         self._binding = Binding(
@@ -174,6 +174,13 @@ class GroupConsumer(Consumer[K, V]):
             is_auto=is_auto,
             may_transact=lambda: had_producer or connection.transactional_opens > opens,
             changed=self._wake_all,
+        )
+        self._part = ConsumerPart(
+            self._binding,
+            self._transactional,
+            open=self._opened,
+            is_over=lambda: self.finished or self._closed,
+            assignments=lambda: self._callbacks.assignments,
         )
         self._giving_up = PartitionReleaser(
             self._share,

@@ -12,13 +12,15 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from millpond._core.worker.messages import Message, Verdict
 from millpond._runner.job import finished, is_asynchronous, needs_awaiting
 from millpond._runtime.tasks import Tasks
+from millpond._transactions.offsets import ConsumerPart
+from millpond._transactions.parts import AnyProducer, AnyWorker, find_part, part_of
+from millpond._transactions.steps import steps_of
 from millpond.changes import Changes
-from millpond.group_consumer import GroupConsumer
 from millpond.transaction import Transaction
 from millpond.wire.errors import (
     ClientClosed,
@@ -30,10 +32,6 @@ from millpond.wire.errors import (
     TransactionAborted,
 )
 from millpond.wire.record import Record
-
-if TYPE_CHECKING:
-    from millpond.producer import Producer
-    from millpond.worker import Worker
 
 Handler = Callable[[Any, Changes], object]
 Wait = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Awaitable[Any]]
@@ -89,37 +87,38 @@ def _is_transient_failure(error: BaseException | None) -> bool:
 
 async def _catch_up_tables(transaction: Transaction) -> None:
     """Wait until the tables have everything that the previous owner of this work wrote."""
-    for table in transaction._tables():  # noqa: SLF001 - its other half
-        await table.catch_up()
+    for table in steps_of(transaction).tables():
+        await table.catch_up(None)
 
 
 # --- groups ---------------------------------------------------------------------------------------------
 
 
 async def process_records(
-    producer: Producer[Any, Any],
+    producer: AnyProducer,
     consumer: object,
     handler: Handler,
     poll: Callable[[], Awaitable[list[Record[Any, Any]]]],
     wait: Wait,
 ) -> None:
     """Handle what each poll returns in one transaction, until the consumer has finished or is closed."""
-    if not isinstance(consumer, GroupConsumer):
+    if (source := find_part(consumer, ConsumerPart)) is None:
         raise InvalidConfig(key="source", reason="must be a worker, or a consumer with group=")
-    await wait(partial(_bind_consumer, producer, consumer))
+    await wait(partial(_bind_consumer, producer, source))
     failures, assignments = 0, -1
-    while not (consumer.finished or consumer._closed):  # noqa: SLF001 - its other half
+    while not source.is_over():
         try:
             records = await poll()
         except ClientClosed:
             return
         if not records:
             continue
-        transaction, is_handling = producer.transaction(), False
+        transaction, is_handling = Transaction(producer, None), False
+        steps = steps_of(transaction)
         try:
-            transaction._enter()  # noqa: SLF001 - as above
-            await wait(transaction._begin)  # noqa: SLF001 - as above
-            if assignments != (latest := consumer._callbacks.assignments):  # noqa: SLF001 - as above
+            steps.enter()
+            await wait(steps.begin)
+            if assignments != (latest := source.assignments()):
                 await wait(partial(_catch_up_tables, transaction))
                 assignments = latest
             is_handling = True
@@ -129,8 +128,8 @@ async def process_records(
             await wait(transaction.commit)
             failures = 0
         except BaseException as error:  # re-raised, unless a retry can help
-            if not transaction._is_decided:  # noqa: SLF001 - as above
-                await wait(transaction._abort)  # noqa: SLF001 - as above
+            if not steps.is_decided:
+                await wait(steps.abort)
             failures += 1
             if is_handling or failures >= FAILURES_MAX or not _is_transient_failure(error):
                 raise
@@ -138,19 +137,19 @@ async def process_records(
             await wait(partial(asyncio.sleep, AGAIN_SECONDS))
 
 
-async def _bind_consumer(producer: Producer[Any, Any], consumer: GroupConsumer[Any, Any]) -> None:
-    await producer
-    await consumer
-    consumer._binding.bind(producer._transactions(), is_declared=True)  # noqa: SLF001 - their other half
+async def _bind_consumer(producer: AnyProducer, consumer: ConsumerPart) -> None:
+    await part_of(producer).open()
+    await consumer.open()
+    consumer.binding.bind(part_of(producer).transactions(), is_declared=True)
 
 
 # --- queues ---------------------------------------------------------------------------------------------
 
 
-async def process_messages(producer: Producer[Any, Any], worker: Worker[Any, Any], handler: Handler) -> None:
+async def process_messages(producer: AnyProducer, worker: AnyWorker, handler: Handler) -> None:
     """Run a worker whose messages are acknowledged by transactions."""
-    await producer
-    await _catch_up_tables(producer.transaction())
+    await part_of(producer).open()
+    await _catch_up_tables(Transaction(producer, None))
     jobs, loop = _JobCommitter(producer, worker, handler), asyncio.get_running_loop()
     in_thread = blocking(lambda work: asyncio.run_coroutine_threadsafe(work(), loop).result())
 
@@ -158,7 +157,7 @@ async def process_messages(producer: Producer[Any, Any], worker: Worker[Any, Any
         return await jobs.do(message, on_loop)
 
     try:
-        await worker.run(
+        await part_of(worker).run(
             in_task if is_asynchronous(handler) else lambda message: run_here(jobs.do(message, in_thread))
         )
     finally:
@@ -209,7 +208,7 @@ class _JobCommitter:
     table value that has changed since runs again, while the transaction waits for it.
     """
 
-    def __init__(self, producer: Producer[Any, Any], worker: Worker[Any, Any], handler: Handler) -> None:
+    def __init__(self, producer: AnyProducer, worker: AnyWorker, handler: Handler) -> None:
         self.failure: MillpondError | None = None
         """The error after which the producer can no longer commit."""
         self._producer = producer
@@ -237,12 +236,12 @@ class _JobCommitter:
         job, below = _Job(message), None
         try:
             while True:
-                changes = Changes(self._producer, None if below is None else below._draft)  # noqa: SLF001 - its other half
-                changes._enter()  # noqa: SLF001 - as above
+                changes = Changes(self._producer, None if below is None else steps_of(below).draft)
+                part_of(changes).enter()
                 try:
                     result = await _call_handler(self._handler, message, changes, wait)
                 finally:
-                    changes._close()  # noqa: SLF001 - as above
+                    part_of(changes).close()
                 if (
                     not _should_commit(message)
                     or (below := await wait(partial(self._submit_for_commit, job, changes))) is None
@@ -292,8 +291,8 @@ class _JobCommitter:
 
     async def _commit(self, jobs: list[_Job]) -> None:
         """Commit the jobs in one transaction. Jobs that do not become part of it are removed from `jobs`."""
-        transaction = self._producer.transaction()
-        transaction._has_consumers = False  # noqa: SLF001 - its other half
+        transaction = Transaction(self._producer, None)
+        steps_of(transaction).has_consumers = False
         async with transaction:
             for job in [*jobs]:
                 if not await self._add_to_transaction(job, transaction):
@@ -315,7 +314,7 @@ class _JobCommitter:
             if not _should_commit(job.message):  # the handler exceeded its time limit
                 job.resolve(None)
                 return False
-            if job.changes is not None and transaction._absorb(job.changes):  # noqa: SLF001 - its other half
+            if job.changes is not None and steps_of(transaction).absorb(part_of(job.changes)):
                 return True
             if is_last:  # another program has changed the table meanwhile
                 job.changes = None
@@ -330,10 +329,10 @@ class _JobCommitter:
 
     def _on_commit_failed(self, jobs: list[_Job], error: Exception) -> None:
         """Handle a failed commit: release the messages, unless a job is to blame, which then fails."""
-        is_over = isinstance(error, ProducerFenced) or self._producer._pipeline.closed  # noqa: SLF001 - its other half
+        is_over = isinstance(error, ProducerFenced) or part_of(self._producer).pipeline.closed
         if isinstance(error, MillpondError) and is_over:
             self.failure = error
-            self._worker._taking.end()  # noqa: SLF001 - as above
+            part_of(self._worker).end()
         elif isinstance(error, MillpondError) and (
             _is_transient_failure(error) or error.outcome is Outcome.UNKNOWN
         ):

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime, tzinfo
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypedDict, TypeVar
+from typing import Any, Final, Generic, Literal, TypedDict, TypeVar
 
 from millpond import _system
 from millpond._core.cluster_view import ClusterView
@@ -24,6 +24,7 @@ from millpond._core.producer.sender import SenderOptions
 from millpond._core.serdes import Deserializer, Serializer, Value, encode_with
 from millpond._runtime import at_exit
 from millpond._runtime.leaving import Delivering
+from millpond._transactions.parts import AnyWorker, Encoders, HasPart, ProducerPart, WorkerPart, find_part
 from millpond._transport.connection import Connection
 from millpond._transport.producer.delivery import Delivery, SendResult
 from millpond._transport.producer.expiry import expiring, expiring_column
@@ -47,9 +48,6 @@ from millpond.wire.errors import (
     OperationTimeout,
     caused,
 )
-
-if TYPE_CHECKING:
-    from millpond.worker import Worker
 
 __all__ = ["Ack", "BoundTopic", "Delivery", "Producer", "ProducerOptions", "SendResult"]
 
@@ -89,7 +87,7 @@ class ProducerOptions(TypedDict, total=False):
     transaction_timeout: Duration
 
 
-class Producer(Delivering, Generic[K, V]):
+class Producer(Delivering, HasPart[ProducerPart], Generic[K, V]):
     """Writes records. Made by `client.producer(…)`; await it or enter it with `async with` to open it.
 
     acks: when a record counts as acknowledged. "all": every in-sync replica has it. "leader": the leader has
@@ -144,17 +142,16 @@ class Producer(Delivering, Generic[K, V]):
                 key="linger", reason=f"must be at least 0 and less than delivery_timeout, not {linger}"
             )
         if not delivery_timeout > 0:
-            raise InvalidConfig(
-                key="delivery_timeout", reason=f"must be greater than 0, not {delivery_timeout}"
-            )
+            reason = f"must be greater than 0, not {delivery_timeout}"
+            raise InvalidConfig(key="delivery_timeout", reason=reason)
         if not 1 <= max_in_flight <= IN_FLIGHT_MAX:
             raise InvalidConfig(
                 key="max_in_flight", reason=f"must be from 1 to {IN_FLIGHT_MAX}, not {max_in_flight}"
             )
         self._connection = connection
-        self._key_encode = None if key_serializer is None else encode_with(key_serializer, "key_serializer")
-        self._value_encode = (
-            None if value_serializer is None else encode_with(value_serializer, "value_serializer")
+        encoders = (
+            None if key_serializer is None else encode_with(key_serializer, "key_serializer"),
+            None if value_serializer is None else encode_with(value_serializer, "value_serializer"),
         )
         self._pipeline = Pipeline(
             connection,
@@ -180,9 +177,23 @@ class Producer(Delivering, Generic[K, V]):
         self._pipeline.follow = self._follow
         self._topics: dict[str, BoundTopic[K, V]] = {}
         self._requests = Requests(connection)
+        self._part = self._part_with(encoders)
         self._schedules = Schedules(connection, self, self._transactional)
         self._closing: asyncio.Event | None = None
         """Set when `close` has finished; None until `close` is called."""
+
+    def _part_with(self, encoders: Encoders) -> ProducerPart:
+        return ProducerPart(
+            self._connection,
+            self._pipeline,
+            self._transactional,
+            encoders,
+            open=self._opened,
+            topic=lambda name, priority: self.topic(name, priority=priority),
+            topic_with=self._bound,
+            schedule=self.schedule,
+            cancel=self.cancel,
+        )
 
     # --- opening and closing ---------------------------------------------------------------------------
 
@@ -266,13 +277,12 @@ class Producer(Delivering, Generic[K, V]):
         if (bound := self._topics.get(name)) is None:
             if not isinstance(name, str):
                 raise TypeError(f"a topic name must be a str, not {type(name).__name__}")
-            bound = self._bound(name, self)
+            bound = self._bound(name, self._part.encoders)
             self._topics[name] = bound
         return bound
 
-    def _bound(self, name: str, like: Producer[Any, Any]) -> BoundTopic[K, V]:
-        """Return this producer bound to one topic, with the serializers of the producer `like`."""
-        serializers = like._key_encode, like._value_encode
+    def _bound(self, name: str, serializers: Encoders) -> BoundTopic[K, V]:
+        """Return this producer bound to one topic, with these serializers."""
         if (tracer := self._connection.telemetry.tracer) is None or name in (TRACES, REPLIES):
             return BoundTopic(self._pipeline, name, *serializers)
         return TracedTopic(self._pipeline, name, *serializers, tracer)
@@ -494,16 +504,9 @@ class Producer(Delivering, Generic[K, V]):
         """
         return Transaction(self, timeout)
 
-    def _transactions(self) -> Transactional:
-        if self._transactional is None:
-            raise InvalidConfig(
-                key="transactional_id", reason="a producer needs one for transactions: client.producer(…)"
-            )
-        return self._transactional
-
     async def process(
         self,
-        source: Consumer[Any, Any] | Worker[Any, Any],
+        source: Consumer[Any, Any] | AnyWorker,
         handler: Handler,
         *,
         max_records: int | None = None,
@@ -525,7 +528,7 @@ class Producer(Delivering, Generic[K, V]):
         if isinstance(source, Consumer):
             poll = partial(source.poll, RECORDS_TOGETHER if max_records is None else max_records)
             await process_records(self, source, handler, poll, on_loop)
-        elif not hasattr(source, "_taking") or max_records is not None:
+        elif find_part(source, WorkerPart) is None or max_records is not None:
             raise TypeError("process() takes a consumer, or a worker without max_records=")
         else:
             await process_messages(self, source, handler)

@@ -6,7 +6,7 @@ import time
 from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from millpond._core.as_dict import AsDict
 from millpond._core.durations import Duration
@@ -14,6 +14,7 @@ from millpond._core.queue_messages import ScheduledMessage as ScheduledMessage  
 from millpond._core.retry import Deadline
 from millpond._core.scans import Cursor, Scan
 from millpond._core.schedule_times import when_of
+from millpond._transactions.parts import AnyProducer, part_of
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.connection import Connection
 from millpond._transport.producer import scheduling
@@ -23,9 +24,6 @@ from millpond._transport.producer.topic import HeadersLike
 from millpond._transport.producer.transactional import Transactional
 from millpond.wire.companions import PRIORITIES, Priority
 from millpond.wire.errors import UnsupportedFormat
-
-if TYPE_CHECKING:
-    from millpond.producer import Producer
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 SCAN_MAX: Final = 1000
@@ -143,10 +141,10 @@ class Schedules:
     """Schedules and cancels messages for one producer."""
 
     def __init__(
-        self, connection: Connection, producer: Producer[Any, Any], transactional: Transactional | None
+        self, connection: Connection, producer: AnyProducer, transactional: Transactional | None
     ) -> None:
         self._connection = connection
-        self._producer = producer
+        self._producer = part_of(producer)
         self._scheduler = scheduling.Scheduler(connection)
         self._transactional = transactional
 
@@ -181,7 +179,7 @@ class Schedules:
         if (expires_ms := when.expires_ms(time.time_ns() // 1_000_000)) is not None:
             headers = expiring_at(headers, expires_ms)
         deadline = self._connection.deadline(timeout)
-        bound = self._producer.topic(topic, priority=priority)
+        bound = self._producer.topic(topic, priority)
         bound.pipeline.check()
         staging = self._current_staging()
         with nullcontext() if staging is None else staging.call():

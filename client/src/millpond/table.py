@@ -40,6 +40,8 @@ from millpond._runtime.locks import reentrant_lock
 from millpond._runtime.opening import Openable
 from millpond._runtime.tasks import Tasks
 from millpond._table_reader import RETRY_SECONDS, ReadAgain, TableReader
+from millpond._transactions.parts import HasPart, part_of
+from millpond._transactions.tables import TablePart
 from millpond._transport.admin.ends import find_ends
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion
@@ -84,7 +86,7 @@ class _HashableKeyDeserializer:
         return key
 
 
-class Table(Openable, Mapping[K, V], Generic[K, V]):
+class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
     """The latest value of each key of a topic. Made by `client.table(…)`.
 
     Await it or enter it with `async with` to read the topic.
@@ -139,7 +141,16 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         """Whether the topic has one of the hashes of Kafka's clients."""
         self._own_meanwhile: dict[PendingBatch, Batch] | None = None
         """The batches that this program commits while the topic is being read again."""
-        self._doubts = self._doubts_settled = 0
+        self._part = TablePart(
+            topic=topic,
+            encoders=part_of(self._producer).encoders,
+            values=lambda: self._values,
+            error=lambda: self._error,
+            partition_of=self._partition_of,
+            superseded_of=self._superseded_of,
+            catch_up=lambda timeout: self.catch_up(timeout=timeout),
+            take_own=self._take_own,
+        )
         self._tasks = Tasks("table")
         self._has_read = asyncio.Event()
         """Set, and then replaced, whenever more records were applied."""
@@ -190,7 +201,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         with self._changing:
             if not entered() or (draft := current_draft()) is None:
                 value = self._values.latest[key]
-            elif (value := draft.of(self).get(key, self._values.latest)) is None:
+            elif (value := draft.of(self._part).get(key, self._values.latest)) is None:
                 raise KeyError(key)
         return value
 
@@ -198,7 +209,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         with self._changing:
             if (draft := current_draft()) is None:
                 return iter(list(self._values.latest))
-            return iter(draft.of(self).keys(self._values.latest, self._values.version))
+            return iter(draft.of(self._part).keys(self._values.latest, self._values.version))
 
     def __len__(self) -> int:
         with self._changing:
@@ -208,7 +219,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         with self._changing:
             if not entered() or (draft := current_draft()) is None:
                 return key in self._values.latest
-            return draft.of(self).get(key, self._values.latest) is not None
+            return draft.of(self._part).get(key, self._values.latest) is not None
 
     def __repr__(self) -> str:
         size = f"{len(self._values.latest)} keys" if self._values.is_read else "not open"
@@ -295,12 +306,12 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         if self._is_caller_in_on_change:
             raise InvalidRequest(reason="on_change cannot wait for its table, which waits for it")
         deadline = self._connection.deadline(timeout)
-        doubts = self._doubts
+        doubts = self._part.doubts
         topic = await self._connection.topic(self.topic, deadline)
         questions = [OffsetQuestion(topic, number) for number in range(len(topic.partitions))]
         for key, log in (await find_ends(self._connection, questions, deadline)).items():
             await self._wait_until(partial(self._has_reached, topic, key, log), deadline)
-        self._doubts_settled = max(self._doubts_settled, doubts)
+        self._part.doubts_settled = max(self._part.doubts_settled, doubts)
 
     @property
     def _is_caller_in_on_change(self) -> bool:
@@ -328,15 +339,6 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
                 raise OperationTimeout(what=what, timeout=deadline.timeout, outcome=Outcome.UNKNOWN) from None
 
     # --- transactions -----------------------------------------------------------------------------------
-
-    @property
-    def _is_following(self) -> bool:
-        return self._values.is_read and self._error is None
-
-    @property
-    def _is_in_doubt(self) -> bool:
-        """Whether the table may lack a commit of this program whose outcome was unknown."""
-        return self._doubts > self._doubts_settled
 
     def _take_own(self, batches: Mapping[PendingBatch, Batch]) -> None:
         """Apply batches that this program has just committed."""

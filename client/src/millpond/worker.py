@@ -23,6 +23,7 @@ from millpond._runner.running import RunOptions, validate_run_arguments
 from millpond._runner.termination import on_sigterm
 from millpond._runtime.opening import Openable
 from millpond._tracing.current import in_trace
+from millpond._transactions.parts import HasPart, WorkerPart
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.connection import Connection
 from millpond._transport.worker.message_source import MessageSource
@@ -62,7 +63,7 @@ class WorkerArguments(TypedDict, total=False):
     priorities: Priorities | None
 
 
-class Worker(Openable, Generic[K, V]):
+class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
     """Takes messages from a queue.
 
     Made by `client.worker(…)`; await it or enter it with `async with` to open it.
@@ -159,6 +160,7 @@ class Worker(Openable, Generic[K, V]):
             self._taking.take = traced(self._taking.take, connection.telemetry.tracer, group)
         self._take = self._taking.take
         self._replies = Replies(lambda: Producer(connection)._opened())  # noqa: SLF001 - the equivalent of awaiting it
+        self._part = WorkerPart(self.run, self._taking.end)
         self._unyielded = 0
         self._is_closed = False
         self._is_left_to_run = False

@@ -126,9 +126,9 @@ def _last_of_each(parts: Iterable[state.Part]) -> tuple[state.Part, ...]:
 
 
 async def _leaves_quietly(sound: Any, self: Any, kind: Any, *rest: Any) -> None:
-    if kind is not None or self._transactional.has_open(self._writes):
+    if kind is not None or self._part.transactional.has_open(self._part._writes):
         await sound(self, kind, *rest)
-    self._draft.is_open = False
+    self._part.draft.is_open = False
 
 
 def _trims_what_is_open(sound: Any, self: Any, before_offset: int) -> Any:

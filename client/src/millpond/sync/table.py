@@ -8,13 +8,15 @@ from typing import Generic, TypeVar
 from millpond import table as asyncio_table
 from millpond._core.durations import Duration
 from millpond._runtime.loop_thread import LoopThread
+from millpond._transactions.parts import HasPart, part_of
+from millpond._transactions.tables import TablePart
 from millpond.sync.closing import Closing
 
 K = TypeVar("K")
 V = TypeVar("V")
 
 
-class Table(Closing, Mapping[K, V], Generic[K, V]):
+class Table(Closing, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
     """The latest value of each key of a topic. Made by `client.table(…)`; it is thread-safe. See
     `millpond.Table`.
 
@@ -23,6 +25,7 @@ class Table(Closing, Mapping[K, V], Generic[K, V]):
 
     def __init__(self, inner: asyncio_table.Table[K, V], thread: LoopThread) -> None:
         self._inner: asyncio_table.Table[K, V] = inner
+        self._part = part_of(inner)
         self._thread = thread
         thread.run(inner._opened)  # noqa: SLF001 - the equivalent of awaiting it
 

@@ -8,6 +8,7 @@ from typing import Any, Self
 from millpond import transaction as asyncio_transaction
 from millpond._core.worker.messages import Message
 from millpond._runtime.loop_thread import LoopThread
+from millpond._transactions.steps import steps_of
 from millpond.receipts import Received
 from millpond.sync.consumer import Consumer
 
@@ -28,11 +29,12 @@ class Transaction:
         self.delete = inner.delete
 
     def __enter__(self) -> Self:
-        self._inner._enter()  # noqa: SLF001 - one transaction with two surfaces; this thread is inside
+        steps = steps_of(self._inner)
+        steps.enter()  # this thread is inside
         try:
-            self._thread.run(self._inner._begin)  # noqa: SLF001 - as above
+            self._thread.run(steps.begin)
         except BaseException:  # also after an interrupt, the next transaction must get its turn
-            self._thread.finish(self._inner._abort)  # noqa: SLF001 - as above
+            self._thread.finish(steps.abort)
             raise
         return self
 

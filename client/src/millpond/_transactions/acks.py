@@ -1,0 +1,37 @@
+"""Messages of workers in transactions."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from millpond._core.producer.transaction import TransactionWrites
+from millpond._core.worker.messages import Message, Verdict
+from millpond._transactions.participant import Participant
+from millpond._transport.producer.transactional import Transactional
+from millpond.wire.errors import (
+    InvalidRequest,
+)
+
+
+class Acks(Participant):
+    """The messages that one transaction acknowledges."""
+
+    def __init__(self) -> None:
+        self._messages: list[Message[Any, Any]] = []
+
+    def add(self, message: Message[Any, Any], writes: TransactionWrites) -> None:
+        if message.outcome is not None:
+            raise InvalidRequest(reason=f"message {message.id} is settled already: {message.outcome}")
+        message.outcome = Verdict.ACK
+        self._messages.append(message)
+        writes.messages[message.lease.receipt(message)] = message.topic
+
+    def committed(self, writes: TransactionWrites) -> None:
+        for message in self._messages:
+            message.committed()  # the commit settled it on the broker, so the worker forgets it
+        self._messages.clear()
+
+    def aborted(self, producer: Transactional, writes: TransactionWrites | None) -> None:
+        for message in self._messages:
+            message.outcome = None
+        self._messages.clear()

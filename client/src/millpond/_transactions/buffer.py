@@ -1,0 +1,89 @@
+"""The changes of a transaction: buffered from any task or thread, and written when it commits."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from millpond._core.producer.draft import Draft
+from millpond._core.retry import Deadline
+from millpond._transactions.parts import ProducerPart
+from millpond._transactions.tables import TablePart
+from millpond.wire.errors import (
+    InvalidRequest,
+)
+
+CHANGES_MAX: Final = 1_000_000
+"""The most changes in one transaction. They stay in memory until it ends, unlike the producer's own sends."""
+SCHEDULED_TOGETHER: Final = 200
+"""How many messages a commit schedules concurrently."""
+
+
+class Buffer:
+    """The state of a `Changes`. `below`: the changes that precede these in the same commit."""
+
+    def __init__(self, producer: ProducerPart, below: Draft | None = None) -> None:
+        self.producer = producer
+        self.transactional = producer.transactions()
+        self.draft: Draft = Draft(self.transactional, below)
+        self.calls: list[Callable[[Deadline], Awaitable[object]]] = []
+        self.unordered: list[Callable[[], Awaitable[object]]] = []
+        """Calls that schedule messages without an id. None can replace another, so their order is free."""
+        self._noted = 0
+        self._takes_changes = False
+
+    def enter(self) -> None:
+        """Mark the calling task or thread as inside the transaction."""
+        self._takes_changes = True
+        self.draft.enter()
+
+    def close(self) -> None:
+        self._takes_changes = self.draft.is_open = False
+
+    def change_table(self, table: TablePart, key: Any, value: Any) -> None:
+        self.count_change()
+        if not self.draft.has_caller:  # its reads did not see the changes so far, so an update would be lost
+            raise InvalidRequest(
+                reason=f"this task or thread is not inside the transaction of {self.transactional.id!r},"
+                " and its tables do not show it; start it there, a thread with `asyncio.to_thread`"
+            )
+        if (error := table.error()) is not None:  # its values are out of date
+            raise error
+        self.draft.of(table).changed[key] = value
+
+    def count_change(self) -> None:
+        name = self.transactional.id
+        if not self._takes_changes:
+            raise InvalidRequest(reason=f"this transaction of {name!r} has not begun, or has ended")
+        if self._noted >= CHANGES_MAX:
+            raise InvalidRequest(reason=f"a transaction of {name!r} may have up to {CHANGES_MAX} changes")
+        self._noted += 1
+
+    def absorb(self, other: Buffer) -> bool:
+        """Merge a job's changes into these, and return whether they were merged.
+
+        They are not if the job has read a table value that has changed since, or that these changes
+        overwrite.
+        """
+        drafts = other.draft.tables.values()
+        for draft in drafts:
+            table: TablePart = draft.table
+            now = table.values()
+            if draft.is_stale(now.latest, now.version, self.draft.of(draft.table).changed):
+                return False
+        for draft in drafts:
+            self.draft.of(draft.table).changed.update(draft.changed)
+        self.calls += other.calls
+        self.unordered += other.unordered
+        return True
+
+    async def _write_calls(self, deadline: Deadline) -> None:
+        """Pass the buffered records and scheduled messages to the producer."""
+        for call in self.calls:
+            await call(deadline)
+        for at in range(0, len(self.unordered), SCHEDULED_TOGETHER):
+            calls = (each() for each in self.unordered[at : at + SCHEDULED_TOGETHER])
+            for result in await asyncio.gather(*calls, return_exceptions=True):
+                if isinstance(result, BaseException):
+                    raise result

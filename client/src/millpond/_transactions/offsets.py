@@ -1,0 +1,59 @@
+"""Consumers of groups in transactions."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from millpond._core.producer.transaction import TransactionWrites
+from millpond._core.retry import Deadline
+from millpond._transactions.participant import Commit, Participant
+from millpond._transport.consumer.binding import Binding
+from millpond._transport.producer.transactional import Transactional
+from millpond.wire.errors import (
+    InvalidRequest,
+    MillpondError,
+)
+
+
+class ConsumerPart(NamedTuple):
+    """What transactions need of a group's consumer."""
+
+    binding: Binding
+    transactional: Transactional | None
+    """That of its `producer=`."""
+    open: Callable[[], Awaitable[object]]
+    is_over: Callable[[], bool]
+    assignments: Callable[[], int]
+    """Returns how often it has got new partitions."""
+
+
+@dataclass(frozen=True)
+class Offsets(Participant):
+    """The offsets of one consumer."""
+
+    binding: Binding
+
+    async def add_to(self, producer: Transactional, writes: TransactionWrites, deadline: Deadline) -> None:
+        try:
+            await self.binding.stage(producer, writes, deadline)
+        except BaseException as error:  # also on cancellation: records must not be committed without offsets
+            if not writes.is_ending:
+                cancelled = InvalidRequest(reason="commit_offsets was cancelled")
+                writes.failed(error if isinstance(error, MillpondError) else cancelled)
+            raise
+
+    async def stage(self, commit: Commit) -> None:
+        producer = commit.producer.transactions()
+        if self.binding.is_declared and self.binding.belongs_to(producer):
+            await self.add_to(producer, commit.writes, commit.deadline)
+
+    def committed(self, writes: TransactionWrites) -> None:
+        self.binding.has_committed(writes)
+
+    def in_doubt(self, writes: TransactionWrites, error: MillpondError) -> None:
+        self.binding.is_in_doubt(writes, error)
+
+    def aborted(self, producer: Transactional, writes: TransactionWrites | None) -> None:
+        self.binding.has_aborted(producer, writes)

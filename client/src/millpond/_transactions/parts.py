@@ -1,0 +1,76 @@
+"""How public objects give transactions what these need, without showing it to programs."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
+
+from millpond._core.serdes import SerdeContext
+from millpond._transport.connection import Connection
+from millpond._transport.producer.pipeline import Pipeline
+from millpond._transport.producer.topic import BoundTopic
+from millpond._transport.producer.transactional import Transactional
+from millpond.wire.companions import Priority
+from millpond.wire.errors import InvalidConfig
+
+P = TypeVar("P")
+Encode: TypeAlias = Callable[[Any, SerdeContext], Any] | None
+Encoders: TypeAlias = tuple[Encode, Encode]
+"""Those of keys and of values."""
+
+
+class HasPart(Generic[P]):
+    """An object with a part for transactions."""
+
+    _part: P
+
+
+def part_of(owner: HasPart[P]) -> P:
+    """Return an object's part."""
+    return owner._part  # noqa: SLF001 - the one way in
+
+
+def find_part(owner: object, kind: type[P]) -> P | None:
+    """Return the part of any object, if it has one of this kind."""
+    part = part_of(owner) if isinstance(owner, HasPart) else None
+    return part if isinstance(part, kind) else None
+
+
+def parts_in(connection: Connection, kind: type[P]) -> list[P]:
+    """Return the parts of this kind that a client's open objects have."""
+    return [it for child in [*connection.children.values()] if (it := find_part(child, kind)) is not None]
+
+
+class ProducerPart(NamedTuple):
+    """What a transaction writes with."""
+
+    connection: Connection
+    pipeline: Pipeline
+    transactional: Transactional | None
+    encoders: Encoders
+    open: Callable[[], Awaitable[object]]
+    topic: Callable[[str, Priority | None], BoundTopic[Any, Any]]
+    topic_with: Callable[[str, Encoders], BoundTopic[Any, Any]]
+    """Binds the producer to a topic, with other serializers than its own."""
+    schedule: Callable[..., Awaitable[object]]
+    cancel: Callable[[str, str], Awaitable[object]]
+
+    def transactions(self) -> Transactional:
+        """Return `transactional`. Raises InvalidConfig if there is none."""
+        if self.transactional is None:
+            raise InvalidConfig(
+                key="transactional_id", reason="a producer needs one for transactions: client.producer(…)"
+            )
+        return self.transactional
+
+
+class WorkerPart(NamedTuple):
+    """What `producer.process` takes messages from."""
+
+    run: Callable[[Callable[[Any], Any]], Awaitable[None]]
+    end: Callable[[], None]
+    """Makes `run` end."""
+
+
+AnyProducer: TypeAlias = HasPart[ProducerPart]
+AnyWorker: TypeAlias = HasPart[WorkerPart]

@@ -1,0 +1,27 @@
+"""Passes the records of a commit to the producer."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from millpond._core.retry import Deadline
+from millpond._transport.producer.topic import BoundTopic
+from millpond.wire.errors import (
+    BufferFull,
+)
+
+
+async def enqueue_record(
+    topic: BoundTopic[Any, Any], deadline: Deadline, *, value: Any, **record: Any
+) -> None:
+    """Enqueue a record, holding the lock that the threads of a synchronous producer take."""
+    await topic.learn(deadline)
+    while True:
+        try:
+            with topic.pipeline.lock:
+                topic.send_nowait(value, **record)
+        except BufferFull:
+            if not await topic.pipeline.wait_for_room(None, deadline):
+                raise
+        else:
+            return

@@ -1,0 +1,81 @@
+"""Tables in transactions."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, TypeAlias
+
+from millpond._core.cluster_view import TopicView
+from millpond._core.producer.batch import PendingBatch
+from millpond._core.producer.transaction import TransactionWrites
+from millpond._core.table_values import TableValues
+from millpond._transactions.participant import Commit, Participant
+from millpond._transactions.parts import Encoders, HasPart
+from millpond._transactions.records import enqueue_record
+from millpond.wire.batch import Batch
+from millpond.wire.errors import (
+    MillpondError,
+)
+
+
+@dataclass(eq=False, kw_only=True)
+class TablePart(Participant):
+    """Writes a transaction's changes of one table, and lets the table show them at the commit."""
+
+    topic: str
+    encoders: Encoders
+    values: Callable[[], TableValues]
+    error: Callable[[], Exception | None]
+    """Returns what has stopped the table, if anything has."""
+    partition_of: Callable[[Any], int | None]
+    superseded_of: Callable[[Any], list[tuple[int, int]]]
+    catch_up: Callable[[float | None], Awaitable[None]]
+    take_own: Callable[[Mapping[PendingBatch, Batch]], None]
+    doubts: int = 0
+    """How many of this program's commits to the topic had an unknown outcome."""
+    doubts_settled: int = 0
+    """How many of those the table has caught up with."""
+
+    @property
+    def is_following(self) -> bool:
+        return self.values().is_read and self.error() is None
+
+    def follow(self, writes: TransactionWrites) -> None:
+        """Have a transaction keep the batches that it writes to the topic from now on."""
+        if self.values().is_read:
+            writes.followed.add(self.topic)
+
+    async def begin(self, writes: TransactionWrites, timeout: float | None) -> None:
+        self.follow(writes)
+        if self.doubts > self.doubts_settled:
+            await self.catch_up(timeout)
+
+    async def stage(self, commit: Commit) -> None:
+        producer, _, draft, deadline = commit
+        if not (changed := draft.of(self).changed):
+            return
+        write = partial(enqueue_record, producer.topic_with(self.topic, self.encoders), deadline)
+        by_hash = partial(_partition_by_key, await producer.connection.topic(self.topic, deadline))
+        for key, value in changed.items():
+            where = self.partition_of(key)
+            await write(value=value, key=key, partition=by_hash if where is None else where)
+            for partition, timestamp in self.superseded_of(key) if value is None else ():
+                await write(value=None, key=key, partition=partition, timestamp=timestamp)
+
+    def committed(self, writes: TransactionWrites) -> None:
+        if self.values().is_read:
+            self.take_own(writes.kept)
+
+    def in_doubt(self, writes: TransactionWrites, error: MillpondError) -> None:
+        self.doubts += any(batch.queue.topic == self.topic for batch in writes.kept)
+
+
+AnyTable: TypeAlias = HasPart[TablePart]
+"""A table of the asyncio client or of the synchronous one."""
+
+
+def _partition_by_key(topic: TopicView, key: bytes | None, _value: bytes | None, partitions: int) -> int:
+    """Choose the partition as a table does, whatever `partitioner` the producer has."""
+    return topic.key_placer(key or b"", partitions)
