@@ -148,7 +148,7 @@ def test_waiting_jobs_of_a_batch_are_cancelled_together(world, batch_id, monkeyp
     bill, _, ran = shop(world)
     others = bill.enqueue_many(FIVE)
     batch = bill.using(id=batch_id).enqueue_many([(7,)] * 60)
-    monkeypatch.delattr(Jobs, "cancel")
+    monkeypatch.setattr(Jobs, "cancel", None)
     batch.cancel()
     assert batch.counts()["cancelled"] == 60
     world.start()
@@ -158,7 +158,7 @@ def test_waiting_jobs_of_a_batch_are_cancelled_together(world, batch_id, monkeyp
 @in_memory
 def test_a_job_of_a_batch_with_an_id_begins_without_a_write(world, monkeypatch):
     batch = shop(world)[0].using(id="january").enqueue_many(FIVE)
-    monkeypatch.delattr(Jobs, "write")
+    monkeypatch.setattr(Jobs, "write", None)
     assert batch.results() == [0, 1, 2, 3, 4]
 
 

@@ -14,7 +14,8 @@ from msgspec import json
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import encode
-from millpond._core.tasks.jobs import UNKNOWN, Jobs
+from millpond._core.tasks.claims import UNKNOWN
+from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import Put
 from millpond._core.tasks.status import Status
 from millpond.django._arguments import as_given, plain, signature_of

@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from itertools import groupby
 
 from millpond._core.tasks.batches import Planned, enqueue_batch, relay_part
-from millpond._core.tasks.jobs import Enqueued, Jobs
+from millpond._core.tasks.enqueueing import Enqueued
+from millpond._core.tasks.jobs import Jobs
 from millpond.tasks.task import Prepared
 
 

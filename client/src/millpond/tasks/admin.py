@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any, Self, Unpack
 from millpond._core.durations import Duration
 from millpond._core.scans import Cursor, Scan
 from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, checked_arguments
-from millpond._core.tasks.jobs import Enqueued, Jobs
+from millpond._core.tasks.enqueueing import Enqueued
+from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.listing import count_jobs, list_jobs
 from millpond._core.tasks.releases import declared_tasks, task_named
 from millpond._core.tasks.schedules import (

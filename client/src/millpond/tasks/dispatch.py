@@ -19,7 +19,8 @@ from typing import Any, Final, NamedTuple
 
 from millpond._core.tasks.attempts import Attempts, Ended, Ending
 from millpond._core.tasks.call import Call, decode_call, encode
-from millpond._core.tasks.jobs import Jobs, progress_key, start_key
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.looking import progress_key, start_key
 from millpond._core.tasks.port import Put
 from millpond._core.tasks.status import FAILED_MS, Progress
 from millpond._core.worker.messages import Message

@@ -7,8 +7,8 @@ from typing import Any
 
 from millpond._core.tasks.attempts import Attempts, Ended, Ending, lost_ending, needs_status, wait_after
 from millpond._core.tasks.call import Call
+from millpond._core.tasks.claims import UNKNOWN
 from millpond._core.tasks.errands import purpose_of
-from millpond._core.tasks.jobs import UNKNOWN
 from millpond._core.tasks.port import Lease
 from millpond._core.tasks.status import Progress
 from millpond.tasks._abandoned import waits_for_retry

@@ -11,7 +11,8 @@ from millpond._core.durations import Duration
 from millpond._core.tasks.batches import Record, cancel_batch, count_states, find_batch, jobs_in
 from millpond._core.tasks.call import Call
 from millpond._core.tasks.edits import key_of_edits, latest_in
-from millpond._core.tasks.jobs import Enqueued, Jobs
+from millpond._core.tasks.enqueueing import Enqueued
+from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.status import JobInfo, State, Status, View, failure_of
 from millpond._core.tasks.waiting import job_of_edit, wait, wait_for_all
 from millpond.tasks.session import Work

@@ -12,7 +12,9 @@ from msgspec.structs import replace
 
 from millpond._core.scans import Cursor, Scan, cursor_of, foreign_cursor, in_turn
 from millpond._core.tasks.call import Call, queue_of
-from millpond._core.tasks.jobs import TOGETHER, Jobs, call_in, known_of
+from millpond._core.tasks.claims import TOGETHER, known_of
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.looking import call_in
 from millpond._core.tasks.port import Found
 from millpond._core.tasks.status import JOB, STATES, JobInfo, State, Status, View, concluded, decode_status
 from millpond.tasks.backends.names import LANE, prefix_of

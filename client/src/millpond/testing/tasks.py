@@ -16,7 +16,9 @@ from weakref import WeakSet
 from millpond._core.durations import Duration, delay_ms, in_seconds
 from millpond._core.tasks.attempts import Attempts, Ending
 from millpond._core.tasks.call import Call, decode_call, encode
-from millpond._core.tasks.jobs import Jobs, call_in, known_of, progress_key
+from millpond._core.tasks.claims import known_of
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.looking import call_in, progress_key
 from millpond._core.tasks.port import Put
 from millpond._core.tasks.releases import declare_alone
 from millpond._core.tasks.status import JOB, JobInfo, Progress, Status, time_of

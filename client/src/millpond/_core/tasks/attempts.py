@@ -15,10 +15,11 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL, Call, TaskInfo
+from millpond._core.tasks.claims import UNKNOWN, Known, known_of
 from millpond._core.tasks.edits import decode_edit
 from millpond._core.tasks.errands import purpose_of
 from millpond._core.tasks.guards import Guards
-from millpond._core.tasks.jobs import UNKNOWN, Jobs, Known, known_of
+from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import ROUNDS_MAX, Lease, too_many_conflicts
 from millpond._core.tasks.schedules import run_schedule
 from millpond._core.tasks.status import Failure, Progress, Status, cancelled, has_expired, put_of

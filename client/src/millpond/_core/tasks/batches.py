@@ -18,8 +18,11 @@ from msgspec import Struct, json
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import Call, Member, encode, is_id
+from millpond._core.tasks.claims import TOGETHER, known_of
+from millpond._core.tasks.enqueueing import Enqueued, found_key
 from millpond._core.tasks.ids import id_of_member, id_of_named_batch
-from millpond._core.tasks.jobs import TOGETHER, Enqueued, Jobs, call_in, found_key, known_of
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.looking import call_in
 from millpond._core.tasks.members import COUNTED_MS
 from millpond._core.tasks.port import ABSENT, ROUNDS_MAX, Port, Stored, too_many_conflicts, update
 from millpond._core.tasks.status import DONE_MS_MIN, FAILED_MS, FINAL, JOB, Status

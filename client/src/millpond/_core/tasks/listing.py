@@ -11,7 +11,9 @@ from contextlib import aclosing
 from typing import Final, NamedTuple
 
 from millpond._core.tasks.call import Call, queue_of
-from millpond._core.tasks.jobs import TOGETHER, Jobs, call_in, known_of
+from millpond._core.tasks.claims import TOGETHER, known_of
+from millpond._core.tasks.jobs import Jobs
+from millpond._core.tasks.looking import call_in
 from millpond._core.tasks.port import Found, History, Place, Port
 from millpond._core.tasks.status import (
     FINAL,

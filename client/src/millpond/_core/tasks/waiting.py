@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from millpond._core.tasks.claims import TOGETHER, known_of
 from millpond._core.tasks.edits import latest_in
-from millpond._core.tasks.jobs import TOGETHER, Jobs, known_of
+from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.port import Stored
 from millpond._core.tasks.status import JOB, Status, View
 from millpond.wire.errors import JobFailed, MillpondError, UnknownJob
