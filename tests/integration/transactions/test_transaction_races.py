@@ -42,7 +42,7 @@ async def test_tasks_that_begin_while_another_commits_lose_nothing(
         first = await asyncio.create_task(producer.transaction().__aenter__())  # this task stays outside
         first.send(millpond_topic, b"a")
         ending = asyncio.create_task(first.commit())
-        while producer._transactional.has_open(first._writes):
+        while producer._transactional.has_open(first._part._writes):
             await asyncio.sleep(0)
         await asyncio.gather(ending, write(b"b"), write(b"c"))
         await write(b"d")
