@@ -39,6 +39,8 @@ ALONE = $(BIN)/python -m pytest -m alone $(PYTEST_ARGS)$(if $(PYTEST_ARGS), || [
 BIN := $(VENV)/bin
 # --no-compile, because few of the installed modules are ever imported.
 PIP_INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
+# Checks use these versions, so that they can be repeated. `install-check` tries the lowest and the newest.
+PINNED ?= --constraint constraints.txt
 # uv sets up the further environments, in a tenth of pip's time. Like pip, it trusts the system's certificates.
 UV_HOME := $(CURDIR)/.tools/uv
 UV := UV_SYSTEM_CERTS=1 '$(UV_HOME)/bin/uv' --quiet
@@ -61,13 +63,48 @@ CELERY_NEWEST := celery[redis]<6
 STUBS := client/src/millpond/v1 broker/src/millpond_broker/v1
 
 .DELETE_ON_ERROR:
-.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster sim-tasks failover upgrade bank task-kills soak stalled bench bench-kafka bench-queues bench-cloud bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems celery-check console-check console-picture console-libraries chromium wine-check clean
+.PHONY: help constraints demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster sim-tasks failover upgrade bank task-kills soak stalled bench bench-kafka bench-queues bench-cloud bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems celery-check console-check console-picture console-libraries chromium wine-check clean
+
+##@ Every day
 
 help: ## this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "%-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^##@ / {printf "\n%s\n", substr($$0, 5)} /^[a-z-]+:.*## / {printf "  %-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 demo: $(VENV)/.installed ## the product's main job on real input, and a proof of its result
 	$(BIN)/python deploy/demo
+
+check: check-style ## lint, types, architecture: within a minute
+	@$(MAKE) --no-print-directory --jobs=2 check-types check-architecture
+
+check-style: $(VENV)/.installed-dev
+	$(BIN)/ruff check
+	$(BIN)/ruff format --check
+
+check-types: $(VENV)/.installed-dev
+	$(BIN)/mypy
+
+check-architecture: $(VENV)/.installed-dev
+	$(BIN)/python -m pytest --quiet tests/architecture
+
+test: check-style ## all that check does, and all tests but the proofs and those in a browser
+	@$(MAKE) --no-print-directory --jobs=2 check-types check-tests
+
+check-tests: $(VENV)/.installed-dev
+	$(PYTEST) -m 'not simulated and not real and not browser' $(PYTEST_ARGS)
+
+pytest: $(VENV)/.installed-dev ## all tests and nothing else, for a second interpreter
+	$(PYTEST) $(PYTEST_ARGS)
+
+docs: $(VENV)/.installed-dev ## regenerate the reference from the code, and build the manual into site/; a broken link fails it
+	$(BIN)/python docs/configuration.py
+	$(BIN)/python docs/reference.py
+	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build
+
+clean: ## remove what the other targets made
+	rm -rf $(VENV) .venv-* .kafka .mqtt .wine .tools .peers build dist site bench.json compare.json compare.svg targets.json .coverage .hypothesis .mypy_cache .pytest_cache .ruff_cache
+	find bench client broker tests deploy docs -name __pycache__ -type d -prune -exec rm -rf {} +
+
+##@ A cluster in containers
 
 up: ## three brokers in containers, healthy, on 127.0.0.1:7070 …; PORT=n others, NAMES=1 for clients in containers, SECURE=1 with TLS
 	@'$(PYTHON)' deploy/docker/cluster.py up $(CLUSTER) $(if $(NAMES),--names) $(if $(SECURE),--secure)
@@ -75,12 +112,7 @@ up: ## three brokers in containers, healthy, on 127.0.0.1:7070 …; PORT=n other
 down: ## stop them; their data stay, but with VOLUMES=1
 	@'$(PYTHON)' deploy/docker/cluster.py down $(CLUSTER) $(if $(VOLUMES),--volumes)
 
-chaos: $(VENV)/.installed-dev ## MINUTES=n of faults on three containers: SEED=n, NEMESIS=kill,pause,…
-	COMPOSE='$(COMPOSE)' $(BIN)/python -m tests.chaos --minutes $(MINUTES) --nemesis $(NEMESIS) \
-		$(if $(SEED),--seed $(SEED)) $(CHAOS_ARGS)
-
-test: check-style ## all that check does, and all tests but the proofs and those in a browser
-	@$(MAKE) --no-print-directory --jobs=2 check-types check-tests
+##@ Further tests, which CI runs too
 
 proofs: $(VENV)/.installed-dev ## simulated clusters, planted bugs, crashes at every step, real clusters under faults, the manual's programs
 	$(PYTEST) -m 'simulated or real and not alone' $(PYTEST_ARGS)
@@ -93,26 +125,12 @@ proofs-real: $(VENV)/.installed-dev ## only the others
 	$(PYTEST) -m 'real and not alone' $(PYTEST_ARGS)
 	$(ALONE)
 
-search: $(VENV)/.installed-dev ## new cases for all that is random, before a release or after a larger change: SEARCH_SEEDS=n for each simulation
-	@first=$(if $(filter file,$(origin FIRST)),$$(($$(date +%s) * 1000)),$(FIRST)); failed=; \
-	try() { echo "== make $$*"; $(MAKE) --no-print-directory "$$@" || failed="$$failed\n  make $$*"; }; \
-	for simulation in sim sim-cluster 'sim-cluster GROUP=1' 'sim-cluster QUEUE=1' sim-tasks fuzz; do \
-		try $$simulation FIRST=$$first SEEDS=$(SEARCH_SEEDS); done; \
-	try search-tests FIRST=$$first; \
-	try storage-fuzz EXAMPLES=$$((10 * $(SEARCH_SEEDS))); \
-	for commit in $(SEARCH_FROM); do try upgrade FROM=$$commit; done; \
-	try bank MINUTES=1 SEED=$$first; \
-	try task-kills MINUTES=1 SEED=$$first; \
-	[ -z "$$failed" ] || { printf "FAILED:$$failed\n"; exit 1; }
-
-search-tests: $(VENV)/.installed-dev ## the part of it that is tests: those with the mark `search` get more seeds, from FIRST on, and Hypothesis draws anew
-	SEARCH_FIRST=$(FIRST) $(PYTEST) --timeout=1800 -m 'search or hypothesis' $(PYTEST_ARGS)
-
-pytest: $(VENV)/.installed-dev ## all tests and nothing else, for a second interpreter
-	$(PYTEST) $(PYTEST_ARGS)
-
 test-python: $(VENV)/.installed-test ## what another Python can change: PYTHON=python3.13 VENV=.venv-3.13
 	$(PYTEST) -m 'interpreter and not portable and not simulated and not real' $(PYTEST_ARGS)
+
+check-systems: $(VENV)/.installed-dev ## types as on macOS, and the client's as on Windows: a name that a system lacks is an error
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin client/src broker/src
+	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent client/src
 
 # aiokafka and google-re2, of the extra `kafka`, have no wheels for Alpine. pysyncobj has none at all, and is only Python.
 wheel-check: .tools/uv/.installed ## no compiler is needed: each dependency has a wheel for each system, on the oldest and the newest Python
@@ -138,45 +156,26 @@ install-check: wheel-check ## the main job outside the checkout: from a wheel wi
 	(cd '$(CURDIR)' && "$$where/lowest/venv/bin/python" -m pytest --quiet $(ON_THE_LOWEST)); \
 	try uvx; $(UV) tool run --python "$$python" --from 'millpond[all] @ git+file://$(CURDIR)' python $(MAIN_JOB)
 
-check: check-style ## lint, types, architecture: within a minute
-	@$(MAKE) --no-print-directory --jobs=2 check-types check-architecture
+proto-check: proto $(VENV)/.installed-dev ## the committed stubs are the generated ones and load on both ends of the range
+	git diff --exit-code -- $(STUBS)
+	@for wanted in '$(PROTOBUF_OLDEST)' '$(PROTOBUF_NEWEST)'; do \
+		where=$$(mktemp -d) && $(BIN)/python $(PIP_INSTALL) --no-deps --target "$$where" "$$wanted" && \
+		PYTHONPATH="$$where" $(BIN)/python -W error -c 'import importlib, pkgutil, google.protobuf as p, millpond.v1 as v, millpond_broker.v1 as b; \
+			names = [m.name for each in (v, b) for m in pkgutil.iter_modules(each.__path__, each.__name__ + ".")]; \
+			modules = [importlib.import_module(name) for name in names if name.endswith("_pb2")]; \
+			e = importlib.import_module("millpond.v1.errors_pb2"); \
+			e.ErrorDetail.FromString(e.ErrorDetail(facts={"a": "b"}).SerializeToString()); \
+			print(len(modules), "stubs load on protobuf", p.__version__)'; \
+		status=$$?; rm -rf "$$where"; [ $$status -eq 0 ] || exit $$status; \
+	done
 
-check-style: $(VENV)/.installed-dev
-	$(BIN)/ruff check
-	$(BIN)/ruff format --check
-
-check-types: $(VENV)/.installed-dev
-	$(BIN)/mypy
-
-check-systems: $(VENV)/.installed-dev ## types as on macOS, and the client's as on Windows: a name that a system lacks is an error
-	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin client/src broker/src
-	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent client/src
-
-check-architecture: $(VENV)/.installed-dev
-	$(BIN)/python -m pytest --quiet tests/architecture
-
-check-tests: $(VENV)/.installed-dev
-	$(PYTEST) -m 'not simulated and not real and not browser' $(PYTEST_ARGS)
-
-storage-fuzz: $(VENV)/.installed-dev ## EXAMPLES=n runs of the log on the simulated disk
-	@if EXAMPLES=$(EXAMPLES) $(BIN)/python -m pytest --quiet --timeout=0 tests/property/test_log.py; \
-	then result=clean; else result=FAILED; fi; \
-	echo "$$(date -u +%F) $$(git describe --always --dirty) storage-fuzz EXAMPLES=$(EXAMPLES) $$result"; [ $$result = clean ]
-
-fuzz: $(VENV)/.installed-dev ## SEEDS=n runs of the metadata group under faults, from FIRST on
-	$(BIN)/python -m tests.sim.raft --seeds $(SEEDS) --first $(FIRST)
-
-sim: $(VENV)/.installed-dev ## SEEDS=n runs of the mixed world, where all features meet under faults, from FIRST on, or one: SEED=n; COVERAGE=1: lines
-	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.mixed $(if $(COVERAGE),--coverage) $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
-
-sim-cluster: $(VENV)/.installed-dev ## likewise of replication, judged on the wire; GROUP=1, QUEUE=1: each with a consumer group, a work queue
-	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.cluster $(if $(COVERAGE),--coverage) $(if $(GROUP),--group) $(if $(QUEUE),--queue) $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
-
-sim-tasks: $(VENV)/.installed-dev ## likewise of the rules of tasks, with callers and workers of several releases
-	$(BIN)/python -m tests.sim.tasks $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
-
-failover: $(VENV)/.installed-dev ## KILLS=n times SIGKILL of a leader: until the next acknowledged write, and is all read
-	$(BIN)/python -m bench.failover --kills $(KILLS)
+grpc-check: $(VENV)/.installed-dev ## both ends of the supported range of grpcio know every option that we give to gRPC
+	@for wanted in '$(GRPCIO_OLDEST)' '$(GRPCIO_NEWEST)'; do \
+		where=$$(mktemp -d) && $(BIN)/python $(PIP_INSTALL) --no-deps --target "$$where" "$$wanted" && \
+		PYTHONPATH="$$where" $(BIN)/python -c 'import grpc; print("grpcio", grpc.__version__)' && \
+		PYTHONPATH="$$where" $(BIN)/python -m pytest --quiet tests/architecture/test_grpc_options.py; \
+		status=$$?; rm -rf "$$where"; [ $$status -eq 0 ] || exit $$status; \
+	done
 
 deploy-check: $(VENV)/.installed-dev .tools/.installed ## the Helm chart, the alerts and the settings for proxies, by the programs that read them; upgrades and drains on Kubernetes' control plane
 	@$(MAKE) --no-print-directory .tools/.kubernetes || echo "NOT TESTED on Kubernetes' control plane: etcd and its servers cannot be had here"
@@ -206,14 +205,43 @@ celery-check: .venv-celery-OLDEST/.ready .venv-celery-NEWEST/.ready .tools/redis
 console-check: $(VENV)/.installed-dev chromium ## the console in a real browser; SHOTS=directory keeps a picture of each view
 	$(BIN)/python -m pytest --quiet tests/integration/console $(PYTEST_ARGS)
 
-console-picture: $(VENV)/.installed-dev chromium ## take the README's picture of the console again: two minutes
-	$(BIN)/python -m tests.integration.console.picture
+##@ Long searches for faults
 
-console-libraries: ## fetch the console's libraries again, as its vendor/libraries.toml lists them: needs npm
-	'$(PYTHON)' deploy/console/vendor.py
+search: $(VENV)/.installed-dev ## new cases for all that is random, before a release or after a larger change: SEARCH_SEEDS=n for each simulation
+	@first=$(if $(filter file,$(origin FIRST)),$$(($$(date +%s) * 1000)),$(FIRST)); failed=; \
+	try() { echo "== make $$*"; $(MAKE) --no-print-directory "$$@" || failed="$$failed\n  make $$*"; }; \
+	for simulation in sim sim-cluster 'sim-cluster GROUP=1' 'sim-cluster QUEUE=1' sim-tasks fuzz; do \
+		try $$simulation FIRST=$$first SEEDS=$(SEARCH_SEEDS); done; \
+	try search-tests FIRST=$$first; \
+	try storage-fuzz EXAMPLES=$$((10 * $(SEARCH_SEEDS))); \
+	for commit in $(SEARCH_FROM); do try upgrade FROM=$$commit; done; \
+	try bank MINUTES=1 SEED=$$first; \
+	try task-kills MINUTES=1 SEED=$$first; \
+	[ -z "$$failed" ] || { printf "FAILED:$$failed\n"; exit 1; }
 
-wine-check: $(VENV)/.installed-dev .wine/.installed ## the SDK and the commands in a Python for Windows, against a broker here: needs Wine and micromamba
-	$(WINE) WINDOWS_PYTHON='$(CURDIR)/.wine/python/python.exe' $(BIN)/python -m pytest --quiet tests/integration/systems/test_windows.py $(PYTEST_ARGS)
+search-tests: $(VENV)/.installed-dev ## the part of it that is tests: those with the mark `search` get more seeds, from FIRST on, and Hypothesis draws anew
+	SEARCH_FIRST=$(FIRST) $(PYTEST) --timeout=1800 -m 'search or hypothesis' $(PYTEST_ARGS)
+
+sim: $(VENV)/.installed-dev ## SEEDS=n runs of the mixed world, where all features meet under faults, from FIRST on, or one: SEED=n; COVERAGE=1: lines
+	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.mixed $(if $(COVERAGE),--coverage) $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
+
+sim-cluster: $(VENV)/.installed-dev ## likewise of replication, judged on the wire; GROUP=1, QUEUE=1: each with a consumer group, a work queue
+	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.cluster $(if $(COVERAGE),--coverage) $(if $(GROUP),--group) $(if $(QUEUE),--queue) $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
+
+sim-tasks: $(VENV)/.installed-dev ## likewise of the rules of tasks, with callers and workers of several releases
+	$(BIN)/python -m tests.sim.tasks $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
+
+fuzz: $(VENV)/.installed-dev ## SEEDS=n runs of the metadata group under faults, from FIRST on
+	$(BIN)/python -m tests.sim.raft --seeds $(SEEDS) --first $(FIRST)
+
+storage-fuzz: $(VENV)/.installed-dev ## EXAMPLES=n runs of the log on the simulated disk
+	@if EXAMPLES=$(EXAMPLES) $(BIN)/python -m pytest --quiet --timeout=0 tests/property/test_log.py; \
+	then result=clean; else result=FAILED; fi; \
+	echo "$$(date -u +%F) $$(git describe --always --dirty) storage-fuzz EXAMPLES=$(EXAMPLES) $$result"; [ $$result = clean ]
+
+chaos: $(VENV)/.installed-dev ## MINUTES=n of faults on three containers: SEED=n, NEMESIS=kill,pause,…
+	COMPOSE='$(COMPOSE)' $(BIN)/python -m tests.chaos --minutes $(MINUTES) --nemesis $(NEMESIS) \
+		$(if $(SEED),--seed $(SEED)) $(CHAOS_ARGS)
 
 upgrade: $(VENV)/.installed-dev ## three brokers of an earlier version, FROM=commit, get today's one by one under load, with an account of every record
 	$(BIN)/python -m tests.upgrade $(if $(FROM),--commit $(FROM))
@@ -229,6 +257,11 @@ soak: $(VENV)/.installed-dev ## MINUTES=n of everything that clients do, at once
 
 stalled: $(VENV)/.installed-dev ## all tests on a machine that stands still now and then (root, control groups)
 	$(BIN)/python -m tests.stalled $(PYTEST) $(PYTEST_ARGS)
+
+wine-check: $(VENV)/.installed-dev .wine/.installed ## the SDK and the commands in a Python for Windows, against a broker here: needs Wine and micromamba
+	$(WINE) WINDOWS_PYTHON='$(CURDIR)/.wine/python/python.exe' $(BIN)/python -m pytest --quiet tests/integration/systems/test_windows.py $(PYTEST_ARGS)
+
+##@ Benchmarks
 
 bench: $(VENV)/.installed-dev ## the benchmark table; writes bench.json
 	$(BIN)/python -m bench --json bench.json
@@ -247,6 +280,9 @@ bench-tasks: $(VENV)/.installed-dev ## millpond.tasks beside Celery and Dramatiq
 	$(BIN)/python $(PIP_INSTALL) 'redis[hiredis]>=5.2,<8' 'pika>=1.3,<2' 'dramatiq>=2,<3'
 	PATH="$$PATH:$(CURDIR)/.peers/conda/bin" $(BIN)/python -m bench.tasks $(BENCH_ARGS)
 
+failover: $(VENV)/.installed-dev ## KILLS=n times SIGKILL of a leader: until the next acknowledged write, and is all read
+	$(BIN)/python -m bench.failover --kills $(KILLS)
+
 compare: $(VENV)/.installed-dev ## this product beside Kafka, NATS, Redis and RabbitMQ, as far as they can be had: 25 minutes, or QUICK=1; to compare.json and compare.svg
 	-@$(MAKE) --no-print-directory --keep-going .kafka/.installed .peers/.nats .peers/.servers
 	$(BIN)/python $(PIP_INSTALL) 'redis[hiredis]>=5.2,<8' 'nats-py>=2.10,<3' 'pika>=1.3,<2'
@@ -256,40 +292,22 @@ figures: compare ## measure what docs/about/benchmarks.md has, and write it ther
 	$(BIN)/python -m bench.targets
 	$(BIN)/python -m bench.compare.page
 
-docs: $(VENV)/.installed-dev ## regenerate the reference from the code, and build the manual into site/; a broken link fails it
-	$(BIN)/python docs/configuration.py
-	$(BIN)/python docs/reference.py
-	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build
+##@ Files that are generated
+
+constraints: .tools/uv/.installed ## pin what pyproject.toml has gained in constraints.txt; UPGRADE=1 takes the newest of all
+	$(UV) pip compile pyproject.toml --all-extras --universal --python .tools/uv/bin/python --python-version 3.11 --no-annotate \
+		--custom-compile-command 'make constraints' --output-file constraints.txt $(if $(UPGRADE),--upgrade)
 
 proto: $(PROTO_VENV)/.installed ## regenerate the protobuf stubs; a second run leaves no diff
 	cd proto && for stubs in $(STUBS); do root=../$${stubs%%/src/*}/src; \
 		../$(PROTO_VENV)/bin/python -m grpc_tools.protoc --proto_path=. --python_out=$$root --pyi_out=$$root \
 		$${stubs#*/src/}/*.proto || exit 1; done
 
-proto-check: proto $(VENV)/.installed-dev ## the committed stubs are the generated ones and load on both ends of the range
-	git diff --exit-code -- $(STUBS)
-	@for wanted in '$(PROTOBUF_OLDEST)' '$(PROTOBUF_NEWEST)'; do \
-		where=$$(mktemp -d) && $(BIN)/python $(PIP_INSTALL) --no-deps --target "$$where" "$$wanted" && \
-		PYTHONPATH="$$where" $(BIN)/python -W error -c 'import importlib, pkgutil, google.protobuf as p, millpond.v1 as v, millpond_broker.v1 as b; \
-			names = [m.name for each in (v, b) for m in pkgutil.iter_modules(each.__path__, each.__name__ + ".")]; \
-			modules = [importlib.import_module(name) for name in names if name.endswith("_pb2")]; \
-			e = importlib.import_module("millpond.v1.errors_pb2"); \
-			e.ErrorDetail.FromString(e.ErrorDetail(facts={"a": "b"}).SerializeToString()); \
-			print(len(modules), "stubs load on protobuf", p.__version__)'; \
-		status=$$?; rm -rf "$$where"; [ $$status -eq 0 ] || exit $$status; \
-	done
+console-picture: $(VENV)/.installed-dev chromium ## take the README's picture of the console again: two minutes
+	$(BIN)/python -m tests.integration.console.picture
 
-grpc-check: $(VENV)/.installed-dev ## both ends of the supported range of grpcio know every option that we give to gRPC
-	@for wanted in '$(GRPCIO_OLDEST)' '$(GRPCIO_NEWEST)'; do \
-		where=$$(mktemp -d) && $(BIN)/python $(PIP_INSTALL) --no-deps --target "$$where" "$$wanted" && \
-		PYTHONPATH="$$where" $(BIN)/python -c 'import grpc; print("grpcio", grpc.__version__)' && \
-		PYTHONPATH="$$where" $(BIN)/python -m pytest --quiet tests/architecture/test_grpc_options.py; \
-		status=$$?; rm -rf "$$where"; [ $$status -eq 0 ] || exit $$status; \
-	done
-
-clean: ## remove what the other targets made
-	rm -rf $(VENV) .venv-* .kafka .mqtt .wine .tools .peers build dist site bench.json compare.json compare.svg targets.json .coverage .hypothesis .mypy_cache .pytest_cache .ruff_cache
-	find bench client broker tests deploy docs -name __pycache__ -type d -prune -exec rm -rf {} +
+console-libraries: ## fetch the console's libraries again, as its vendor/libraries.toml lists them: needs npm
+	'$(PYTHON)' deploy/console/vendor.py
 
 # A stamp for each set of packages; an installation that broke off leaves none and is done again.
 $(VENV)/.created:
@@ -302,160 +320,20 @@ $(VENV)/.created:
 	'$(PYTHON)' -m venv --clear $(VENV)
 	@touch $@
 
-$(VENV)/.installed: $(VENV)/.created pyproject.toml
-	$(BIN)/python $(PIP_INSTALL) --editable '.[broker,cli]'
+$(VENV)/.installed: $(VENV)/.created pyproject.toml constraints.txt
+	$(BIN)/python $(PIP_INSTALL) $(PINNED) --editable '.[broker,cli]'
 	@touch $@
 
-$(VENV)/.installed-dev: $(VENV)/.created pyproject.toml
-	$(BIN)/python $(PIP_INSTALL) --editable '.[all,dev]'
+$(VENV)/.installed-dev: $(VENV)/.created pyproject.toml constraints.txt
+	$(BIN)/python $(PIP_INSTALL) $(PINNED) --editable '.[all,dev]'
 	@touch $@ $(VENV)/.installed $(VENV)/.installed-test $(VENV)/.installed-databases
 
-$(VENV)/.installed-test: $(VENV)/.created pyproject.toml | .tools/uv/.installed
-	$(UV) pip install --python $(BIN)/python --editable '.[all,test]'
+$(VENV)/.installed-test: $(VENV)/.created pyproject.toml constraints.txt | .tools/uv/.installed
+	$(UV) pip install --python $(BIN)/python $(PINNED) --editable '.[all,test]'
 	@touch $@ $(VENV)/.installed
 
-$(VENV)/.installed-databases: $(VENV)/.created pyproject.toml | .tools/uv/.installed
-	$(UV) pip install --python $(BIN)/python --editable '.[broker,cli,test-databases]'
+$(VENV)/.installed-databases: $(VENV)/.created pyproject.toml constraints.txt | .tools/uv/.installed
+	$(UV) pip install --python $(BIN)/python $(PINNED) --editable '.[broker,cli,test-databases]'
 	@touch $@ $(VENV)/.installed
 
-.tools/uv/.installed:
-	'$(PYTHON)' -m venv --clear $(@D)
-	$(@D)/bin/python $(PIP_INSTALL) 'uv>=0.13,<1'
-	@touch $@
-
-# A Python that this machine lacks, from conda-forge: make .tools/python-3.15/.installed
-.tools/python-%/.installed:
-	micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge 'python=$*'
-	@touch $@
-
-# helm and promtool: this machine's own, or else those of conda-forge and Debian, which are only unpacked.
-.tools/.installed:
-	@mkdir -p .tools/bin
-	@command -v helm >/dev/null || micromamba create --yes --quiet --prefix .tools/conda --channel conda-forge kubernetes-helm
-	@command -v helm >/dev/null || ln -sf ../conda/bin/helm .tools/bin/helm
-	@command -v promtool >/dev/null || { cd .tools && apt-get download prometheus && dpkg -x prometheus_*.deb debian && \
-		ln -sf ../debian/usr/bin/promtool ../debian/usr/bin/prometheus bin; }
-	@touch $@
-
-# Kubernetes' control plane, which needs no nodes: this machine's own, or else that of conda-forge.
-CONTROL_PLANE := etcd kube-apiserver kube-controller-manager
-.tools/.kubernetes:
-	@mkdir -p .tools/bin
-	@for program in $(CONTROL_PLANE); do command -v $$program >/dev/null && continue; \
-		[ -x .tools/kubernetes/bin/$$program ] || micromamba create --yes --quiet --prefix '$(CURDIR)/.tools/kubernetes' \
-			--channel conda-forge etcd kubernetes-server || exit 1; \
-		ln -sf ../kubernetes/bin/$$program .tools/bin/$$program; done
-	@touch $@
-
-# nginx and HAProxy: this machine's own, or else Debian's, which are only unpacked, so that no service starts.
-.tools/.proxies:
-	@mkdir -p .tools/bin .tools/proxies
-	@set -e; cd .tools/proxies; for program in nginx haproxy; do command -v $$program >/dev/null && continue; \
-		apt-get download $$(apt-get install --simulate --no-install-recommends $$program | awk '/^Inst lib/ {print $$2}') $$program; \
-		for package in *.deb; do dpkg -x "$$package" .; done; \
-		printf '#!/bin/sh\nLD_LIBRARY_PATH="%s" exec "%s" "$$@"\n' "$$PWD/usr/lib/$$(uname -m)-linux-gnu:$$PWD/usr/lib" "$$PWD/usr/sbin/$$program" > $$program; \
-		chmod +x $$program; ./$$program -v; mv $$program ../bin; done
-	@touch $@
-
-# PostgreSQL: this machine's own, which Debian keeps off the path, or else that of conda-forge.
-.tools/postgresql/.installed:
-	@rm -rf $(@D); own=$$(command -v initdb || ls /usr/lib/postgresql/*/bin/initdb 2>/dev/null | tail -n 1); \
-	if [ -n "$$own" ]; then mkdir -p $(@D) && ln -s "$$(dirname "$$(realpath "$$own")")" $(@D)/bin; \
-	else micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge postgresql; fi
-	@touch $@
-
-.venv-celery-%/.ready: pyproject.toml Makefile | .tools/uv/.installed
-	$(UV) venv --clear --python '$(PYTHON)' $(@D)
-	$(UV) pip install --python $(@D) --editable '.[all,celery,test]' gevent $(foreach each,$(CELERY_$*),'$(each)')
-	@touch $@
-
-# Redis: this machine's own, or else that of conda-forge.
-.tools/redis/.installed:
-	@rm -rf $(@D); if own=$$(command -v redis-server); then mkdir -p $(@D)/bin && ln -s "$$own" $(@D)/bin; \
-	else micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge redis-server; fi
-	@touch $@
-
-.tools/mysql/.installed:
-	rm -rf $(@D) && micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge mysql-server
-	@touch $@
-
-.peers/.nats:
-	GOBIN='$(CURDIR)/.peers' go install github.com/nats-io/nats-server/v2@v2.11.4
-	@touch $@
-
-# Redis and RabbitMQ: this machine's own, or else those of conda-forge.
-.peers/.servers:
-	@mkdir -p .peers
-	@missing=$$(for server in redis-server rabbitmq-server; do command -v $$server >/dev/null || echo $$server; done); \
-		[ -z "$$missing" ] || micromamba create --yes --quiet --prefix '$(CURDIR)/.peers/conda' --channel conda-forge $$missing
-	@touch $@
-
-.kafka/.installed: bench/kafka.xml $(VENV)/.installed-dev
-	mvn --quiet --batch-mode --file $< dependency:copy-dependencies -DoutputDirectory='$(CURDIR)/.kafka'
-	$(BIN)/python $(PIP_INSTALL) 'confluent-kafka>=2.11,<3'
-	@touch $@
-
-.kafka/programs/.installed: tests/integration/kafka/programs/java/pom.xml
-	mvn --quiet --batch-mode --file $< dependency:copy-dependencies -DoutputDirectory='$(CURDIR)/.kafka/programs'
-	@touch $@
-
-.kafka/avro/.installed: tests/integration/schemas/java/pom.xml
-	mvn --quiet --batch-mode --file $< dependency:copy-dependencies -DoutputDirectory='$(CURDIR)/.kafka/avro'
-	@touch $@
-
-# This machine's own, or else Debian's, which is only unpacked.
-.kafka/kcat/.installed:
-	@mkdir -p .kafka/kcat/bin
-	@command -v kcat >/dev/null || { cd .kafka/kcat && apt-get download kcat librdkafka1 libyajl2 && \
-		for package in *.deb; do dpkg -x "$$package" debian; done && ln -sf ../debian/usr/bin/kcat bin; }
-	@touch $@
-
-# Programs on other clients of Kafka, which tests/integration/kafka/test_programs.py runs if they are there.
-PROGRAMS := tests/integration/kafka/programs
-.kafka/go/.installed: $(wildcard $(PROGRAMS)/go/*/*)
-	for module in $(PROGRAMS)/go/*/; do GOBIN='$(CURDIR)/.kafka/go' go -C "$$module" install . || exit 1; done
-	@touch $@
-
-.kafka/node/.installed: $(PROGRAMS)/node/package.json
-	mkdir -p $(@D) && cp $< $(@D) && npm install --prefix $(@D) --silent --no-audit --no-fund --ignore-scripts
-	@touch $@
-
-.kafka/python/.installed: $(PROGRAMS)/python/requirements.txt
-	'$(PYTHON)' -m venv --clear $(@D)
-	$(@D)/bin/python $(PIP_INSTALL) --requirement $<
-	@touch $@
-
-# Mosquitto with its clients: this machine's own, or else that of conda-forge.
-# Without these two libraries, Wine does not offer to download Mono and Gecko.
-WINE := WINEPREFIX='$(CURDIR)/.wine/prefix' WINEDLLOVERRIDES='mscoree,mshtml=' WINEDEBUG=-all
-# pip reads markers for this system, so colorama, which click needs only on Windows, is named here.
-.wine/.installed: pyproject.toml | $(VENV)/.created
-	@command -v wine >/dev/null || { echo "wine was not found (Debian, Ubuntu: apt install wine wine64)" >&2; exit 1; }
-	rm -rf .wine
-	CONDA_OVERRIDE_WIN=10 micromamba create --yes --quiet --prefix '$(CURDIR)/.wine/python' --platform win-64 --channel conda-forge python=3.12
-	$(BIN)/python -c 'import tomllib; p = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
-		print(*(each.partition(";")[0] for each in p["dependencies"] + p["optional-dependencies"]["cli"]), sep="\n")' > .wine/requirements.txt
-	$(BIN)/python $(PIP_INSTALL) --target .wine/python/Lib/site-packages --platform win_amd64 --python-version 3.12 \
-		--only-binary :all: --requirement .wine/requirements.txt colorama pytest
-	$(WINE) wine winecfg -v win10
-	@touch $@
-
-# This machine's own, or else Debian's. That needs too many libraries to be only unpacked, so only root gets it.
-chromium:
-	@command -v chromium || command -v chromium-browser || command -v google-chrome || \
-		{ [ "$$(id -u)" -eq 0 ] && apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq --yes --no-install-recommends chromium fonts-dejavu-core; } || \
-		{ echo "Chromium was not found (Debian: apt install chromium)" >&2; exit 1; }
-
-.mqtt/mosquitto/.installed:
-	@{ command -v mosquitto && command -v mosquitto_pub; } >/dev/null || \
-		micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge mosquitto
-	@mkdir -p $(@D) && touch $@
-
-.mqtt/node/.installed: tests/integration/gateway/mqtt_peers/package.json
-	mkdir -p $(@D) && cp $< $(@D) && npm install --prefix $(@D) --silent --no-audit --no-fund --ignore-scripts
-	@touch $@
-
-$(PROTO_VENV)/.installed: Makefile
-	'$(PYTHON)' -m venv --clear $(PROTO_VENV)
-	$(PROTO_VENV)/bin/python $(PIP_INSTALL) '$(PROTO_TOOLS)'
-	@touch $@
+include tools.mk

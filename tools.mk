@@ -1,0 +1,143 @@
+# Installs the foreign programs that checks and benchmarks need, each once. The Makefile includes this file.
+
+.tools/uv/.installed:
+	'$(PYTHON)' -m venv --clear $(@D)
+	$(@D)/bin/python $(PIP_INSTALL) 'uv>=0.13,<1'
+	@touch $@
+
+# A Python that this machine lacks, from conda-forge: make .tools/python-3.15/.installed
+.tools/python-%/.installed:
+	micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge 'python=$*'
+	@touch $@
+
+# helm and promtool: this machine's own, or else those of conda-forge and Debian, which are only unpacked.
+.tools/.installed:
+	@mkdir -p .tools/bin
+	@command -v helm >/dev/null || micromamba create --yes --quiet --prefix .tools/conda --channel conda-forge kubernetes-helm
+	@command -v helm >/dev/null || ln -sf ../conda/bin/helm .tools/bin/helm
+	@command -v promtool >/dev/null || { cd .tools && apt-get download prometheus && dpkg -x prometheus_*.deb debian && \
+		ln -sf ../debian/usr/bin/promtool ../debian/usr/bin/prometheus bin; }
+	@touch $@
+
+# Kubernetes' control plane, which needs no nodes: this machine's own, or else that of conda-forge.
+CONTROL_PLANE := etcd kube-apiserver kube-controller-manager
+.tools/.kubernetes:
+	@mkdir -p .tools/bin
+	@for program in $(CONTROL_PLANE); do command -v $$program >/dev/null && continue; \
+		[ -x .tools/kubernetes/bin/$$program ] || micromamba create --yes --quiet --prefix '$(CURDIR)/.tools/kubernetes' \
+			--channel conda-forge etcd kubernetes-server || exit 1; \
+		ln -sf ../kubernetes/bin/$$program .tools/bin/$$program; done
+	@touch $@
+
+# nginx and HAProxy: this machine's own, or else Debian's, which are only unpacked, so that no service starts.
+.tools/.proxies:
+	@mkdir -p .tools/bin .tools/proxies
+	@set -e; cd .tools/proxies; for program in nginx haproxy; do command -v $$program >/dev/null && continue; \
+		apt-get download $$(apt-get install --simulate --no-install-recommends $$program | awk '/^Inst lib/ {print $$2}') $$program; \
+		for package in *.deb; do dpkg -x "$$package" .; done; \
+		printf '#!/bin/sh\nLD_LIBRARY_PATH="%s" exec "%s" "$$@"\n' "$$PWD/usr/lib/$$(uname -m)-linux-gnu:$$PWD/usr/lib" "$$PWD/usr/sbin/$$program" > $$program; \
+		chmod +x $$program; ./$$program -v; mv $$program ../bin; done
+	@touch $@
+
+# PostgreSQL: this machine's own, which Debian keeps off the path, or else that of conda-forge.
+.tools/postgresql/.installed:
+	@rm -rf $(@D); own=$$(command -v initdb || ls /usr/lib/postgresql/*/bin/initdb 2>/dev/null | tail -n 1); \
+	if [ -n "$$own" ]; then mkdir -p $(@D) && ln -s "$$(dirname "$$(realpath "$$own")")" $(@D)/bin; \
+	else micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge postgresql; fi
+	@touch $@
+
+.venv-celery-%/.ready: pyproject.toml Makefile | .tools/uv/.installed
+	$(UV) venv --clear --python '$(PYTHON)' $(@D)
+	$(UV) pip install --python $(@D) --editable '.[all,celery,test]' gevent $(foreach each,$(CELERY_$*),'$(each)')
+	@touch $@
+
+# Redis: this machine's own, or else that of conda-forge.
+.tools/redis/.installed:
+	@rm -rf $(@D); if own=$$(command -v redis-server); then mkdir -p $(@D)/bin && ln -s "$$own" $(@D)/bin; \
+	else micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge redis-server; fi
+	@touch $@
+
+.tools/mysql/.installed:
+	rm -rf $(@D) && micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge mysql-server
+	@touch $@
+
+.peers/.nats:
+	GOBIN='$(CURDIR)/.peers' go install github.com/nats-io/nats-server/v2@v2.11.4
+	@touch $@
+
+# Redis and RabbitMQ: this machine's own, or else those of conda-forge.
+.peers/.servers:
+	@mkdir -p .peers
+	@missing=$$(for server in redis-server rabbitmq-server; do command -v $$server >/dev/null || echo $$server; done); \
+		[ -z "$$missing" ] || micromamba create --yes --quiet --prefix '$(CURDIR)/.peers/conda' --channel conda-forge $$missing
+	@touch $@
+
+.kafka/.installed: bench/kafka.xml $(VENV)/.installed-dev
+	mvn --quiet --batch-mode --file $< dependency:copy-dependencies -DoutputDirectory='$(CURDIR)/.kafka'
+	$(BIN)/python $(PIP_INSTALL) 'confluent-kafka>=2.11,<3'
+	@touch $@
+
+.kafka/programs/.installed: tests/integration/kafka/programs/java/pom.xml
+	mvn --quiet --batch-mode --file $< dependency:copy-dependencies -DoutputDirectory='$(CURDIR)/.kafka/programs'
+	@touch $@
+
+.kafka/avro/.installed: tests/integration/schemas/java/pom.xml
+	mvn --quiet --batch-mode --file $< dependency:copy-dependencies -DoutputDirectory='$(CURDIR)/.kafka/avro'
+	@touch $@
+
+# This machine's own, or else Debian's, which is only unpacked.
+.kafka/kcat/.installed:
+	@mkdir -p .kafka/kcat/bin
+	@command -v kcat >/dev/null || { cd .kafka/kcat && apt-get download kcat librdkafka1 libyajl2 && \
+		for package in *.deb; do dpkg -x "$$package" debian; done && ln -sf ../debian/usr/bin/kcat bin; }
+	@touch $@
+
+# Programs on other clients of Kafka, which tests/integration/kafka/test_programs.py runs if they are there.
+PROGRAMS := tests/integration/kafka/programs
+.kafka/go/.installed: $(wildcard $(PROGRAMS)/go/*/*)
+	for module in $(PROGRAMS)/go/*/; do GOBIN='$(CURDIR)/.kafka/go' go -C "$$module" install . || exit 1; done
+	@touch $@
+
+.kafka/node/.installed: $(PROGRAMS)/node/package.json
+	mkdir -p $(@D) && cp $< $(@D) && npm install --prefix $(@D) --silent --no-audit --no-fund --ignore-scripts
+	@touch $@
+
+.kafka/python/.installed: $(PROGRAMS)/python/requirements.txt
+	'$(PYTHON)' -m venv --clear $(@D)
+	$(@D)/bin/python $(PIP_INSTALL) --requirement $<
+	@touch $@
+
+# Without these two libraries, Wine does not offer to download Mono and Gecko.
+WINE := WINEPREFIX='$(CURDIR)/.wine/prefix' WINEDLLOVERRIDES='mscoree,mshtml=' WINEDEBUG=-all
+# pip reads markers for this system, so colorama, which click needs only on Windows, is named here.
+.wine/.installed: pyproject.toml | $(VENV)/.created
+	@command -v wine >/dev/null || { echo "wine was not found (Debian, Ubuntu: apt install wine wine64)" >&2; exit 1; }
+	rm -rf .wine
+	CONDA_OVERRIDE_WIN=10 micromamba create --yes --quiet --prefix '$(CURDIR)/.wine/python' --platform win-64 --channel conda-forge python=3.12
+	$(BIN)/python -c 'import tomllib; p = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
+		print(*(each.partition(";")[0] for each in p["dependencies"] + p["optional-dependencies"]["cli"]), sep="\n")' > .wine/requirements.txt
+	$(BIN)/python $(PIP_INSTALL) --target .wine/python/Lib/site-packages --platform win_amd64 --python-version 3.12 \
+		--only-binary :all: --requirement .wine/requirements.txt colorama pytest
+	$(WINE) wine winecfg -v win10
+	@touch $@
+
+# This machine's own, or else Debian's. That needs too many libraries to be only unpacked, so only root gets it.
+chromium:
+	@command -v chromium || command -v chromium-browser || command -v google-chrome || \
+		{ [ "$$(id -u)" -eq 0 ] && apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq --yes --no-install-recommends chromium fonts-dejavu-core; } || \
+		{ echo "Chromium was not found (Debian: apt install chromium)" >&2; exit 1; }
+
+# Mosquitto with its clients: this machine's own, or else that of conda-forge.
+.mqtt/mosquitto/.installed:
+	@{ command -v mosquitto && command -v mosquitto_pub; } >/dev/null || \
+		micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge mosquitto
+	@mkdir -p $(@D) && touch $@
+
+.mqtt/node/.installed: tests/integration/gateway/mqtt_peers/package.json
+	mkdir -p $(@D) && cp $< $(@D) && npm install --prefix $(@D) --silent --no-audit --no-fund --ignore-scripts
+	@touch $@
+
+$(PROTO_VENV)/.installed: Makefile
+	'$(PYTHON)' -m venv --clear $(PROTO_VENV)
+	$(PROTO_VENV)/bin/python $(PIP_INSTALL) '$(PROTO_TOOLS)'
+	@touch $@
