@@ -125,6 +125,7 @@ nav:
           - reference/behaviour/failures.md
   - About:
       - about/comparison.md
+      - about/licences.md
       - about/benchmarks.md
   - Internals:
       - internals/architecture.md
