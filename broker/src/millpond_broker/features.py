@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 
-from millpond_broker.coordinators.outbox import Outbox
+from millpond_broker.coordinators.poster import Poster
 from millpond_broker.groups.coordinator import Groups
 from millpond_broker.keys.service import Keys
 from millpond_broker.metadata.proposer import Metadata
@@ -44,7 +44,7 @@ class Features:
         self._clock = clock
         self.keys = Keys(partitions, clock)
         self._others = others = OtherBrokers(streams, metadata.address_of)
-        self._outbox = outbox = Outbox(metadata, partitions, others, broker_id=broker_id)
+        self._poster = poster = Poster(metadata, partitions, others, broker_id=broker_id)
         self.groups = Groups(
             partitions,
             metadata,
@@ -55,7 +55,7 @@ class Features:
             streams=streams,
         )
         self.schedules = Schedules(
-            partitions, metadata, clock, broker_id=broker_id, outbox=outbox, new_producer_id=new_producer_id
+            partitions, metadata, clock, broker_id=broker_id, poster=poster, new_producer_id=new_producer_id
         )
         self.schemas = SchemaRegistry(partitions, metadata, clock, broker_id=broker_id, others=others)
         self.record_checks = RecordChecks(metadata, self.schemas, clock)
@@ -79,7 +79,7 @@ class Features:
             new_id=new_id,
             new_producer_id=new_producer_id,
             groups=self.groups,
-            outbox=outbox,
+            poster=poster,
             ask_transactions=self.transactions.ask_coordinators,
             webhook_networks=options.webhook_networks,
         )
@@ -115,7 +115,7 @@ class Features:
             return self.queues.answer(question)
         if isinstance(question, SchemaQuery):
             return self.schemas.answer(question)
-        return self._outbox.answer(question)
+        return self._poster.answer(question)
 
     def gauges(self) -> Iterator[Gauge]:
         """Yield the metrics that are computed when they are scraped."""

@@ -16,7 +16,7 @@ from millpond.wire.batch import decode_batch
 from millpond.wire.companions import DEAD_LETTERS, companion_id
 from millpond.wire.errors import InvalidRequest, MillpondError, OutOfOrderSequence, TopicExists, UnknownTopic
 from millpond.wire.record import NO_HEADERS, Record
-from millpond_broker.coordinators.outbox import POST_SECONDS_MAX, Outbox
+from millpond_broker.coordinators.poster import POST_SECONDS_MAX, Poster
 from millpond_broker.core.access.rules import is_tenant
 from millpond_broker.core.cluster.admin_requests import new_topic
 from millpond_broker.core.cluster.companions import owned_by
@@ -50,14 +50,14 @@ class DeadLetters:
     def __init__(
         self,
         metadata: Metadata,
-        outbox: Outbox,
+        poster: Poster,
         clock: Clock,
         *,
         new_id: Callable[[], bytes],
         new_producer_id: Callable[[], Awaitable[int]],
     ) -> None:
         self._metadata = metadata
-        self._outbox = outbox
+        self._poster = poster
         self._clock = clock
         self._new_id = new_id
         self.new_producer_id: Final = new_producer_id
@@ -78,7 +78,7 @@ class DeadLetters:
             for (offset, _), (message, again) in zip(letters, found, strict=True)
         ]
         batch = encode_dead_letters(whole, group, posting, self._clock.now_ms())
-        await self._outbox.post(await self._ensure_dead_letter_topic(source), 0, bytes(batch.data))
+        await self._poster.post(await self._ensure_dead_letter_topic(source), 0, bytes(batch.data))
 
     def count_fitting_in_batch(self, source: Partition, letters: Sequence[Letter]) -> int:
         """Return how many of these dead letters fit in one batch, up to the first cold one."""

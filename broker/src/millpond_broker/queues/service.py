@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, UnsupportedFormat
 from millpond.wire.ranges import Range
-from millpond_broker.coordinators.outbox import Outbox
+from millpond_broker.coordinators.poster import Poster
 from millpond_broker.coordinators.transaction_inquiry import Ask
 from millpond_broker.core.metadata.commands import (
     RECEIPTS_LEVEL,
@@ -109,7 +109,7 @@ class WorkQueues:
         new_id: Callable[[], bytes],
         new_producer_id: Callable[[], Awaitable[int]],
         groups: Groups,
-        outbox: Outbox,
+        poster: Poster,
         ask_transactions: Ask,
         webhook_networks: Sequence[Network] = (),
     ) -> None:
@@ -124,7 +124,7 @@ class WorkQueues:
         )
         self.registry = QueueRegistry(metadata, self._coordinators, clock)
         """The queue groups of all topics, and their settings."""
-        letters = DeadLetters(metadata, outbox, clock, new_id=new_id, new_producer_id=new_producer_id)
+        letters = DeadLetters(metadata, poster, clock, new_id=new_id, new_producer_id=new_producer_id)
         self._webhooks = Webhooks(metadata, clock, new_id=new_id, networks=webhook_networks)
         self._rates = Rates(lambda: metadata.image, broker_id, self._coordinators.ask, clock)
         self._dispatchers = Dispatchers(

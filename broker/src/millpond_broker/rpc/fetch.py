@@ -6,7 +6,7 @@ from typing import Any
 
 import grpc
 
-from millpond._streams.outbox import Messages
+from millpond._streams.outlet import Messages
 from millpond.v1 import fetch_pb2
 from millpond.wire.errors import InvalidRequest
 from millpond_broker.broker import Broker

@@ -26,7 +26,7 @@ from millpond._streams.notices import (
     WISH_KEY,
     Offer,
 )
-from millpond._streams.outbox import Messages, Outbox
+from millpond._streams.outlet import Messages, Outlet
 from millpond._streams.pieces import Pieces
 from millpond.wire.errors import BrokerNotReady, MillpondError, Outcome
 from millpond_broker.access.identity import open_call
@@ -93,10 +93,10 @@ class Stream(Generic[M]):
         self._take = take
         self._direct = direct
         self._bytes_max = bytes_max
-        self._outbox = Outbox(responses)
-        self.flush: Final = partial(copy_context().run, self._outbox.flush)
+        self._outlet = Outlet(responses)
+        self.flush: Final = partial(copy_context().run, self._outlet.flush)
         """Writes the responses within the call if possible, with the context variables of this stream."""
-        self.abort: Final = self._outbox.stop
+        self.abort: Final = self._outlet.stop
         """Ends the stream with an error, even if its direct connection is full. gRPC finishes its write."""
         self._messages = 0
         self._offer: Offer | None = None
@@ -105,7 +105,7 @@ class Stream(Generic[M]):
         self._pause_seconds: float | None = None
         self._paused = asyncio.Event()
         self._closed = asyncio.Event()
-        session.wake = self._outbox.wake
+        session.wake = self._outlet.wake
         self._loop = asyncio.get_running_loop()
         self._knows_signs = SIGNS_KEY in dict(context.invocation_metadata() or ())
         self._pieces = Pieces(bytes_max)
@@ -114,7 +114,7 @@ class Stream(Generic[M]):
         self._pulse: asyncio.TimerHandle | None = None
         self._greets = greets and self._knows_signs
         if self._greets:
-            self._outbox.tell(ALIVE)
+            self._outlet.tell(ALIVE)
 
     async def serve(self) -> None:
         """Run the stream until its responses end. Raises the error that ended the session."""
@@ -125,7 +125,7 @@ class Stream(Generic[M]):
                 failure = await self._exchange()
             finally:
                 self._session.close()
-            if self._socket is not None and self._outbox.has_moved:
+            if self._socket is not None and self._outlet.has_moved:
                 # Closing with unread requests would reset the connection, and could destroy responses.
                 self._socket.on_frame = lambda _frame: None
                 self._socket.resume()
@@ -148,7 +148,7 @@ class Stream(Generic[M]):
             async with asyncio.TaskGroup() as tasks:
                 reading = tasks.create_task(self._read())
                 try:
-                    await self._outbox.run(self._write)
+                    await self._outlet.run(self._write)
                 except MillpondError as error:
                     failure = error
                 reading.cancel()
@@ -200,17 +200,17 @@ class Stream(Generic[M]):
             return None
         if data in (PROBE, RECEIVING):
             if data == PROBE:
-                self._outbox.tell(ALIVE)
+                self._outlet.tell(ALIVE)
             return None
         if data.startswith((PIECE, LAST_PIECE)):
             self._tell_receiving()
-            return self._pieces.join(data, self._loop.time(), self._outbox.tell)
+            return self._pieces.join(data, self._loop.time(), self._outlet.tell)
         return data
 
     def _tell_receiving(self) -> None:
         if self._knows_signs and (now := self._loop.time()) >= self._signed_at + SIGN_SECONDS:
             self._signed_at = now
-            self._outbox.tell(RECEIVING)
+            self._outlet.tell(RECEIVING)
 
     def _pause(self) -> None:
         """Note that no request is read. No probe is seen meanwhile, so they are answered unasked."""
@@ -220,7 +220,7 @@ class Stream(Generic[M]):
 
     def _tell_alive(self) -> None:
         self._pulse = None
-        self._outbox.tell(ALIVE)
+        self._outlet.tell(ALIVE)
         if self._paused.is_set():
             self._pause()
 
@@ -232,7 +232,7 @@ class Stream(Generic[M]):
             wished = dict(self._context.invocation_metadata() or ()).get(WISH_KEY)
             self._offer = self._direct.offer(wished, self._connected)
             if self._offer is not None:
-                self._outbox.tell(self._offer.pack())
+                self._outlet.tell(self._offer.pack())
 
     def _connected(self, socket: FrameSocket) -> None:
         self._socket = socket
@@ -242,7 +242,7 @@ class Stream(Generic[M]):
 
     def _move(self, socket: FrameSocket) -> None:
         self._has_moved = True
-        self._outbox.move(socket)
+        self._outlet.move(socket)
         self._pause()
         if socket.is_closed:
             self._lost()
@@ -255,7 +255,7 @@ class Stream(Generic[M]):
                 self._session.end_of_input()
                 return
             if frame and not frame[0] and bytes(frame) in (PROBE, FAST, RECEIVING):  # two may be late
-                self._outbox.tell(ALIVE)
+                self._outlet.tell(ALIVE)
                 return
             self._pause_seconds = self._take(parse(self._request, frame, self._bytes_max))
             if self._pause_seconds or not self._session.has_room():
@@ -268,4 +268,4 @@ class Stream(Generic[M]):
     def _lost(self) -> None:
         self._closed.set()
         if self._has_moved:
-            self._outbox.stop(BrokerNotReady(reason="the direct connection broke", outcome=Outcome.UNKNOWN))
+            self._outlet.stop(BrokerNotReady(reason="the direct connection broke", outcome=Outcome.UNKNOWN))

@@ -22,7 +22,7 @@ from millpond.wire.errors import (
 )
 from millpond.wire.schedules import MadeId, made_id, partition_of
 from millpond_broker.coordinators.host import RETRY_SECONDS
-from millpond_broker.coordinators.outbox import Outbox
+from millpond_broker.coordinators.poster import Poster
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core.cluster.internal_topics import SCHEDULED, check_not_internal
 from millpond_broker.core.coordination import Call
@@ -115,7 +115,7 @@ class ScheduleCoordinator:
         clock: Clock,
         *,
         has_lease: Callable[[], bool],
-        outbox: Outbox,
+        poster: Poster,
         new_producer_id: Callable[[], Awaitable[int]],
         pace: Pace,
         posted: Counter[bytes] | None = None,
@@ -139,7 +139,7 @@ class ScheduleCoordinator:
             self.host,
             clock=clock,
             image=lambda: metadata.image,
-            outbox=outbox,
+            poster=poster,
             new_producer_id=new_producer_id,
             pace=pace,
         )
@@ -496,7 +496,7 @@ class Schedules:
         clock: Clock,
         *,
         broker_id: int,
-        outbox: Outbox,
+        poster: Poster,
         new_producer_id: Callable[[], Awaitable[int]],
     ) -> None:
         self._metadata = metadata
@@ -510,7 +510,7 @@ class Schedules:
                 metadata,
                 clock,
                 has_lease=partitions.has_lease,
-                outbox=outbox,
+                poster=poster,
                 new_producer_id=new_producer_id,
                 pace=pace,
                 posted=self._posted,

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
-from millpond_broker.coordinators.outbox import Outbox
+from millpond_broker.coordinators.poster import Poster
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.schedules.agenda import Entry, due_ms_of, target_of
 from millpond_broker.core.schedules.machine import Batch, Target
@@ -36,7 +36,7 @@ class Dispatcher:
         *,
         clock: Clock,
         image: Callable[[], MetadataImage],
-        outbox: Outbox,
+        poster: Poster,
         new_producer_id: Callable[[], Awaitable[int]],
         pace: Pace,
     ) -> None:
@@ -44,7 +44,7 @@ class Dispatcher:
         self._log = log
         self._clock = clock
         self._image = image
-        self._outbox = outbox
+        self._poster = poster
         self._new_producer_id = new_producer_id
         self._pace = pace
         pace.join(log.messages.pending)
@@ -90,7 +90,7 @@ class Dispatcher:
                         writer = self._writers[target] = self._new_writer(messages.targets[target], target)
                     if not writer.is_running:
                         writer.is_running = True
-                        tasks.create_task(writer.run(is_idle=is_idle), name=f"lane {target}")
+                        tasks.create_task(writer.run(is_idle=is_idle), name=f"target {target}")
                 await self._wait_for_next_check()
 
     async def _collect_due(self) -> None:
@@ -110,7 +110,7 @@ class Dispatcher:
             number,
             clock=self._clock,
             image=self._image,
-            outbox=self._outbox,
+            poster=self._poster,
             new_producer_id=self._new_producer_id,
             pace=self._pace,
             wake=self.wake_if_sooner,

@@ -29,7 +29,7 @@ from millpond.wire.errors import (
 from millpond.wire.partitioner import KEY_HASHES
 from millpond.wire.record import Headers
 from millpond_broker.coordinators.host import Reply
-from millpond_broker.coordinators.outbox import Outbox
+from millpond_broker.coordinators.poster import Poster
 from millpond_broker.core.coordination import Call
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.schedules.agenda import Entry, due_ms_of
@@ -94,7 +94,7 @@ class TargetWriter:
         *,
         clock: Clock,
         image: Callable[[], MetadataImage],
-        outbox: Outbox,
+        poster: Poster,
         new_producer_id: Callable[[], Awaitable[int]],
         pace: Pace,
         wake: Callable[[int], None],
@@ -110,7 +110,7 @@ class TargetWriter:
         self._number = number
         self._clock = clock
         self._image = image
-        self._outbox = outbox
+        self._poster = poster
         self._new_producer_id = new_producer_id
         self._pace = pace
         # None if the next batches need a new producer id.
@@ -436,7 +436,7 @@ class TargetWriter:
                     batch = await self._commit_reopened(batch.opened._replace(posted_ms=posted_ms))
                 async with self._pace_work(len(batch.offsets)):
                     encoded = self._encode_batch(batch)
-                await self._outbox.post(topic_id, partition, encoded)
+                await self._poster.post(topic_id, partition, encoded)
             except OutOfOrderSequence:
                 # The topic has lost earlier batches, or forgotten this producer: it does not have this batch.
                 is_known = False

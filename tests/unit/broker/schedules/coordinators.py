@@ -32,7 +32,7 @@ AHEAD_MS_MAX = 3_600_000
 
 
 class Topics:
-    """An outbox: it takes each batch once, and remembers `posted` values. `refusal`: what it says instead."""
+    """A poster: it takes each batch once, and remembers `posted` values. `refusal`: what it says instead."""
 
     def __init__(self):
         self.posted, self.places = [], {}
@@ -85,7 +85,7 @@ class Schedules:
             node,
             self.clock,
             has_lease=lambda: node.has_lease,
-            outbox=self.topics,
+            poster=self.topics,
             new_producer_id=new_producer_id,
             pace=Pace(),
         )

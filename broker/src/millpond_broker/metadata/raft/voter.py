@@ -28,6 +28,7 @@ from millpond_broker.metadata.log import CommittedEntry
 from millpond_broker.metadata.raft import codec
 from millpond_broker.metadata.raft.compaction import Compaction, CompactionOptions
 from millpond_broker.metadata.raft.guards import Guards
+from millpond_broker.metadata.raft.held_messages import HeldMessages
 from millpond_broker.metadata.raft.library import Library, Timing
 from millpond_broker.metadata.raft.log_view import LogView
 from millpond_broker.metadata.raft.messages import (
@@ -43,7 +44,6 @@ from millpond_broker.metadata.raft.messages import (
     TimeoutNow,
     Vote,
 )
-from millpond_broker.metadata.raft.outbox import Outbox
 from millpond_broker.metadata.raft.pre_vote import Elections
 from millpond_broker.metadata.raft.proposals import Proposals
 from millpond_broker.metadata.snapshots import Snapshot
@@ -127,7 +127,7 @@ class Voter:
         self._failure: Exception | None = None
         self.installed_index = self._image.version
         """The last index of the latest installed snapshot. Entries up to it were not applied individually."""
-        self._outbox = Outbox()
+        self._held_messages = HeldMessages()
         self._outgoing: list[tuple[int, bytes]] = []
         self._log_full_disk_at = 0.0
         self._connected: set[int] = set()
@@ -248,7 +248,7 @@ class Voter:
         """Note that messages can no longer be sent to the peer, and that those in transit are lost."""
         self._connected.discard(peer)
         self._library.set_connected(peer, connected=False)
-        self._outbox.forget_unanswered(peer)
+        self._held_messages.forget_unanswered(peer)
         self._snapshots_out.pop(peer, None)
 
     def propose(self, data: bytes, done: Callable[[ProposeOutcome], None]) -> None:
@@ -298,7 +298,7 @@ class Voter:
             if not self._library.is_leader:
                 self._proposals.on_leadership_lost()
                 self._snapshots_out.clear()  # answers to them mean nothing to a later leadership
-            for peer, index in self._outbox.take_held_back().items():
+            for peer, index in self._held_messages.take_held_back().items():
                 self._library.send_again_from(peer, index)
             self._flush()
         self._proposals.report_outcomes()
@@ -383,9 +383,9 @@ class Voter:
         if message.next_index - 1 > self._store.journal.last_index:
             return  # a peer cannot have more of this leader's log than the leader
         if message.success:
-            self._outbox.mark_acknowledged(peer, message.next_index)
+            self._held_messages.mark_acknowledged(peer, message.next_index)
         else:
-            self._outbox.forget_unanswered(peer)
+            self._held_messages.forget_unanswered(peer)
         sent = self._snapshots_out.get(peer)
         if sent is not None and message.next_index > sent[0]:
             del self._snapshots_out[peer]
@@ -449,7 +449,7 @@ class Voter:
             if not message.success:
                 wanted = self._guards.resend_from(message.next_index, self._library.commit_index)
                 message = replace(message, next_index=wanted)
-        if not self._outbox.add(peer, message):
+        if not self._held_messages.add(peer, message):
             # Otherwise the library would create messages for all further entries. The tick ends by correcting
             # this index.
             self._library.send_again_from(peer, self._store.journal.last_index + 1)
@@ -468,7 +468,9 @@ class Voter:
         if len(snapshot.data) > SNAPSHOT_BYTES_MAX:
             event(_log, logging.ERROR, "snapshot_too_large", peer=peer, size_bytes=len(snapshot.data))
         else:
-            self._outbox.add(peer, InstallSnapshot(self._library.term, snapshot, crc32c(snapshot.data)))
+            self._held_messages.add(
+                peer, InstallSnapshot(self._library.term, snapshot, crc32c(snapshot.data))
+            )
 
     def execute(self, index: int, kind: EntryKind, data: bytes) -> None:
         """Apply a committed entry."""
@@ -537,10 +539,10 @@ class Voter:
     # --- disk -----------------------------------------------------------------------------------------------
 
     def _flush(self) -> None:
-        if not self._outbox:
+        if not self._held_messages:
             return
         self._guards.sync_before_sending(self._store.journal)
-        for peer, message in self._outbox.take():
+        for peer, message in self._held_messages.take():
             self._outgoing.append((peer, codec.encode(message)))
 
     def _handle_full_disk(self, error: StorageFull) -> None:

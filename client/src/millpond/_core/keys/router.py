@@ -1,6 +1,6 @@
 """Decides which reads and writes of keys go to which broker and when, and what their results mean.
 
-Calls queue in *lanes*: each partition has one for reads, one for waits and one for writes, which back off
+Calls queue in *routes*: each partition has one for reads, one for waits and one for writes, which back off
 separately. Reads are simply sent again after a failure. Writes leave in *rounds*, one at a time in a
 partition, so those that come during a round share the next. A round is sent only once: if its results are
 lost, the leader is asked what became of it (rule K4).
@@ -40,16 +40,16 @@ from millpond.wire.keys import (
 
 RETRY: Final = Backoff(first_s=0.02, factor=2.0, max_s=0.5)
 ROUND_BYTES_MAX: Final = 256 << 10
-"""The keys and values of one lane in a message, unless a single call has more."""
+"""The keys and values of one route in a message, unless a single call has more."""
 MESSAGE_BYTES_MAX: Final = 1 << 20
-"""No further lane is added to a message of this size."""
+"""No further route is added to a message of this size."""
 _NO_RESULT: Final = KeyResult(0, KeyOutcome.AGAIN)
 _BROKER_BEHIND: Final = (UnknownTopic, UnknownPartition, InvalidConfig)
 """Errors of a broker whose metadata are older than the client's. If they are newer, the view will tell."""
 
 
 class Kind(enum.Enum):
-    """The kinds of lanes."""
+    """The kinds of routes."""
 
     READ = enum.auto()
     WAIT = enum.auto()
@@ -63,7 +63,7 @@ def _nothing() -> None:
 class Call:
     """One read or write. `on_done` is called once it has its `result`."""
 
-    __slots__ = ("id", "key", "lane", "on_done", "result", "unless_version", "write")
+    __slots__ = ("id", "key", "on_done", "result", "route", "unless_version", "write")
 
     def __init__(self, key: bytes, unless_version: int | None = None, write: KeyWrite | None = None) -> None:
         self.key: Final = key
@@ -71,12 +71,12 @@ class Call:
         self.write: Final = write
         self.on_done: Callable[[], None] = _nothing
         self.result = _NO_RESULT
-        self.lane: _Lane | None = None
+        self.route: _Route | None = None
         self.id = 0
         """The id under which a broker has it now, or 0."""
 
 
-class _Lane:
+class _Route:
     """The calls of one kind for one partition."""
 
     def __init__(self, topic: TopicView, partition: int, kind: Kind) -> None:
@@ -150,9 +150,9 @@ class Router:
     def __init__(self, new_writer_id: Callable[[], int], jitter: Callable[[], float]) -> None:
         self._new_writer_id = new_writer_id
         self._jitter = jitter
-        self._lanes: dict[tuple[bytes, int, Kind], _Lane] = {}
-        # The lanes that may have work.
-        self._due: dict[_Lane, None] = {}
+        self._routes: dict[tuple[bytes, int, Kind], _Route] = {}
+        # The routes that may have work.
+        self._due: dict[_Route, None] = {}
         self._sent: dict[int, Call] = {}
         # By broker, the reads that it need not answer any more.
         self._cancelled: dict[int, list[int]] = {}
@@ -168,80 +168,80 @@ class Router:
             self._enqueue(call, topic, place(call.key, partitions), kind)
 
     def _enqueue(self, call: Call, topic: TopicView, partition: int, kind: Kind) -> None:
-        if (lane := self._lanes.get((topic.topic_id, partition, kind))) is None:
-            lane = self._lanes[topic.topic_id, partition, kind] = _Lane(topic, partition, kind)
-        call.lane = lane
-        lane.queue[call] = self._due[lane] = None
+        if (route := self._routes.get((topic.topic_id, partition, kind))) is None:
+            route = self._routes[topic.topic_id, partition, kind] = _Route(topic, partition, kind)
+        call.route = route
+        route.queue[call] = self._due[route] = None
 
     def withdraw(self, call: Call, error: MillpondError) -> None:
         """End a call that has no result with a copy of this error. A time-out gets the cause of the delay."""
-        if (lane := call.lane) is None:
+        if (route := call.route) is None:
             return
         error = copy(error)
-        error.outcome = Outcome.UNKNOWN if call in lane.undecided else Outcome.NOT_WRITTEN
-        if isinstance(error, OperationTimeout) and not (call.id and lane.kind is Kind.WAIT):
-            leaderless = NotLeader(topic=lane.topic.name, partition=lane.partition)
-            caused(error, leaderless if lane.broker is None else lane.error)
-        self._recall(call, lane)
-        self._finish(call, lane, KeyResult(0, KeyOutcome.FAILED, error=error))
+        error.outcome = Outcome.UNKNOWN if call in route.undecided else Outcome.NOT_WRITTEN
+        if isinstance(error, OperationTimeout) and not (call.id and route.kind is Kind.WAIT):
+            leaderless = NotLeader(topic=route.topic.name, partition=route.partition)
+            caused(error, leaderless if route.broker is None else route.error)
+        self._recall(call, route)
+        self._finish(call, route, KeyResult(0, KeyOutcome.FAILED, error=error))
 
     def withdraw_all(self, error: MillpondError) -> None:
         """End all calls with this error."""
-        self._fail_lanes(self._lanes.values(), error)
+        self._fail_routes(self._routes.values(), error)
 
-    def _fail_lanes(self, lanes: Collection[_Lane], error: MillpondError) -> None:
-        calls = [call for call in self._sent.values() if call.lane in lanes]
-        for lane in lanes:
-            calls += (*lane.undecided, *lane.again, *lane.queue)
+    def _fail_routes(self, routes: Collection[_Route], error: MillpondError) -> None:
+        calls = [call for call in self._sent.values() if call.route in routes]
+        for route in routes:
+            calls += (*route.undecided, *route.again, *route.queue)
         for call in calls:
             self.withdraw(call, error)
 
-    def _recall(self, call: Call, lane: _Lane) -> None:
+    def _recall(self, call: Call, route: _Route) -> None:
         """Ignore the broker's answer to a call."""
-        if self._sent.pop(call.id, None) is not None and lane.kind is not Kind.WRITE:
-            assert lane.broker is not None, "it was sent there"
-            self._cancelled.setdefault(lane.broker, []).append(call.id)
+        if self._sent.pop(call.id, None) is not None and route.kind is not Kind.WRITE:
+            assert route.broker is not None, "it was sent there"
+            self._cancelled.setdefault(route.broker, []).append(call.id)
         call.id = 0
 
-    def _finish(self, call: Call, lane: _Lane, result: KeyResult) -> None:
-        lane.queue.pop(call, None)
-        call.lane, call.result = None, result
-        self._leave_round(call, lane)
+    def _finish(self, call: Call, route: _Route, result: KeyResult) -> None:
+        route.queue.pop(call, None)
+        call.route, call.result = None, result
+        self._leave_round(call, route)
         call.on_done()
 
-    def _leave_round(self, call: Call, lane: _Lane) -> None:
-        if lane.undecided.pop(call, None) is not None and not lane.undecided:
-            for each in reversed(lane.again):
-                if each.lane is lane:
-                    lane.queue[each] = None
-                    lane.queue.move_to_end(each, last=False)
-            lane.again, lane.is_lost, lane.is_resolving = [], False, False
-            self._due[lane] = None
+    def _leave_round(self, call: Call, route: _Route) -> None:
+        if route.undecided.pop(call, None) is not None and not route.undecided:
+            for each in reversed(route.again):
+                if each.route is route:
+                    route.queue[each] = None
+                    route.queue.move_to_end(each, last=False)
+            route.again, route.is_lost, route.is_resolving = [], False, False
+            self._due[route] = None
 
-    def _repeat(self, call: Call, lane: _Lane) -> None:
+    def _repeat(self, call: Call, route: _Route) -> None:
         """Queue a call again that has certainly had no effect."""
-        if lane.kind is Kind.WRITE:
-            lane.again.append(call)
-            self._leave_round(call, lane)
+        if route.kind is Kind.WRITE:
+            route.again.append(call)
+            self._leave_round(call, route)
         else:
-            lane.queue[call] = self._due[lane] = None
+            route.queue[call] = self._due[route] = None
 
     # --- sending ----------------------------------------------------------------------------------------
 
     def plan(self, now: float) -> tuple[list[int], float]:
         """Return the brokers for which there is a message now, and when there may be one for others."""
-        self._due = {lane: None for lane in self._due if lane.has_work}
+        self._due = {route: None for route in self._due if route.has_work}
         brokers, wake_at = dict.fromkeys(self._cancelled), math.inf
-        for lane in self._due:
-            if lane.retry_at > now:
-                wake_at = min(wake_at, lane.retry_at)
-            elif lane.broker is not None:
-                brokers[lane.broker] = None
+        for route in self._due:
+            if route.retry_at > now:
+                wake_at = min(wake_at, route.retry_at)
+            elif route.broker is not None:
+                brokers[route.broker] = None
         return list(brokers), wake_at
 
     def awaits(self, broker: int) -> bool:
         """Whether the broker owes an answer."""
-        return any(call.lane is not None and call.lane.broker == broker for call in self._sent.values())
+        return any(call.route is not None and call.route.broker == broker for call in self._sent.values())
 
     def take(self, broker: int, now: float) -> Message | None:
         """Return the next message for a broker, which counts as sent, or None."""
@@ -249,44 +249,44 @@ class Router:
         if cancelled[MESSAGE_CALLS_MAX:]:
             self._cancelled[broker] = cancelled[MESSAGE_CALLS_MAX:]
         message, count, size_bytes = Message([], [], cancelled[:MESSAGE_CALLS_MAX]), 0, 0
-        for lane in [lane for lane in self._due if lane.broker == broker and lane.retry_at <= now]:
+        for route in [route for route in self._due if route.broker == broker and route.retry_at <= now]:
             if count + ROUND_WRITES_MAX > MESSAGE_CALLS_MAX or size_bytes >= MESSAGE_BYTES_MAX:
                 break
-            del self._due[lane]
-            if lane.has_work:
+            del self._due[route]
+            if route.has_work:
                 first_id = self._next_id
-                size_bytes += self._take_lane(lane, message)
+                size_bytes += self._take_route(route, message)
                 count += self._next_id - first_id
-            if lane.has_work:
-                self._due[lane] = None  # behind the others
+            if route.has_work:
+                self._due[route] = None  # behind the others
         return message if count or message.cancel else None
 
-    def _take_lane(self, lane: _Lane, message: Message) -> int:
-        """Add calls of a lane to a message, and return their size."""
-        place, size_bytes = (lane.topic.topic_id, lane.partition, self._next_id), 0
-        if lane.is_lost:
-            lane.is_lost, lane.is_resolving = False, True
-            message.writes.append(Writes(*place, lane.writer_id, lane.round, [], lane.round_size))
-            self._number(lane.undecided, lane.round_size)
+    def _take_route(self, route: _Route, message: Message) -> int:
+        """Add calls of a route to a message, and return their size."""
+        place, size_bytes = (route.topic.topic_id, route.partition, self._next_id), 0
+        if route.is_lost:
+            route.is_lost, route.is_resolving = False, True
+            message.writes.append(Writes(*place, route.writer_id, route.round, [], route.round_size))
+            self._number(route.undecided, route.round_size)
             return 0
         positions: dict[Call, int] = {}
-        for call in lane.queue:
+        for call in route.queue:
             size = len(call.key) + (len(call.write.value or b"") if call.write else 0)
             if positions and (size_bytes + size > ROUND_BYTES_MAX or len(positions) == ROUND_WRITES_MAX):
                 break
             positions[call] = len(positions)
             size_bytes += size
         for call in positions:
-            del lane.queue[call]
+            del route.queue[call]
         self._number(positions, len(positions))
-        if lane.kind is not Kind.WRITE:
+        if route.kind is not Kind.WRITE:
             message.reads.append(Reads(*place, list(positions)))
             return size_bytes
-        lane.undecided, lane.round_size, lane.round = positions, len(positions), lane.round + 1
-        if lane.round >= ROUNDS_MAX:
-            lane.writer_id, lane.round = self._new_writer_id(), 0
+        route.undecided, route.round_size, route.round = positions, len(positions), route.round + 1
+        if route.round >= ROUNDS_MAX:
+            route.writer_id, route.round = self._new_writer_id(), 0
         writes = [call.write for call in positions if call.write]
-        message.writes.append(Writes(*place, lane.writer_id, lane.round, writes))
+        message.writes.append(Writes(*place, route.writer_id, route.round, writes))
         return size_bytes
 
     def _number(self, positions: dict[Call, int], count: int) -> None:
@@ -311,79 +311,79 @@ class Router:
                     self._decide(call, its, now)
 
     def _decide(self, call: Call, result: KeyResult, now: float) -> None:
-        lane = call.lane
-        assert lane is not None, "a call that was sent has no result yet"
+        route = call.route
+        assert route is not None, "a call that was sent has no result yet"
         if result.error is not None:
-            self._failed(call, lane, result.error, now)
+            self._failed(call, route, result.error, now)
             return
-        lane.failures, lane.error = 0, None
+        route.failures, route.error = 0, None
         if result.outcome is KeyOutcome.AGAIN:
-            self._repeat(call, lane)
+            self._repeat(call, route)
         elif result.outcome is KeyOutcome.LOCKED:  # a read waits for the end of the transaction
-            self._leave_round(call, lane)
-            self._enqueue(call, lane.topic, lane.partition, Kind.WAIT)
-        elif call.write and lane.kind is not Kind.WRITE:
-            self._enqueue(call, lane.topic, lane.partition, Kind.WRITE)
+            self._leave_round(call, route)
+            self._enqueue(call, route.topic, route.partition, Kind.WAIT)
+        elif call.write and route.kind is not Kind.WRITE:
+            self._enqueue(call, route.topic, route.partition, Kind.WRITE)
         else:
-            self._finish(call, lane, result)
+            self._finish(call, route, result)
 
-    def _failed(self, call: Call, lane: _Lane, error: MillpondError, now: float) -> None:
-        is_unknown = lane.kind is Kind.WRITE and (lane.is_resolving or error.outcome is Outcome.UNKNOWN)
+    def _failed(self, call: Call, route: _Route, error: MillpondError, now: float) -> None:
+        is_unknown = route.kind is Kind.WRITE and (route.is_resolving or error.outcome is Outcome.UNKNOWN)
         if not (error.retriable or isinstance(error, _BROKER_BEHIND)):
             error = copy(error)
             error.outcome = Outcome.UNKNOWN if is_unknown else Outcome.NOT_WRITTEN
-            self._finish(call, lane, KeyResult(0, KeyOutcome.FAILED, error=error))
+            self._finish(call, route, KeyResult(0, KeyOutcome.FAILED, error=error))
             return
-        self._back_off(lane, error, now)
+        self._back_off(route, error, now)
         if is_unknown:
-            self._lose_calls([lane])
+            self._lose_calls([route])
         else:
-            self._repeat(call, lane)
+            self._repeat(call, route)
 
-    def _back_off(self, lane: _Lane, error: MillpondError, now: float) -> None:
-        lane.error = error
-        if lane.retry_at <= now:
-            lane.failures += 1
-            lane.retry_at = now + RETRY.delay_s(lane.failures, self._jitter())
+    def _back_off(self, route: _Route, error: MillpondError, now: float) -> None:
+        route.error = error
+        if route.retry_at <= now:
+            route.failures += 1
+            route.retry_at = now + RETRY.delay_s(route.failures, self._jitter())
 
-    def _lose_calls(self, lanes: Collection[_Lane]) -> None:
-        """Expect no more answers for these lanes."""
-        for call in [call for call in self._sent.values() if call.lane in lanes]:
-            assert call.lane is not None, "as was just seen"
-            self._recall(call, call.lane)
-            if call.lane.kind is not Kind.WRITE:
-                self._repeat(call, call.lane)
-        for lane in lanes:
-            lane.is_lost = bool(lane.undecided)
-            self._due[lane] = None
+    def _lose_calls(self, routes: Collection[_Route]) -> None:
+        """Expect no more answers for these routes."""
+        for call in [call for call in self._sent.values() if call.route in routes]:
+            assert call.route is not None, "as was just seen"
+            self._recall(call, call.route)
+            if call.route.kind is not Kind.WRITE:
+                self._repeat(call, call.route)
+        for route in routes:
+            route.is_lost = bool(route.undecided)
+            self._due[route] = None
 
     def lost(self, broker: int, error: MillpondError, now: float) -> None:
         """The stream to a broker has ended, or could not be opened."""
-        lanes = dict.fromkeys(lane for lane in self._lanes.values() if lane.broker == broker)
+        routes = dict.fromkeys(route for route in self._routes.values() if route.broker == broker)
         if error.retriable:
-            self._lose_calls(lanes)
-            for lane in lanes:
-                self._back_off(lane, error, now)
+            self._lose_calls(routes)
+            for route in routes:
+                self._back_off(route, error, now)
         else:
-            self._fail_lanes(lanes, error)
+            self._fail_routes(routes, error)
         self._cancelled.pop(broker, None)
 
     def follow(self, view: ClusterView) -> None:
         """Send calls to new leaders, and fail those whose topic is gone or has lost its index."""
-        moved: dict[_Lane, int | None] = {}
-        for key, lane in list(self._lanes.items()):
-            topic = view.topics.get(lane.topic.name)
+        moved: dict[_Route, int | None] = {}
+        for key, route in list(self._routes.items()):
+            topic = view.topics.get(route.topic.name)
             try:
-                if topic is None or topic.topic_id != lane.topic.topic_id:
-                    raise UnknownTopic(topic=lane.topic.name)
+                if topic is None or topic.topic_id != route.topic.topic_id:
+                    raise UnknownTopic(topic=route.topic.name)
                 check_indexed(topic)
             except MillpondError as error:
-                self._fail_lanes([self._lanes.pop(key)], error)
+                self._fail_routes([self._routes.pop(key)], error)
                 continue
-            lane.topic = topic
-            if (leader := topic.partitions[lane.partition].leader) != lane.broker:
-                moved[lane] = leader
+            route.topic = topic
+            if (leader := topic.partitions[route.partition].leader) != route.broker:
+                moved[route] = leader
         if moved:
             self._lose_calls(moved)
-        for lane, leader in moved.items():
-            lane.broker, lane.failures, lane.retry_at = leader, 0, 0.0
+        for route, leader in moved.items():
+            route.broker, route.failures, route.retry_at = leader, 0, 0.0

@@ -15,7 +15,7 @@ from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.cursor import FetchAsk, FetchedPart, Session
 from millpond._core.consumer.fetcher import Fetcher
 from millpond._runtime.tasks import Tasks
-from millpond._streams.outbox import Messages, Outbox
+from millpond._streams.outlet import Messages, Outlet
 from millpond._transport.channel import Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
@@ -58,7 +58,7 @@ class FetchStreams:
         self._tasks = Tasks("consumer")
         self._wake = asyncio.Event()
         """Wakes the supervisor after a seek, or when a stream has ended."""
-        self._streams: dict[int, Outbox] = {}
+        self._streams: dict[int, Outlet] = {}
         """By session."""
         self._loop = asyncio.get_running_loop()
         self._closing = False
@@ -74,14 +74,14 @@ class FetchStreams:
 
     def handed_out(self) -> None:
         """Grant new credit after records left the buffer."""
-        for number, outbox in self._streams.items():
+        for number, outlet in self._streams.items():
             session = self._fetcher.sessions[number]
             if session.closing or self._fetcher.has_request(session):
-                outbox.wake()
+                outlet.wake()
 
     def _wake_writers(self) -> None:
-        for outbox in self._streams.values():
-            outbox.wake()
+        for outlet in self._streams.values():
+            outlet.wake()
 
     async def close(self, timeout: float | None) -> None:
         """End every stream, then every task."""
@@ -112,7 +112,7 @@ class FetchStreams:
                 self._follow(view)
                 seen = view
             for session in self._fetcher.plan(view, self._loop.time()):
-                self._streams[session.id] = Outbox(self._requests(session))
+                self._streams[session.id] = Outlet(self._requests(session))
                 running = self._tasks.start(self._run(session), f"fetch-{session.broker}")
                 running.add_done_callback(partial(self._on_stream_ended, session))
             self._wake_writers()  # they send the changed subscriptions

@@ -19,7 +19,7 @@ from millpond._core.cluster_view import ClusterView
 from millpond._core.producer.sender import UNCONNECTED_SECONDS, Attempt, Sender, Session
 from millpond._runtime.own_loop import clock_of
 from millpond._runtime.tasks import Tasks
-from millpond._streams.outbox import Messages, Outbox
+from millpond._streams.outlet import Messages, Outlet
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
@@ -55,7 +55,7 @@ class _Stream:
 
     def __init__(self, session: Session, requests: Messages, loop: asyncio.AbstractEventLoop) -> None:
         self.session = session
-        self.outbox = Outbox(requests)
+        self.outlet = Outlet(requests)
         self.stalled: asyncio.Future[None] = loop.create_future()
         self.connecting: asyncio.Task[Any] | None = None
         """The stream's task, until it has its connection."""
@@ -128,7 +128,7 @@ class ProduceStreams:
                 return
             unplaced = self._sender.place_new(self._connection.view)
         for stream in self._streams.values():
-            stream.outbox.flush()
+            stream.outlet.flush()
         if unplaced or self._wake_at > self._now() + self._look_seconds:
             self._wake.set()
 
@@ -152,7 +152,7 @@ class ProduceStreams:
         patience = self._end_seconds + 1.0
         self._ending.update(self._streams)
         for stream in self._streams.values():
-            stream.outbox.wake()
+            stream.outlet.wake()
             if stream.connecting is not None and not self._sender.accumulator.unsettled:
                 stream.connecting.cancel()  # it only looks whether an avoided broker is back
         await until_ended(self._ending, self._ended, patience if seconds is None else min(patience, seconds))
@@ -209,7 +209,7 @@ class ProduceStreams:
             for stream in self._streams.values():
                 if stream.session.failed is not None and not stream.stalled.done():
                     stream.stalled.set_result(None)
-                stream.outbox.flush()
+                stream.outlet.flush()
             await _wait_for_event(self._wake, self._wake_at, self._loop)
 
     def _deduct_search(self, broker: int, view: ClusterView) -> None:
@@ -255,7 +255,7 @@ class ProduceStreams:
         ) as pump:
             if await self._wait_for_connection(pump, stream):
                 stream.connecting, stream.pump = None, pump
-                pump.start_writer(stream.outbox)
+                pump.start_writer(stream.outlet)
                 await pump.wait(stream.stalled)
             return await pump.result(stream.stalled, timeout=self._end_seconds)
 
@@ -268,7 +268,7 @@ class ProduceStreams:
             self._sender.throttled_ms += response.throttled_ms
             self._sender.answered(stream.session, answers, self._now())
         if self._sender.accumulator.active:
-            stream.outbox.flush()  # before tasks that waited for room go on
+            stream.outlet.flush()  # before tasks that waited for room go on
 
     def _serialized_requests(self, session: Session) -> Messages:
         """Yield the sender's messages until the stream is to end."""

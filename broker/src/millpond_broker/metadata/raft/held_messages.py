@@ -18,7 +18,7 @@ UNANSWERED_BYTES_MAX: Final = 4 * BATCH_BYTES
 """The limit for unanswered entries to one peer: half of what a link holds, and enough to keep it busy."""
 
 
-class Outbox:
+class HeldMessages:
     """Queues a voter's outgoing Raft messages, merges appends, and limits the entries in flight. It must be
     used by one thread.
     """

@@ -21,7 +21,7 @@ POST_SECONDS_MAX: Final = 3.0
 """The timeout of one attempt, until all in-sync replicas have the batch."""
 
 
-class Outbox:
+class Poster:
     """Appends a batch to a partition, locally or through the broker that leads it."""
 
     def __init__(

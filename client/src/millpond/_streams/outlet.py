@@ -30,7 +30,7 @@ def pause(seconds: float) -> Generator[float, None, None]:
         yield until
 
 
-class Outbox:
+class Outlet:
     """Writes what `messages` yields. `run` is its task, and `wake` says that there may be more."""
 
     def __init__(self, messages: Messages) -> None:
