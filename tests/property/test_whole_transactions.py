@@ -9,7 +9,8 @@ import pytest
 from millpond import _table_reader
 from millpond._transport.backup import calls
 from millpond._transport.consumer import whole_ends
-from millpond.backup import back_up, restore, scope
+from millpond.backup import _scope as scope
+from millpond.backup import back_up, restore
 from millpond.errors import BrokerNotReady
 from millpond.wire.record import TopicPartition
 from tests.sim.cluster.script import play, state_of, within

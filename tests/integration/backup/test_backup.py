@@ -15,7 +15,7 @@ import pytest_asyncio
 
 import millpond
 from millpond.backup import back_up, list_snapshots, opened, restore
-from millpond.backup.side_by_side import AT_ONCE
+from millpond.backup._side_by_side import AT_ONCE
 from millpond.backup.store import DirectoryStore, ObjectStore
 from millpond.client import Client
 from millpond.errors import CorruptBatch, GroupNotEmpty, InvalidRequest, TopicExists, UnsupportedFormat
@@ -130,7 +130,7 @@ async def test_a_run_that_was_interrupted_is_continued(
     source: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A disk that fills in the middle costs only what had not been written."""
-    monkeypatch.setattr("millpond.backup.pieces.FILE_BYTES", 2000)
+    monkeypatch.setattr("millpond.backup._pieces.FILE_BYTES", 2000)
     monkeypatch.setattr("millpond.backup.writing.PIECE_BYTES", 1000)
     monkeypatch.setattr("millpond.backup.writing.SAVE_SECONDS", 0.0)
     async with opened(str(tmp_path / "backup"), is_new=True) as store:
@@ -358,7 +358,7 @@ async def test_topics_that_are_deleted_while_they_are_copied_are_left_out(
     source: Client, empty: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Temporary ones come and go; a backup of all others does not fail for that."""
-    monkeypatch.setattr("millpond.backup.pieces.FILE_BYTES", 1)
+    monkeypatch.setattr("millpond.backup._pieces.FILE_BYTES", 1)
     await source.admin.create_topic("a-temporary-one", partitions=2 * AT_ONCE)
     async with source.producer() as producer:
         for partition in range(2 * AT_ONCE):
@@ -382,7 +382,7 @@ async def test_a_topic_that_becomes_compacted_while_it_is_copied_is_restored_as_
     source: Client, empty: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its copy may have gaps, which a topic that was never compacted cannot have."""
-    monkeypatch.setattr("millpond.backup.pieces.FILE_BYTES", 1)
+    monkeypatch.setattr("millpond.backup._pieces.FILE_BYTES", 1)
     await source.admin.create_topic("tariffs", partitions=1)
     async with source.producer() as producer:
         await producer.send("tariffs", b"1", key=b"tea")

@@ -8,7 +8,8 @@ import pytest
 
 import millpond
 from millpond._transport.backup import holding
-from millpond.backup import back_up, moment, opened, restore, writing
+from millpond.backup import _moment as moment
+from millpond.backup import back_up, opened, restore, writing
 from millpond.errors import BrokerNotReady, InvalidRequest
 from millpond_broker.transactions import commit_gate, coordinator
 from millpond_broker.transactions.commit_gate import CommitGate

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from unittest.mock import patch
 
 from millpond._transport.producer import scheduling
-from millpond.backup import moment
+from millpond.backup import _moment as moment
 from millpond.wire import schedules
 from millpond.wire.partitioner import partition_for
 from millpond_broker.core import coordination

@@ -27,8 +27,8 @@ from millpond._transport.admin.groups import list_groups
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.backup import restoring as calls
 from millpond._transport.backup.calls import read_metadata
+from millpond.backup._side_by_side import side_by_side
 from millpond.backup.schemas import restore_schemas, stranger
-from millpond.backup.side_by_side import side_by_side
 from millpond.backup.store import Store
 from millpond.backup.writing import Progress, Silent, read_snapshot, snapshots
 from millpond.client import Client

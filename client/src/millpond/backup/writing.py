@@ -34,11 +34,11 @@ from millpond._transport.backup import calls
 from millpond._transport.backup.cut import Cut, find_cut
 from millpond._transport.backup.holding import Hold
 from millpond._transport.backup.records import Diverged, RecordReader
-from millpond.backup.moment import MomentFinder
-from millpond.backup.pieces import PieceWriter
+from millpond.backup._moment import MomentFinder
+from millpond.backup._pieces import PieceWriter
+from millpond.backup._scope import Scope, Stopped
+from millpond.backup._side_by_side import side_by_side
 from millpond.backup.schemas import read_schemas
-from millpond.backup.scope import Scope, Stopped
-from millpond.backup.side_by_side import side_by_side
 from millpond.backup.store import (
     FILE_NAME,
     FILES,

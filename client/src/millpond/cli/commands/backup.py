@@ -19,7 +19,7 @@ from millpond.cli.session import CLIENT_ID, ENCRYPTION, PATIENT_SECONDS, CommonO
 
 if TYPE_CHECKING:
     from millpond.backup import Saved
-    from millpond.backup.scope import Stopped
+    from millpond.backup._scope import Stopped
     from millpond.client import Client
 
 
@@ -111,7 +111,7 @@ class _StoppedDataDirectory:
     @asynccontextmanager
     async def reach(self, timeout: float) -> AsyncIterator[Client]:
         """Connect to a broker that serves a copy of the directory for as long as the block runs."""
-        from millpond.backup.scope import Stopped  # noqa: PLC0415 - help needs none of it
+        from millpond.backup._scope import Stopped  # noqa: PLC0415 - help needs none of it
         from millpond.client import connect  # noqa: PLC0415 - as above
 
         if not _system.IS_POSIX:

@@ -18,9 +18,9 @@ from millpond._transport.backup.holding import Hold, between_commits
 from millpond._transport.backup.queue_states import QueueStates
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.membership import GROUPS_TOPIC
-from millpond.backup.pieces import PieceWriter
-from millpond.backup.scope import Scope
-from millpond.backup.side_by_side import side_by_side
+from millpond.backup._pieces import PieceWriter
+from millpond.backup._scope import Scope
+from millpond.backup._side_by_side import side_by_side
 from millpond.wire.errors import MillpondError
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC
