@@ -103,6 +103,7 @@ nav:
       - reference/cli.md
       - reference/configuration.md
       - reference/errors.md
+      - reference/modules.md
       - reference/metrics.md
       - reference/limits.md
       - reference/differences.md

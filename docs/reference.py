@@ -482,6 +482,7 @@ INTRO: Final = """What programs may use, with its arguments and errors.
 
 - `millpond.sync.connect()` has the same methods without `await`.
 - A `Duration` is a number of seconds or a `timedelta`, wherever the text speaks of seconds.
+- [Public modules](../modules.md) says what to import from where.
 - Errors are in `millpond.errors`: see [errors](../errors.md).
 - Data classes have `as_dict()`, which returns what the command line prints with `-o json`.
 """

@@ -1,9 +1,11 @@
-"""The public names, pinned: one that comes or goes is a decision, and shows in this file."""
+"""The public names, pinned: one that comes or goes is a decision, and shows in docs/reference/modules.md."""
 
 from __future__ import annotations
 
 import importlib
 import inspect
+from graphlib import TopologicalSorter
+from pathlib import Path
 
 import pytest
 
@@ -11,57 +13,13 @@ import millpond
 from millpond import embedded, errors, tasks, testing
 from millpond.consumer import ConsumerOptions
 from millpond.producer import ProducerOptions
-from tests.architecture.rules import EARLIER_NAMES
+from tests.architecture.rules import EARLIER_NAMES, Module
+from tests.architecture.surface import MODULES, PUBLIC, ROOT, exported_by
 
-PUBLIC = [
-    "ABSENT",
-    "Ack",
-    "ArrowRecords",
-    "Backoff",
-    "Changes",
-    "Client",
-    "Consumer",
-    "Delivery",
-    "Duration",
-    "Entry",
-    "Headers",
-    "Json",
-    "LazyTable",
-    "Message",
-    "Producer",
-    "Record",
-    "RecordBatch",
-    "RemoteFailure",
-    "Runner",
-    "Scheduled",
-    "SendResult",
-    "Serde",
-    "SerdeContext",
-    "Table",
-    "TopicPartition",
-    "Transaction",
-    "VersionConflict",
-    "Worker",
-    "Write",
-    "__version__",
-    "connect",
-]
-
-EMBEDDED = [
-    "GroupStats",
-    "LazyTable",
-    "PartitionStats",
-    "Producer",
-    "Queue",
-    "QueueStats",
-    "Table",
-    "WorkCounts",
-    "Worker",
-    "open",
-    "producer",
-]
-
-TESTING = ["LocalCluster", "message"]
+RELEASED = set(Path(__file__).with_name("released_modules.txt").read_text().split())
+"""Internal modules that a release has had without an underscore. They stay, and no others join them."""
+INTERNAL = ("millpond.cli.", "millpond.wire.", "millpond.v1.", "millpond.django.migrations.")
+"""Packages that are internal as a whole, so that their modules need no underscore."""
 
 ERRORS = [
     "ERRORS",
@@ -130,25 +88,32 @@ ERRORS = [
 ]
 
 
-def test_the_package_exports_exactly_this() -> None:
-    assert sorted(millpond.__all__) == sorted(PUBLIC)
+@pytest.mark.parametrize("module", sorted(PUBLIC.keys() - {"millpond.errors"}))
+def test_a_public_module_exports_exactly_what_the_manual_lists(module) -> None:
+    assert exported_by(module) == PUBLIC[module]
 
 
-def test_the_embedded_queue_exports_exactly_this() -> None:
-    assert sorted(embedded.__all__) == sorted(EMBEDDED)
+def test_a_new_module_is_private_unless_the_manual_lists_it() -> None:
+    plain = {name for name in MODULES if "._" not in name and not name.startswith(INTERNAL)}
+    assert plain - RELEASED - PUBLIC.keys() == set()
+    assert RELEASED - MODULES.keys() == set()
 
 
-def test_the_support_for_tests_exports_exactly_this() -> None:
-    assert sorted(testing.__all__) == sorted(TESTING)
+def test_no_public_module_is_in_a_circle_of_imports() -> None:
+    """Imports for types and in functions count. An internal module counts as the public package around it."""
 
+    def owner(name):
+        while name not in PUBLIC and name.count(".") > 1:
+            name = name.rpartition(".")[0]
+        return name if name in MODULES else "millpond"
 
-def test_tasks_export_exactly_this() -> None:
-    assert sorted(tasks.__all__) == sorted(
-        "App Backoff Batch Bound Current Enqueued Fail FailedAttempt InvalidArguments Job JobError "
-        "JobFailed JobInfo"
-        " Parameter Prepared Progress STATES Snooze State Task TaskAdmin TaskInfo UnknownJob UnknownTask"
-        " ScannedJob ScheduleInfo Schedules app_in app_of_queue current list_apps".split()
-    )
+    graph = TopologicalSorter()
+    for name, path in MODULES.items():
+        found = Module(path.relative_to(ROOT).as_posix(), path.read_text(encoding="utf-8")).imports
+        targets = {it.target for it in found if it.target.startswith("millpond.")} - {"millpond.__version__"}
+        if not name.startswith("millpond.wire"):  # it imports nothing else of ours
+            graph.add(owner(name), *({*map(owner, targets)} - {owner(name)}))
+    graph.prepare()  # raises CycleError
 
 
 def test_the_errors_are_exactly_these() -> None:
@@ -156,7 +121,7 @@ def test_the_errors_are_exactly_these() -> None:
 
 
 def test_every_exported_name_is_there() -> None:
-    for module in (millpond, embedded, errors, testing):
+    for module in (millpond, embedded, errors, tasks, testing):
         for name in module.__all__:
             assert hasattr(module, name), f"{module.__name__}.{name}"
 

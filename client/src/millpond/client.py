@@ -34,6 +34,8 @@ from millpond.worker import Worker, WorkerArguments
 if TYPE_CHECKING:
     from millpond.admin import Admin
 
+__all__ = ["Client", "connect"]
+
 K = TypeVar("K")
 V = TypeVar("V")
 

@@ -55,6 +55,8 @@ from millpond.wire.errors import (
 )
 from millpond.wire.record import Record, TopicPartition
 
+__all__ = ["Batches", "Consumer", "ConsumerOptions"]
+
 K = TypeVar("K")
 V = TypeVar("V")
 T = TypeVar("T")

@@ -18,6 +18,8 @@ from millpond.wire.errors import InvalidRecord, MillpondError, UnknownSchema, Un
 from millpond.wire.json_codecs import AvroCodec, JsonCodec, JsonSchemaCodec, ProtobufCodec
 from millpond.wire.schemas import SCHEMAS_TOPIC, unframed
 
+__all__ = ["JsonConverter"]
+
 VALUE_BYTES_MAX: Final = 4 << 20
 """Larger values are not converted, since their objects would take too much memory."""
 ENCODED_BYTES_MAX: Final = 64 << 20

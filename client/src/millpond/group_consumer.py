@@ -61,6 +61,8 @@ from millpond.wire.errors import (
 )
 from millpond.wire.record import Record, TopicPartition
 
+__all__ = ["GroupConsumer"]
+
 K = TypeVar("K")
 V = TypeVar("V")
 T = TypeVar("T")

@@ -22,6 +22,8 @@ from millpond._transport.keys import KeyStreams
 from millpond.wire.errors import MillpondError, VersionConflict
 from millpond.wire.keys import ABSENT
 
+__all__ = ["LazyTable"]
+
 K = TypeVar("K")
 V = TypeVar("V")
 

@@ -25,6 +25,8 @@ from millpond.wire.errors import InvalidRequest, LeaseLost, MillpondError, NotLe
 from millpond.wire.names import check_group_name
 from millpond.wire.record import Record, TopicPartition, mark_steering
 
+__all__ = ["Outcome", "Receipts", "Received", "is_receipt"]
+
 MESSAGES_MAX: Final = 10_000
 """The most messages that one call may receive."""
 

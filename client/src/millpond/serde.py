@@ -37,6 +37,18 @@ if TYPE_CHECKING:
 else:
     T = TypeVar("T")
 
+__all__ = [
+    "Avro",
+    "Json",
+    "JsonSchema",
+    "Protobuf",
+    "ProtobufMessage",
+    "SerdeContext",
+    "avro_type",
+    "referenced_schemas",
+    "subject_owner",
+]
+
 
 POLL_SECONDS: Final = 5.0
 """The timeout of a blocking call to the registry. An event loop is blocked meanwhile."""

@@ -18,6 +18,8 @@ from millpond._core.exposition import family, histogram, sample
 from millpond._runtime.tasks import Tasks
 from millpond._transport.connection import Connection
 
+__all__ = ["ClientStats"]
+
 _log: Final = logging.getLogger("millpond")
 
 

@@ -59,6 +59,8 @@ from millpond.wire.errors import (
 )
 from millpond.wire.record import TopicPartition
 
+__all__ = ["Table"]
+
 K = TypeVar("K")
 V = TypeVar("V")
 
