@@ -181,6 +181,7 @@ PAGES: Final = (
         (
             "admin.groups",
             "admin.queues",
+            "_core.queue_settings",
             "admin.queue_contents",
             "_core.queue_messages",
             "schedules",

@@ -293,6 +293,7 @@ FENCES: Final = (
             "millpond.django",
             "millpond_gateway.http",
             "millpond_gateway.mqtt.queues",
+            "millpond_gateway.shared.queue_settings",
         ),
     ),
     Fence("starlette", ("millpond_gateway.http",)),

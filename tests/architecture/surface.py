@@ -17,9 +17,11 @@ PUBLIC = {
 
 
 def exported_by(module):
-    """Its `__all__`, or else the classes and functions that it defines. Some cannot be imported here."""
+    """Its `__all__`, or else what it defines or imports `as` itself. Some cannot be imported here."""
     body = ast.parse(MODULES[module].read_text(encoding="utf-8")).body
     for node in body:
         if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__":
             return sorted(ast.literal_eval(node.value))
-    return sorted({node.name for node in body if not getattr(node, "name", "_").startswith("_")})
+    own = {node.name for node in body if not getattr(node, "name", "_").startswith("_")}
+    imports = (each for node in body if isinstance(node, ast.ImportFrom) for each in node.names)
+    return sorted(own | {each.name for each in imports if each.asname == each.name})

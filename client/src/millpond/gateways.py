@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from millpond._core.cluster_view import ClusterView, PartitionView, TopicView
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.gateways.partition_fetcher import is_hole
+from millpond._core.queue_settings import QUEUE_SETTINGS
 from millpond._streams.trial_handshake import why_clients_refuse
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders
 from millpond._transport.gateways.consumer import GroupDelegate, GroupOffset
@@ -58,6 +59,7 @@ from millpond.wire.record import Headers, TopicPartition
 
 __all__ = [
     "CUT",
+    "QUEUE_SETTINGS",
     "TICKETS_MAX",
     "Acks",
     "ActiveProducer",

@@ -15,7 +15,6 @@ from millpond.wire.errors import (
     UnknownGroup,
     UnknownTopic,
 )
-from millpond.wire.fair import FAIR_LEVEL
 from millpond_broker.core.cluster.internal_topics import check_not_internal, topic_id_of
 from millpond_broker.core.groups.requests import ClaimName
 from millpond_broker.core.groups.state import WORKERS
@@ -35,7 +34,9 @@ from millpond_broker.core.queues.settings import (
     QueueSettings,
     changed,
     day_of,
+    level_of,
     new_settings,
+    over_fallbacks,
     queue_topic,
 )
 from millpond_broker.metadata.proposer import Proposing
@@ -103,7 +104,14 @@ class QueueRegistry:
     # --- for administrators ---------------------------------------------------------------------------
 
     async def alter(
-        self, name: str, group: str, put: Mapping[str, str], unset: Sequence[str], *, may_create: bool
+        self,
+        name: str,
+        group: str,
+        put: Mapping[str, str],
+        unset: Sequence[str],
+        *,
+        may_create: bool,
+        fallbacks: Sequence[str] = (),
     ) -> tuple[TopicImage, int]:
         """Change settings of a queue group; with `may_create`, also before its first worker. Return its
         topic, and the version of the metadata that has the change.
@@ -112,6 +120,7 @@ class QueueRegistry:
         """
         topic = self._find_topic(name)
         defaults = new_settings(self._metadata.image.queue_defaults, topic.name)
+        put = over_fallbacks(defaults, put, fallbacks)
         self._validate_settings(topic.queues.get(group, defaults), put, unset)
         settings = sorted(put.items())
         if group not in topic.queues:
@@ -186,8 +195,9 @@ class QueueRegistry:
         for key, reason in REFUSED.items():
             if key in put:
                 raise InvalidConfig(key=key, reason=reason)
-        if "fair" in (*put, *unset) and self._metadata.image.feature_level < FAIR_LEVEL:
-            raise InvalidConfig(key="fair", reason="is available once all brokers have been upgraded")
+        for key in (*put, *unset):
+            if self._metadata.image.feature_level < level_of(key):
+                raise InvalidConfig(key=key, reason="is available once all brokers have been upgraded")
         if not put.keys() & WEBHOOK_KEYS and not WEBHOOK_KEYS & {*unset}:
             return
         if self._metadata.image.feature_level < LETTERS_LEVEL:

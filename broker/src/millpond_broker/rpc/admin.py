@@ -199,6 +199,7 @@ class AdminService:
             dict(request.set),
             tuple(request.unset),
             may_create=request.may_create,
+            fallbacks=tuple(request.fallbacks),
         )
         return admin_pb2.QueueResponse(queue=_queue_message(topic, request.group), version=version)
 

@@ -331,7 +331,7 @@ class QueueDefaults(_message.Message):
     def __init__(self, pattern: _Optional[str] = ..., settings: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class AlterQueueRequest(_message.Message):
-    __slots__ = ("topic", "group", "set", "unset", "may_create")
+    __slots__ = ("topic", "group", "set", "unset", "may_create", "fallbacks")
     class SetEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -344,12 +344,14 @@ class AlterQueueRequest(_message.Message):
     SET_FIELD_NUMBER: _ClassVar[int]
     UNSET_FIELD_NUMBER: _ClassVar[int]
     MAY_CREATE_FIELD_NUMBER: _ClassVar[int]
+    FALLBACKS_FIELD_NUMBER: _ClassVar[int]
     topic: str
     group: str
     set: _containers.ScalarMap[str, str]
     unset: _containers.RepeatedScalarFieldContainer[str]
     may_create: bool
-    def __init__(self, topic: _Optional[str] = ..., group: _Optional[str] = ..., set: _Optional[_Mapping[str, str]] = ..., unset: _Optional[_Iterable[str]] = ..., may_create: bool = ...) -> None: ...
+    fallbacks: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, topic: _Optional[str] = ..., group: _Optional[str] = ..., set: _Optional[_Mapping[str, str]] = ..., unset: _Optional[_Iterable[str]] = ..., may_create: bool = ..., fallbacks: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class QueueResponse(_message.Message):
     __slots__ = ("queue", "version")

@@ -131,6 +131,19 @@ def changed(
     return settings
 
 
+def level_of(key: str) -> int:
+    """The feature level that a key needs."""
+    return _SETTINGS[key].level if key in _SETTINGS else 0
+
+
+def over_fallbacks(
+    defaults: QueueSettings, put: Mapping[str, str], fallbacks: Sequence[str]
+) -> dict[str, str]:
+    """Return `put`, with the topic's defaults in place of the keys that are only fallbacks."""
+    chosen = dict(to_pairs(defaults)) | ({"order": "none"} if defaults.fair else {})
+    return {key: chosen.get(key, text) if key in fallbacks else text for key, text in put.items()}
+
+
 def to_pairs(settings: QueueSettings) -> Pairs:
     """The settings that differ from the defaults, as (key, text)."""
     return tuple(

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, get_type_hints
 
 import msgspec
 
 from millpond.admin import Admin
 from millpond.admin.queue_contents import QueueDescription, QueueMessage, QueueWorker
-from millpond.admin.queues import QueueListing
+from millpond.admin.queues import QueueListing, QueueSettings
 from millpond.errors import InvalidRequest, UnknownGroup
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import (
@@ -16,7 +16,6 @@ from millpond_gateway.http.operations import (
     Count,
     GroupName,
     Operation,
-    Seconds,
     Time,
     TopicName,
     milliseconds_of,
@@ -33,26 +32,25 @@ from millpond_gateway.http.pages import (
 )
 from millpond_gateway.http.readers import count_fitting
 from millpond_gateway.http.values import Message, messages_of
+from millpond_gateway.shared.queue_settings import JSON_TYPES
 
 PEEK_STEP: Final = 100
 """How many messages are read at a time, since their sizes are not known before."""
 
 
-class Settings(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """Settings to change. What is left out stays, and null brings back the default. Times are in seconds."""
-
-    retries: list[Seconds] | Annotated[int, msgspec.Meta(ge=0, le=200)] | msgspec.UnsetType | None = (
-        msgspec.UNSET
+if TYPE_CHECKING:  # they get their fields from the SDK's declaration
+    _Changes = _Values = msgspec.Struct
+else:
+    _Changes = msgspec.defstruct(
+        "Changes",
+        [(name, kind | msgspec.UnsetType | None, msgspec.UNSET) for name, kind in JSON_TYPES.items()],
+        kw_only=True,
     )
-    lease: Seconds | msgspec.UnsetType | None = msgspec.UNSET
-    ttl: Seconds | msgspec.UnsetType | None = msgspec.UNSET
-    depth: Annotated[int, msgspec.Meta(ge=0)] | msgspec.UnsetType | None = msgspec.UNSET
-    rate: Seconds | msgspec.UnsetType | None = msgspec.UNSET
-    order: Literal["none", "key", "strict"] | msgspec.UnsetType | None = msgspec.UNSET
-    fair: str | msgspec.UnsetType | None = msgspec.UNSET
-    dead_letter: bool | msgspec.UnsetType | None = msgspec.UNSET
-    webhook: str | msgspec.UnsetType | None = msgspec.UNSET
-    webhook_secret: str | msgspec.UnsetType | None = msgspec.UNSET
+    _Values = msgspec.defstruct("Values", [*get_type_hints(QueueSettings).items()], kw_only=True)
+
+
+class Settings(_Changes, kw_only=True, forbid_unknown_fields=True):
+    """Settings to change. What is left out stays, and null brings back the default. Times are in seconds."""
 
 
 class NewQueue(Settings, kw_only=True, forbid_unknown_fields=True):
@@ -62,21 +60,11 @@ class NewQueue(Settings, kw_only=True, forbid_unknown_fields=True):
     group: GroupName
 
 
-class Queue(msgspec.Struct, kw_only=True):
+class Queue(_Values):
     """A queue and its settings."""
 
     topic: str
     group: str
-    retries: list[float] | None
-    lease: float
-    ttl: float | None
-    depth: int | None
-    rate: float | None
-    order: str
-    fair: str | None
-    dead_letter: bool
-    webhook: str | None
-    paused: bool
 
 
 class Queues(msgspec.Struct, kw_only=True):

@@ -49,10 +49,11 @@ async def alter_queue(
     config: Mapping[str, str],
     unset: Iterable[str] = (),
     may_create: bool = False,
+    fallbacks: Iterable[str] = (),
 ) -> QueueTexts:
     """Change settings of a queue."""
     request = admin_pb2.AlterQueueRequest(
-        topic=topic, group=group, set=config, unset=unset, may_create=may_create
+        topic=topic, group=group, set=config, unset=unset, may_create=may_create, fallbacks=fallbacks
     )
     response = await connection.call_any(ADMIN, "AlterQueue", request, deadline)
     await connection.newer_than(response.version - 1, deadline)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
+from millpond._core.queue_settings import QUEUE_SETTINGS, Kind, QueueSettings, Setting
 from millpond.cli.app import CommandGroup
 from millpond.cli.output import counted, print_table
 from millpond.cli.records import json_of, json_of_headers
@@ -20,7 +21,7 @@ from millpond.errors import InvalidConfig
 
 if TYPE_CHECKING:
     from millpond.admin.queue_contents import QueueDescription, QueueMessage, QueueWorker
-    from millpond.admin.queues import QueueListing, QueueSettings
+    from millpond.admin.queues import QueueListing
     from millpond.client import Client
 
 STATES: Final = ("ready", "leased", "waiting", "dead")
@@ -75,34 +76,33 @@ _CHANGES: Final = _combine_options(
     click.option("--limit", type=click.IntRange(min=1), metavar="N", help="At most N messages."),
     click.option("--dry-run", is_flag=True, help="Count the messages and change nothing."),
 )
-_SETTINGS: Final = _combine_options(
-    click.option(
-        "--retries",
-        callback=retries_of,
-        metavar="SECONDS,…",
-        help="Waits before further attempts, such as 5,1m,1h; 3x takes three of the default ones.",
-    ),
-    click.option("--rate", type=float, metavar="N", help="At most N messages a second for the whole group."),
-    click.option("--lease", type=Seconds(min=0), metavar="SECONDS", help="How long a worker may be silent."),
-    click.option(
-        "--ttl",
-        type=Seconds(min=0),
-        metavar="SECONDS",
-        help="Drop messages that are not handled in this time.",
-    ),
-    click.option("--depth", type=int, metavar="N", help="With N unsettled messages, sends are refused."),
-    click.option("--order", type=click.Choice(("none", "key", "strict")), help="What workers keep in order."),
-    click.option("--fair", metavar="key|header:NAME", help="By what waiting messages take turns."),
-    click.option(
-        "--dead-letter/--no-dead-letter", default=None, help="Whether to keep what has failed for good."
-    ),
-    click.option("--webhook", metavar="URL", help="Is called for messages that have failed for good."),
-    click.option(
-        "--webhook-secret",
-        metavar="SECRET",
-        help="The secret that signs calls of the webhook.  [default: a new one, which is printed]",
-    ),
-)
+_READ_AS: Final[Mapping[Kind, Mapping[str, Any]]] = {
+    "waits": {"callback": retries_of},
+    "seconds": {"type": Seconds(min=0)},
+    "count": {"type": int},
+    "number": {"type": float},
+    "flag": {"default": None},
+    "text": {},
+}
+_HINTS: Final = {
+    "retries": " Such as 5,1m,1h; 3x takes three of the default ones.",
+    "webhook_secret": "  [default: a new one, which is printed]",
+}
+
+
+def _option_of(name: str, setting: Setting) -> Decorator:
+    flag, read_as = name.replace("_", "-"), _READ_AS[setting.kind]
+    if setting.choices:
+        read_as = {"type": click.Choice(setting.choices)}
+    return click.option(
+        f"--{flag}/--no-{flag}" if setting.kind == "flag" else f"--{flag}",
+        metavar=setting.form or None,
+        help=setting.meaning + _HINTS.get(name, ""),
+        **read_as,
+    )
+
+
+_SETTINGS: Final = _combine_options(*(_option_of(*each) for each in QUEUE_SETTINGS.items()))
 
 
 @click.group("queue", cls=QueueGroup)
@@ -453,18 +453,7 @@ def _with_queue(
     return with_client(common, named)
 
 
-_COLUMNS: Final = (
-    "ORDER",
-    "RETRIES",
-    "LEASE",
-    "TTL",
-    "DEPTH",
-    "RATE",
-    "DEAD-LETTER",
-    "PAUSED",
-    "WEBHOOK",
-    "FAIR",
-)
+_COLUMNS: Final = [it.upper().replace("_", "-") for it in {"order": None} | QueueSettings().as_dict()]
 
 
 def _settings_row(settings: QueueSettings) -> list[object]:

@@ -1,0 +1,140 @@
+"""The settings of a queue, for the SDK, the command line and the gateways.
+
+A new one gets a row in `QUEUE_SETTINGS`, and for type checkers a line in each of the two classes above that.
+Brokers check its bounds with a parser of their own, because their refusals are replicated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from types import EllipsisType
+from typing import Any, Final, Literal, NamedTuple, TypedDict, get_args
+
+from millpond._core.as_dict import AsDict
+from millpond._core.durations import Duration, Retries, in_seconds, is_number, waits_of
+from millpond.wire.errors import InvalidConfig
+from millpond.wire.fair import is_fair_option
+
+Kind = Literal["waits", "seconds", "count", "number", "flag", "text"]
+Order = Literal["none", "key", "strict"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class QueueSettings(AsDict):
+    """The settings of a queue group. Times are in seconds; None: there is no limit.
+
+    Workers follow `retries` unless they set their own; None stands for the default, half a day in all. After
+    the last retry a message becomes a dead letter, or is dropped without `dead_letter`. A worker that is
+    silent for `lease` has failed. Messages older than `ttl` are settled undelivered. With `depth` unsettled
+    messages, sends to the topic raise QueueFull. `rate` is in messages a second for the whole group.
+    `webhook` is a URL that is notified of messages that have failed for good; its secret is not shown.
+    `fair` is "key" or "header:NAME", by which waiting messages take turns; it cannot go with an `order`.
+    """
+
+    retries: tuple[float, ...] | None = None
+    lease: float = 120.0
+    ttl: float | None = None
+    depth: int | None = None
+    rate: float | None = None
+    order: Order = "none"
+    dead_letter: bool = True
+    paused: bool = False
+    webhook: str | None = None
+    fair: str | None = None
+
+
+class QueueChanges(TypedDict, total=False):
+    """The settings that can be given. None is the default, and `...` leaves one as it is."""
+
+    retries: Retries | EllipsisType | None
+    rate: float | EllipsisType | None
+    lease: Duration | EllipsisType | None
+    ttl: Duration | EllipsisType | None
+    depth: int | EllipsisType | None
+    dead_letter: bool | EllipsisType | None
+    order: Order | EllipsisType | None
+    fair: str | EllipsisType | None
+    webhook: str | EllipsisType | None
+    webhook_secret: str | EllipsisType | None
+
+
+class Setting(NamedTuple):
+    """What the entrances have to know of a setting."""
+
+    kind: Kind
+    meaning: str
+    form: str = ""
+    """How its value is written in a command's help."""
+    choices: tuple[str, ...] = ()
+    is_valid: Callable[[str], bool] = lambda _text: True
+    """For a gateway that keeps a text before any broker has seen it."""
+
+
+QUEUE_SETTINGS: Final[Mapping[str, Setting]] = {
+    "retries": Setting("waits", "Waits before further attempts.", "SECONDS,…"),
+    "rate": Setting("number", "The most messages a second for the whole group.", "N"),
+    "lease": Setting("seconds", "How long a worker may be silent.", "SECONDS"),
+    "ttl": Setting("seconds", "Drop messages that are not handled in this time.", "SECONDS"),
+    "depth": Setting("count", "With this many unsettled messages, sends are refused.", "N"),
+    "order": Setting("text", "What workers keep in order.", choices=get_args(Order)),
+    "fair": Setting(
+        "text", "By what waiting messages take turns.", "key|header:NAME", is_valid=is_fair_option
+    ),
+    "dead_letter": Setting("flag", "Whether to keep what has failed for good."),
+    "webhook": Setting("text", "Is called for messages that have failed for good.", "URL"),
+    "webhook_secret": Setting("text", "The secret that signs calls of the webhook.", "SECRET"),
+}
+
+_PARSERS: Final[Mapping[Kind, Callable[[str], Any]]] = {
+    "waits": lambda text: tuple(int(each) / 1000 for each in text.split(",") if each),
+    "seconds": lambda text: int(text) / 1000,
+    "count": int,
+    "number": float,
+    "flag": lambda text: text == "true",
+    "text": str,
+}
+
+
+def parse_settings(texts: Mapping[str, str]) -> QueueSettings:
+    """Parse the settings that a broker reports. Unknown ones, from a later version, are ignored."""
+    known = texts.keys() & QUEUE_SETTINGS.keys() & QueueSettings.__annotations__.keys()
+    values = {key: _PARSERS[QUEUE_SETTINGS[key].kind](texts[key]) for key in known}
+    return QueueSettings(paused=texts.get("paused") == "true", **values)
+
+
+def encode_settings(values: Mapping[str, Any]) -> tuple[dict[str, str], list[str]]:
+    """Return the settings to set, as texts, and the names of those to reset. Raises InvalidConfig."""
+    for key in values.keys() - QUEUE_SETTINGS.keys():
+        raise TypeError(f"{key!r} is not a setting of queues; those are {', '.join(QUEUE_SETTINGS)}")
+    texts = {
+        key: _encode(key, value) for key, value in values.items() if value is not None and value is not ...
+    }
+    return texts, [key for key, value in values.items() if value is None]
+
+
+def _encode(key: str, value: Any) -> str:
+    match kind := QUEUE_SETTINGS[key].kind:
+        case "waits":
+            value = waits_of(value) if type(value) is int else value
+            if isinstance(value, str) or not isinstance(value, Sequence):
+                raise InvalidConfig(key=key, reason=f"{value!r} is not a list of seconds")
+            return ",".join(_encode_as_ms(key, delay) for delay in value)
+        case "seconds":
+            return _encode_as_ms(key, value)
+        case "flag":
+            if not isinstance(value, bool):
+                raise InvalidConfig(key=key, reason=f"{value!r} is neither True nor False")
+            return str(value).lower()
+        case "text":
+            return str(value)
+    if not is_number(value) or (kind == "count" and value != int(value)):
+        raise InvalidConfig(key=key, reason=f"{value!r} is not a valid number for this setting")
+    return str(int(value)) if kind == "count" else repr(float(value))
+
+
+def _encode_as_ms(key: str, duration: Duration) -> str:
+    seconds = in_seconds(duration)
+    if not is_number(seconds) or seconds < 0:
+        raise InvalidConfig(key=key, reason=f"{seconds!r} is not a number of seconds")
+    return str(round(1000 * seconds))
