@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any, Final, Literal
 from weakref import WeakValueDictionary
 
@@ -19,7 +19,14 @@ from millpond_gateway.mqtt.queues.names import (
     topic_of,
 )
 from millpond_gateway.mqtt.queues.nested import flattened
-from millpond_gateway.mqtt.queues.settings import DEFAULTS, SET_BY, Settings, parse_changes, with_changes
+from millpond_gateway.mqtt.queues.settings import (
+    DEFAULTS,
+    SET_BY,
+    Settings,
+    parse_changes,
+    touched_by,
+    with_changes,
+)
 from millpond_gateway.shared.cluster import Cluster
 
 Order = Literal["none", "key", "strict"]
@@ -70,11 +77,11 @@ class QueueAdmin:
             if found.group == group:
                 if is_unnamed(group) and found.settings.depth is None and settings and settings.depth:
                     with suppress(Forbidden):  # it had been abandoned
-                        await admin.alter_queue(topic, group, depth=settings.depth)
+                        await admin.alter_queue(topic, group, **settings.for_new_group("depth"))
                 return found.settings.order
         try:
             made = await admin.alter_queue(
-                topic, group, **({} if settings is None else settings.group_settings())
+                topic, group, **({} if settings is None else settings.for_new_group())
             )
         except Forbidden:  # the cluster makes the group for its first worker, with its own settings
             return "none"
@@ -141,7 +148,7 @@ class QueueAdmin:
     async def configure(self, topic: str, changes: dict[str, Any]) -> None:
         """Change settings of a queue and of all groups on it. Raises ValueError, UnknownTopic and others."""
         admin = (await self._cluster.client()).admin
-        groups = [found.group for found in await admin.list_queues(topic)]
+        groups = await admin.list_queues(topic)
         before = await self._catalog.settings_of(topic)
         changes = flattened(changes, before or DEFAULTS)
         if (name := changes.pop("name", None)) is not None and topic_of(parse_queue_name(str(name))) != topic:
@@ -151,25 +158,32 @@ class QueueAdmin:
             settings = with_changes(msgspec.structs.replace(DEFAULTS, partitions=partitions), changes)
         else:
             settings = with_changes(before, changes)
-            if msgspec.structs.asdict(settings) == msgspec.structs.asdict(before):
-                return
         await self._check_dead_letter_topic(topic, settings)
-        if changes.keys() & {"partitions", "message_bytes", "ttl"}:
-            wanted = settings.partitions if "partitions" in changes else None
-            # Only what was asked for: the topic may have settings that were not chosen here.
-            config = {key: value for key, value in settings.topic_config().items() if SET_BY[key] in changes}
-            await admin.alter_topic(topic, partitions=wanted, config=config)
-        chosen = {key: value for key, value in settings.group_settings().items() if key in changes}
-        if changes.keys() & {"total_timeout", "backoff"}:
-            chosen["retries"] = settings.retry_delays()
-        if "webhook" in changes:
-            chosen |= {
-                "webhook": settings.webhook,
-                "webhook_secret": settings.webhook and settings.webhook_secret,
-            }
-        for group in groups if chosen else ():
-            await admin.alter_queue(topic, group, **chosen)
-        await self._catalog.store(topic, settings)
+        # Others may have changed the queue since. What is so already needs no right to change it.
+        if changes.keys() & {"partitions", *SET_BY.values()}:
+            await self._configure_topic(topic, settings, changes)
+        wanted = {name: it for name, it in settings.group_settings().items() if name in touched_by(changes)}
+        for found in groups:
+            if any(getattr(found.settings, name, None) != value for name, value in wanted.items()):
+                await admin.alter_queue(topic, found.group, **wanted)
+        stored = before and msgspec.structs.asdict(before)
+        if (new := msgspec.structs.asdict(settings)) != stored:
+            is_same = stored is not None and stored | {"chosen": settings.chosen} == new
+            with suppress(Forbidden) if is_same else nullcontext():
+                await self._catalog.store(topic, settings)
+
+    async def _configure_topic(self, topic: str, settings: Settings, changes: dict[str, Any]) -> None:
+        """Change only what was asked for: the topic may have settings that were not chosen here."""
+        admin = (await self._cluster.client()).admin
+        found = await admin.describe_topic(topic)
+        config = {
+            key: value
+            for key, value in settings.topic_config().items()
+            if SET_BY[key] in changes and str(found.config.get(key)) != str(value)
+        }
+        grows = "partitions" in changes and settings.partitions != len(found.partitions)
+        if config or grows:
+            await admin.alter_topic(topic, partitions=settings.partitions if grows else None, config=config)
 
     async def _check_dead_letter_topic(self, topic: str, settings: Settings) -> None:
         """Raise ValueError if the topic that a queue has chosen for its dead letters has other messages."""

@@ -77,9 +77,7 @@ class Report:
         return {
             "queue": self._queue,
             "topic": self._topic,
-            "settings": None
-            if settings is None
-            else msgspec.structs.asdict(settings) | {"webhook_secret": None},
+            "settings": None if settings is None else settings.shown(),
             "groups": groups,
         }
 

@@ -9,8 +9,10 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 
 from millpond.admin.queues import new_webhook_secret
+from millpond.gateways import QUEUE_SETTINGS
 from millpond_gateway.mqtt.queues.names import QUEUE, Verb, is_queue_address, parse_address
 from millpond_gateway.mqtt.routing.filters import is_filter
+from millpond_gateway.shared.queue_settings import JSON_TYPES
 
 RETRIES: Final = (5.0, 10.0, 20.0, 40.0, 80.0, 160.0, 300.0, 300.0, 300.0)
 """The default retry delays in seconds, for ten attempts: doubling each time, up to five minutes."""
@@ -20,6 +22,8 @@ HEADERS_BYTES: Final = 64 << 10
 """Room for keys and headers beside the largest payload."""
 SET_BY: Final = MappingProxyType({"record_bytes_max": "message_bytes", "retention_ms": "ttl"})
 """For each topic setting, the queue setting from which it is derived."""
+_OWN_FIELDS: Final = frozenset(("more", "chosen"))
+_IMPLIED: Final = {"total_timeout": "retries", "backoff": "retries", "webhook": "webhook_secret"}
 
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=SECONDS_MAX)]
 Count = Annotated[int, msgspec.Meta(ge=1)]
@@ -69,19 +73,27 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     lease: Annotated[float, msgspec.Meta(ge=1, le=SECONDS_MAX)] = 30.0
     rate: Annotated[float, msgspec.Meta(gt=0)] | None = None
     binds: Annotated[tuple[str, ...], msgspec.Meta(max_length=100)] = ()
+    more: dict[str, Any] = {}
+    """The settings of groups for which this gateway has no default of its own."""
+    chosen: frozenset[str] = frozenset()
+    """The settings of groups that a client has given. Earlier gateways do not store this."""
 
     def group_settings(self) -> dict[str, Any]:
-        """Return the settings for a group of workers, as arguments of `admin.alter_queue`."""
-        return {
-            "retries": self.retry_delays(),
-            "order": self.order,
-            "dead_letter": self.dead_letter,
-            "depth": self.depth,
-            "ttl": self.ttl,
-            "lease": self.lease,
-            "rate": self.rate,
-            **({"webhook": self.webhook, "webhook_secret": self.webhook_secret} if self.webhook else {}),
-        }
+        """Return the settings for a group of workers, by their names in `admin.alter_queue`."""
+        values = msgspec.structs.asdict(self) | self.more | {"retries": tuple(self.retry_delays())}
+        return {name: value for name, value in values.items() if name in QUEUE_SETTINGS}
+
+    def for_new_group(self, *only: str) -> dict[str, Any]:
+        """Return arguments of `admin.alter_queue`. What nobody has chosen yields to `queue defaults`."""
+        values = {name: value for name, value in self.group_settings().items() if name in only or not only}
+        usual = DEFAULTS.group_settings()
+        chosen = {name: it for name, it in values.items() if name in self.chosen or it != usual.get(name)}
+        return chosen | {"fallbacks": values}
+
+    def shown(self) -> dict[str, Any]:
+        """Return what clients are told."""
+        fields = {name: it for name, it in msgspec.structs.asdict(self).items() if name not in _OWN_FIELDS}
+        return fields | self.more | {"webhook_secret": None}
 
     def retry_delays(self) -> list[float]:
         """Return the delays of the retries that fit into `total_timeout`."""
@@ -107,6 +119,7 @@ class StoredSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 DEFAULTS: Final = Settings()
+_More: Final = msgspec.defstruct("More", [(name, kind | None, None) for name, kind in JSON_TYPES.items()])
 
 
 def parse_changes(payload: bytes) -> dict[str, Any]:
@@ -120,11 +133,35 @@ def parse_changes(payload: bytes) -> dict[str, Any]:
     return found
 
 
+def touched_by(changes: Mapping[str, Any]) -> set[str]:
+    """Return the settings of groups that these changes concern."""
+    return {*changes, *(_IMPLIED.get(name, name) for name in changes)} & QUEUE_SETTINGS.keys()
+
+
+def _more_in(changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the changes that belong in `Settings.more`. Raises ValueError."""
+    for name in changes.keys() & _OWN_FIELDS:
+        raise ValueError(f"{name}: there is no such setting")
+    more = {
+        name: changes[name] for name in (changes.keys() & JSON_TYPES.keys()) - {*Settings.__struct_fields__}
+    }
+    msgspec.convert(more, _More)
+    for name, value in more.items():
+        if isinstance(value, str) and not QUEUE_SETTINGS[name].is_valid(value):
+            raise ValueError(f"{name}: has to be {QUEUE_SETTINGS[name].form}")
+    return more
+
+
 def with_changes(settings: Settings, changes: Mapping[str, Any]) -> Settings:
     """Return a validated copy of the settings with these changes. Raises ValueError, which names the
     setting.
     """
-    made = msgspec.convert({**msgspec.to_builtins(settings), **changes}, Settings)
+    more = _more_in(changes)
+    fields = {name: value for name, value in changes.items() if name not in more}
+    fields |= {"more": settings.more | more, "chosen": settings.chosen | touched_by(changes)}
+    made = msgspec.convert(msgspec.to_builtins(settings) | fields, Settings)
+    if made.more.get("fair") and made.order != "none":
+        raise ValueError('fair: a queue with fair turns needs the order "none"')
     count = made.retries
     if not isinstance(count, int) and changes.get("backoff") and "retries" not in changes:
         count = len(count)
