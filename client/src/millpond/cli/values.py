@@ -6,11 +6,20 @@ import os
 import re
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, TypeVar
 
 import click
 
+from millpond.cli.texts import LEVELS as LEVELS  # noqa: PLC0414 - commands import it from here
+from millpond.cli.texts import PORT_MAX as PORT_MAX  # noqa: PLC0414 - commands import it from here
+from millpond.cli.texts import address_in, seconds_in
+from millpond.cli.texts import time_of as time_of  # noqa: PLC0414 - commands import it from here
+from millpond.cli.worker_options import WORKER_OPTIONS
+
 OFFSET_MAX: Final = (1 << 63) - 1
+
+T = TypeVar("T")
 
 MILLISECONDS: Final = re.compile(r"[1-9][0-9]{12}", re.ASCII)
 """Milliseconds from 2001 to 2286, as `consume --print timestamp` prints them. No partition has that many
@@ -24,53 +33,12 @@ TIMES: Final = (
 """Part of the help of each command that accepts a time."""
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_UNITS: Final = {
-    "w": "weeks",
-    "d": "days",
-    "h": "hours",
-    "m": "minutes",
-    "s": "seconds",
-    "ms": "milliseconds",
-}
-_AGO: Final = re.compile(r"-(?:(?:\d{1,18})(?:ms|[wdhms]))+", re.ASCII)
 _DATE: Final = re.compile(r"(?:19|20)\d\d(?:0[1-9]|1[0-2])(?:0[1-9]|[12]\d|3[01])", re.ASCII)
-_SPAN: Final = re.compile(r"(\d+)(ms|[wdhms])", re.ASCII)
-LEVELS: Final = ("debug", "info", "warning", "error")
-PORT_MAX: Final = 65_535
-
-
-def time_of(text: str, now: datetime) -> datetime:
-    """Return the aware datetime of a text. Raises ValueError if it is not a time."""
-    if _AGO.fullmatch(text):
-        try:
-            spans = (timedelta(**{_UNITS[unit]: int(number)}) for number, unit in _SPAN.findall(text))
-            return now - sum(spans, timedelta())
-        except OverflowError:
-            raise ValueError(f"{text!r} is too long ago") from None
-    try:
-        time = datetime.fromisoformat(text)
-        return time if time.tzinfo is not None else time.astimezone()
-    except (
-        ValueError,
-        OverflowError,
-        OSError,
-    ):  # the last two occur for years that local time does not support
-        raise ValueError(
-            f"{text!r} is not a time; write it like 2026-11-21T08:00:00Z, or -1h for an hour ago"
-        ) from None
 
 
 def seconds_of(text: str, what: str = "delay") -> float:
     """Return the seconds of a number, or of a text such as 30m or 1h30m. Raises BadParameter."""
-    now = datetime.now(UTC)
-    try:
-        if text.replace(".", "", 1).isdecimal():
-            return float(text)
-        return (now - time_of(f"-{text}", now)).total_seconds()
-    except ValueError:
-        raise click.BadParameter(
-            f"{text!r} is not a valid {what}; write it like 30s, 15m, 1h30m or 2d"
-        ) from None
+    return _parsed(partial(seconds_in, what=what), text)
 
 
 class Seconds(click.FloatRange):
@@ -190,7 +158,34 @@ def address_of(
     """Parse the option `--http`, as a callback of click."""
     if text is None:
         return None
-    host, _, port = text.rpartition(":")
-    if not port.isascii() or not port.isdecimal() or int(port) > PORT_MAX:
-        raise click.BadParameter(f"{text!r} is not a port or HOST:PORT")
-    return host or "127.0.0.1", int(port)
+    return _parsed(address_in, text)
+
+
+def _parsed(parse: Callable[[str], T], text: str) -> T:
+    try:
+        return parse(text)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
+def worker_options(*, without: Iterable[str] = (), **helps: str) -> Callable[[Any], Any]:
+    """Give a command the options of workers. `helps` has the texts of those that differ there."""
+
+    def decorate(command: Any) -> Any:
+        command = click.option(
+            "--log-level",
+            type=click.Choice(LEVELS, case_sensitive=False),
+            help="For millpond's own lines, and those of a program that does not set up logging."
+            "  [default: warning]",
+        )(command)
+        for option in reversed([each for each in WORKER_OPTIONS if each.name not in without]):
+            read_as: dict[str, Any] = {"is_flag": True}
+            if option.parse is not None:
+                read_as = {"metavar": option.form, "default": option.default}
+                read_as["callback"] = lambda _context, _parameter, text, parse=option.parse: (
+                    None if text is None else _parsed(parse, text)
+                )
+            command = click.option(option.flag, help=helps.get(option.name, option.help), **read_as)(command)
+        return command
+
+    return decorate

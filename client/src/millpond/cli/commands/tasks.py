@@ -20,7 +20,7 @@ from millpond.cli.hints import is_default_cluster
 from millpond.cli.importing import import_named
 from millpond.cli.output import print_table, printable, say
 from millpond.cli.session import CommonOptions, common, log_beside_program, with_client
-from millpond.cli.values import LEVELS, address_of, seconds_of
+from millpond.cli.values import seconds_of, worker_options
 
 if TYPE_CHECKING:
     from millpond.client import Client
@@ -55,55 +55,7 @@ def command() -> None:
 
 @command.command("run")
 @click.argument("app", metavar="MODULE:APP")
-@click.option(
-    "--queues",
-    callback=lambda _context, _parameter, text: None if text is None else text.split(","),
-    metavar="QUEUE,…",
-    help="Work only on these queues.  [default: all]",
-)
-@click.option(
-    "--concurrency",
-    type=click.IntRange(min=1),
-    help="How many jobs of each queue run at once.  [default: 16]",
-)
-@click.option(
-    "--processes",
-    type=click.IntRange(min=1),
-    help='The size of the pool for tasks with run_in="process".  [default: the number of cores]',
-)
-@click.option(
-    "--max-jobs", type=click.IntRange(min=1), metavar="N", help="Replace a process after so many jobs."
-)
-@click.option(
-    "--max-memory",
-    type=click.IntRange(min=1),
-    callback=lambda _context, _parameter, mib: mib and mib << 20,
-    metavar="MIB",
-    help="Replace a process after a job with which it has grown beyond this.",
-)
-@click.option(
-    "--grace",
-    default="25",
-    show_default=True,
-    callback=lambda _context, _parameter, text: seconds_of(text, "time"),
-    metavar="SECONDS",
-    help="How long running jobs may take to finish after Ctrl-C, SIGTERM or a change.",
-)
-@click.option("--burst", is_flag=True, help="End when no job is ready or running.")
-@click.option("--reload", is_flag=True, help="Start again when a Python file below this directory changes.")
-@click.option(
-    "--log-level",
-    type=click.Choice(LEVELS, case_sensitive=False),
-    help="For millpond's own lines, and those of a program that does not set up logging.  [default: warning]",
-)
-@click.option("--log-jobs", is_flag=True, help="Log a line for each attempt.")
-@click.option(
-    "--http",
-    metavar="[HOST:]PORT",
-    callback=address_of,
-    help="Serve the worker's health there: 200, or 503 with the reason. /metrics is for Prometheus."
-    "  [default host: 127.0.0.1]",
-)
+@worker_options()
 @common
 def run(
     common: CommonOptions,

@@ -15,7 +15,7 @@ from millpond.cli.importing import import_named
 from millpond.cli.liveness import answering
 from millpond.cli.output import say
 from millpond.cli.session import CommonOptions, common, log_beside_program, with_client
-from millpond.cli.values import LEVELS, Seconds, address_of, retries_of, seconds_of
+from millpond.cli.values import Seconds, retries_of, worker_options
 
 if TYPE_CHECKING:
     from millpond import Client
@@ -27,12 +27,11 @@ if TYPE_CHECKING:
 @click.option(
     "--group", required=True, metavar="GROUP", help="Share messages with all workers of this group."
 )
-@click.option(
-    "--concurrency",
-    type=click.IntRange(min=1),
-    default=1,
-    show_default=True,
-    help="How many messages to work on at the same time.",
+@worker_options(
+    without=("queues", "burst", "reload"),
+    concurrency="How many messages to work on at the same time.  [default: 1]",
+    processes="Run the function in this many processes, each with that concurrency. A time limit kills them,"
+    " and one that dies is replaced.  [default: in this process]",
 )
 @click.option(
     "--retries",
@@ -42,29 +41,6 @@ if TYPE_CHECKING:
     " is a dead letter.  [default: half a day in all]",
 )
 @click.option(
-    "--processes",
-    type=click.IntRange(min=1),
-    help="Run the function in this many processes, each with that concurrency. A time limit kills them, and"
-    " one that dies is replaced.  [default: in this process]",
-)
-@click.option(
-    "--max-jobs", type=click.IntRange(min=1), metavar="N", help="Replace a process after this many messages."
-)
-@click.option(
-    "--max-memory",
-    type=click.IntRange(min=1),
-    metavar="MIB",
-    help="Replace a process after a message with which it has grown beyond this.",
-)
-@click.option(
-    "--grace",
-    default="25",
-    show_default=True,
-    callback=lambda _context, _parameter, text: seconds_of(text, "time"),
-    metavar="SECONDS",
-    help="How long messages in work may take to finish after Ctrl-C or SIGTERM.",
-)
-@click.option(
     "--on-start", metavar="MODULE:FUNCTION", help="Call this in each process, before its first message."
 )
 @click.option(
@@ -72,12 +48,6 @@ if TYPE_CHECKING:
     metavar="MODULE:FUNCTION",
     help="Call this with each message. The function runs in the context manager that it returns.",
 )
-@click.option(
-    "--log-level",
-    type=click.Choice(LEVELS, case_sensitive=False),
-    help="For millpond's own lines, and those of a program that does not set up logging.  [default: warning]",
-)
-@click.option("--log-jobs", is_flag=True, help="Log a line for each message.")
 @click.option("--fair", metavar="key|header:NAME", help="By what waiting messages take turns.")
 @click.option(
     "--order",
@@ -105,13 +75,6 @@ if TYPE_CHECKING:
     type=click.FloatRange(min=0, min_open=True),
     metavar="N",
     help="Messages a second for all workers of the group together.",
-)
-@click.option(
-    "--http",
-    metavar="[HOST:]PORT",
-    callback=address_of,
-    help="Serve the worker's health there: 200, or 503 with the reason. /metrics is for Prometheus."
-    "  [default host: 127.0.0.1]",
 )
 @click.option("--json", "is_json", is_flag=True, help="Decode values as JSON into message.value.")
 @click.option(
@@ -159,14 +122,14 @@ def command(
     _check_handler_usage(named[0])
     running: dict[str, Any] = {"on_start": named[1], "around": named[2], "log_jobs": log_jobs}
     handler: Any = named[0]
+    options["concurrency"] = (options["concurrency"] or 1) * (processes or 1)
     if processes or max_jobs or max_memory:
-        options["concurrency"] *= processes or 1
         handler = _FunctionByName(function)
         running |= {
             "run_in": "process",
             "processes": processes or 1,
             "max_jobs": max_jobs,
-            "max_memory": max_memory and max_memory << 20,
+            "max_memory": max_memory,
             "on_start": _ProcessInitializer(on_start, log_level, log_jobs),
             "around": around and _FunctionByName(around),
         }

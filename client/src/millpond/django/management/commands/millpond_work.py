@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from argparse import ArgumentParser
+from argparse import ArgumentParser, ArgumentTypeError
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,7 @@ from django.utils import autoreload
 
 from millpond._runner.job import JOBS_LOG, is_asynchronous
 from millpond.cli.supervising import supervised
+from millpond.cli.worker_options import WORKER_OPTIONS
 from millpond.django.project import discover
 from millpond.tasks import App, FailedAttempt
 from millpond.tasks.app import WorkerOptions
@@ -26,17 +27,11 @@ from millpond.tasks.worker import Worker
 from millpond.wire.errors import MillpondError
 
 
-def mebibytes(text: str) -> int:
-    """Convert an option to bytes. argparse shows this function's name in its error."""
-    return int(text) << 20
-
-
-def address(text: str) -> tuple[str, int]:
-    """Parse PORT or HOST:PORT."""
-    host, _, port = text.rpartition(":")
-    if not 0 <= int(port) < 2**16:
-        raise ValueError(port)
-    return host or "127.0.0.1", int(port)
+def _parsed(parse: Callable[[str], object], text: str) -> object:
+    try:
+        return parse(text)
+    except ValueError as error:
+        raise ArgumentTypeError(str(error)) from None
 
 
 def _with_own_connections(hook: Callable[[FailedAttempt], Any]) -> Callable[[FailedAttempt], Any]:
@@ -71,20 +66,19 @@ class Command(BaseCommand):
         super().run_from_argv(argv)
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        add = parser.add_argument
-        add("--queues", type=lambda text: text.split(","), action="extend", help="as a,b (default: all)")
-        add("--concurrency", type=int, help="jobs of each queue that run at once (default: 16)")
-        add("--processes", type=int, help='the size of the pool for run_in="process" (default: the cores)')
-        add("--max-jobs", type=int, help="replace a process of the pool after this many jobs")
-        add("--max-memory", type=mebibytes, help="replace a process of the pool above this many MiB")
-        add("--grace", type=float, help="the seconds that running jobs get at the end (default: 25)")
-        add("--burst", action="store_true", help="stop when no job is ready or running")
-        add("--log-jobs", action="store_true", help="log a line for each attempt")
-        add(
-            "--http", type=address, metavar="[HOST:]PORT", help="serve the worker's health and /metrics there"
-        )
-        add("--reload", action="store_true", help="start again when the code changes, for development")
-        add("--skip-checks", action="store_true", help="skip Django's system checks")
+        for option in WORKER_OPTIONS:
+            add = partial(parser.add_argument, option.flag, help=option.help)
+            if option.parse is None:
+                add(action="store_true")
+            else:
+                action = "extend" if option.name == "queues" else "store"
+                add(
+                    action=action,
+                    type=partial(_parsed, option.parse),
+                    metavar=option.form,
+                    default=option.default,
+                )
+        parser.add_argument("--skip-checks", action="store_true", help="Skip Django's system checks.")
 
     def handle(self, *_args: Any, **options: Any) -> None:
         if options["log_jobs"]:

@@ -1,0 +1,69 @@
+"""Parses what people type, without click, which Django's command does not have."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from typing import Final
+
+_UNITS: Final = {
+    "w": "weeks",
+    "d": "days",
+    "h": "hours",
+    "m": "minutes",
+    "s": "seconds",
+    "ms": "milliseconds",
+}
+_AGO: Final = re.compile(r"-(?:(?:\d{1,18})(?:ms|[wdhms]))+", re.ASCII)
+_SPAN: Final = re.compile(r"(\d+)(ms|[wdhms])", re.ASCII)
+LEVELS: Final = ("debug", "info", "warning", "error")
+PORT_MAX: Final = 65_535
+
+
+def time_of(text: str, now: datetime) -> datetime:
+    """Return the aware datetime of a text. Raises ValueError if it is not a time."""
+    if _AGO.fullmatch(text):
+        try:
+            spans = (timedelta(**{_UNITS[unit]: int(number)}) for number, unit in _SPAN.findall(text))
+            return now - sum(spans, timedelta())
+        except OverflowError:
+            raise ValueError(f"{text!r} is too long ago") from None
+    try:
+        time = datetime.fromisoformat(text)
+        return time if time.tzinfo is not None else time.astimezone()
+    except (
+        ValueError,
+        OverflowError,
+        OSError,
+    ):  # the last two occur for years that local time does not support
+        raise ValueError(
+            f"{text!r} is not a time; write it like 2026-11-21T08:00:00Z, or -1h for an hour ago"
+        ) from None
+
+
+def seconds_in(text: str, what: str = "time") -> float:
+    """Return the seconds of a number, or of a text such as 30m or 1h30m. Raises ValueError."""
+    now = datetime.now(UTC)
+    try:
+        if text.replace(".", "", 1).isdecimal():
+            return float(text)
+        return (now - time_of(f"-{text}", now)).total_seconds()
+    except ValueError:
+        raise ValueError(f"{text!r} is not a valid {what}; write it like 30s, 15m, 1h30m or 2d") from None
+
+
+def address_in(text: str) -> tuple[str, int]:
+    """Parse PORT or HOST:PORT. Raises ValueError."""
+    host, _, port = text.rpartition(":")
+    if not port.isascii() or not port.isdecimal() or int(port) > PORT_MAX:
+        raise ValueError(f"{text!r} is not a port or HOST:PORT")
+    return host or "127.0.0.1", int(port)
+
+
+def count_in(text: str) -> int:
+    """Parse a whole number from 1 on. Raises ValueError."""
+    with suppress(ValueError):
+        if (count := int(text)) >= 1:
+            return count
+    raise ValueError(f"{text!r} is not a whole number from 1 on")

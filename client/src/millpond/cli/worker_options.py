@@ -1,0 +1,60 @@
+"""The options of `millpond work`, `millpond tasks run` and Django's `millpond_work`.
+
+`liveness` has the server that all three start for `--http`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from millpond.cli.texts import address_in, count_in, seconds_in
+
+
+class Option(NamedTuple):
+    """An option, for click and for argparse. One without `parse` is a flag."""
+
+    name: str
+    help: str
+    parse: Callable[[str], object] | None = None
+    form: str = "N"
+    default: str | None = None
+
+    @property
+    def flag(self) -> str:
+        return "--" + self.name.replace("_", "-")
+
+
+WORKER_OPTIONS: Final = (
+    Option("queues", "Work only on these queues.  [default: all]", lambda text: text.split(","), "QUEUE,…"),
+    Option("concurrency", "How many jobs of each queue run at once.  [default: 16]", count_in),
+    Option(
+        "processes",
+        'The size of the pool for tasks with run_in="process".  [default: the number of cores]',
+        count_in,
+    ),
+    Option("max_jobs", "Replace a process of the pool after this many jobs.", count_in),
+    Option(
+        "max_memory",
+        "Replace a process of the pool after a job with which it has grown beyond this.",
+        lambda text: count_in(text) << 20,
+        "MIB",
+    ),
+    Option(
+        "grace",
+        "How long running jobs may take to finish after Ctrl-C or SIGTERM.  [default: 25]",
+        seconds_in,
+        "SECONDS",
+        default="25",
+    ),
+    Option("burst", "End when no job is ready or running."),
+    Option("reload", "Start again when the code changes, for development."),
+    Option("log_jobs", "Log a line for each attempt."),
+    Option(
+        "http",
+        "Serve the worker's health there: 200, or 503 with the reason. /metrics is for Prometheus."
+        "  [default host: 127.0.0.1]",
+        address_in,
+        "[HOST:]PORT",
+    ),
+)
