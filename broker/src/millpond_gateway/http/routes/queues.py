@@ -39,7 +39,8 @@ PEEK_STEP: Final = 100
 
 
 if TYPE_CHECKING:  # they get their fields from the SDK's declaration
-    _Changes = _Values = msgspec.Struct
+    _Changes = msgspec.Struct
+    _Values = msgspec.Struct
 else:
     _Changes = msgspec.defstruct(
         "Changes",

@@ -166,7 +166,7 @@ class QueueAdmin:
         for found in groups:
             if any(getattr(found.settings, name, None) != value for name, value in wanted.items()):
                 await admin.alter_queue(topic, found.group, **wanted)
-        stored = before and msgspec.structs.asdict(before)
+        stored = None if before is None else msgspec.structs.asdict(before)
         if (new := msgspec.structs.asdict(settings)) != stored:
             is_same = stored is not None and stored | {"chosen": settings.chosen} == new
             with suppress(Forbidden) if is_same else nullcontext():
