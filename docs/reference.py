@@ -236,7 +236,7 @@ PAGES: Final = (
             Part("backup.restoring.restore_rights", "millpond.backup"),
             Part("backup.writing.list_snapshots", "millpond.backup"),
         ),
-        ("backup.writing", "backup.scope", "backup.restoring"),
+        ("backup.writing", "backup._scope", "backup.restoring"),
     ),
     Page(
         "embedded",

@@ -25,7 +25,7 @@ from millpond._transport.producer.transactional import Transactional
 from millpond.wire.companions import PRIORITIES, Priority
 from millpond.wire.errors import UnsupportedFormat
 
-__all__ = ["ScheduleAdmin", "Scheduled"]
+__all__ = ["ScheduleAdmin", "Scheduled", "ScheduledMessage"]
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 SCAN_MAX: Final = 1000

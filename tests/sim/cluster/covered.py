@@ -28,6 +28,7 @@ PACKAGES: Final = (
     "millpond._transport",
     "millpond._runner",
     "millpond._runtime",
+    "millpond._tracing",
     "millpond.wire",
 )
 """Whose lines are counted."""

@@ -3,7 +3,7 @@
 Clients, producers and admin clients are thread-safe. A consumer belongs to the thread that opened it.
 
 All synchronous clients of a process share one event loop, which runs in a daemon thread
-(`_transport.loop_thread`) until the last client is closed. The thread that sends a record adds it to its
+(`_runtime.loop_thread`) until the last client is closed. The thread that sends a record adds it to its
 batch itself, under the producer's lock, so that records are not passed between threads one by one.
 """
 

@@ -124,7 +124,7 @@ class WorkerStreams:
         self._progress = progress
         self._cancelled = cancelled
         self._tasks = Tasks("worker")
-        self._outletes: dict[Stream, Outlet] = {}
+        self._outlets: dict[Stream, Outlet] = {}
         self._gathering: dict[Stream, bool] = {}
         """The streams that pause between two requests, and whether the longer pause applies."""
         self._wake = asyncio.Event()
@@ -158,13 +158,13 @@ class WorkerStreams:
 
     def wake(self) -> None:
         """Wake the writers, because handlers have room or there are outcomes to send."""
-        for stream in self._outletes:
+        for stream in self._outlets:
             if stream not in self._gathering:
-                self._outletes[stream].wake()
+                self._outlets[stream].wake()
 
     def hurry(self) -> None:
         """Wake the writers for an urgent request, which waits only the shorter of GATHER_SECONDS."""
-        for stream in self._outletes:
+        for stream in self._outlets:
             self._hurry(stream)
 
     def _hurry(self, stream: Stream) -> None:
@@ -172,7 +172,7 @@ class WorkerStreams:
             self._gathering[stream] = False
         elif stream in self._gathering:
             return
-        self._outletes[stream].wake()
+        self._outlets[stream].wake()
 
     async def close(self) -> None:
         """End all streams and tasks."""
@@ -180,7 +180,7 @@ class WorkerStreams:
         self.hurry()
         if self._looking is not None:
             self._looking.cancel()
-        await until_ended(self._outletes, self._wake, 2 * HALF_CLOSE_SECONDS)
+        await until_ended(self._outlets, self._wake, 2 * HALF_CLOSE_SECONDS)
         await self._tasks.stop()
 
     async def _watch_metadata(self) -> None:
@@ -205,7 +205,7 @@ class WorkerStreams:
                 self.pulse.beat()
             for lane in prefetcher.lanes if may_subscribe else ():
                 for stream in lane.plan(self._connection.view, self._topics_of_lane(lane), now, self.begin):
-                    self._outletes[stream] = Outlet(self._requests(stream))
+                    self._outlets[stream] = Outlet(self._requests(stream))
                     running = self._tasks.start(self._run(stream), f"work-{stream.broker}")
                     running.add_done_callback(partial(self._on_stream_ended, stream))
                 if any(stream.start for stream in lane.streams.values()):
@@ -271,7 +271,7 @@ class WorkerStreams:
     # --- streams --------------------------------------------------------------------------------------
 
     def _on_stream_ended(self, stream: Stream, _task: asyncio.Task[None]) -> None:
-        del self._outletes[stream]
+        del self._outlets[stream]
         self._gathering.pop(stream, None)
         stream.lane.lost(stream, self._loop.time(), random.random())  # noqa: S311 - spreads attempts
         self._wake.set()
@@ -289,7 +289,7 @@ class WorkerStreams:
 
     async def _stream(self, link: Link, stream: Stream) -> MillpondError | None:
         async with StreamPump(self._tasks, link, QUEUES, "Work", partial(self._receive, stream)) as pump:
-            pump.start_writer(self._outletes[stream])
+            pump.start_writer(self._outlets[stream])
             while pump.is_running:
                 if stream.is_deserted(self._connection.view):
                     return ClusterUnavailable(tried={link.address: "the cluster has lost touch with it"})
@@ -300,7 +300,7 @@ class WorkerStreams:
                 await pump.wait(self._view_changed, timeout=IDLE_POLL_SECONDS)
                 # Nothing could be heard while the program blocked the event loop.
                 stream.heard_at += max(0.0, self._loop.time() - due)
-                self._outletes[stream].flush()  # a ping may be due
+                self._outlets[stream].flush()  # a ping may be due
             return await pump.result()
 
     def _requests(self, stream: Stream) -> Messages:

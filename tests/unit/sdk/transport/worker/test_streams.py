@@ -44,7 +44,7 @@ async def test_only_outcomes_on_which_nothing_waits_gather_longer(credit, is_ord
     connection = SimpleNamespace(loop=SimpleNamespace(create_future=lambda: None, time=lambda: 0.0))
     working = WorkerStreams(connection, prefetcher, ["t"], WorkerOptions("g", "w"), lambda: None)
     woken = []
-    working._outletes[stream] = SimpleNamespace(wake=lambda: woken.append(stream))
+    working._outlets[stream] = SimpleNamespace(wake=lambda: woken.append(stream))
     pause = working._pause_between_requests(stream)
     next(pause)
     working.wake()
