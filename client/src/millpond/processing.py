@@ -85,6 +85,11 @@ def _is_transient_failure(error: BaseException | None) -> bool:
     return is_passing or (isinstance(error, MillpondError) and error.retriable)
 
 
+def _new_transaction(producer: AnyProducer) -> Transaction:
+    made: Transaction = part_of(producer).transaction()
+    return made
+
+
 async def _catch_up_tables(transaction: Transaction) -> None:
     """Wait until the tables have everything that the previous owner of this work wrote."""
     for table in steps_of(transaction).tables():
@@ -113,7 +118,7 @@ async def process_records(
             return
         if not records:
             continue
-        transaction, is_handling = Transaction(producer, None), False
+        transaction, is_handling = _new_transaction(producer), False
         steps = steps_of(transaction)
         try:
             steps.enter()
@@ -149,7 +154,7 @@ async def _bind_consumer(producer: AnyProducer, consumer: ConsumerPart) -> None:
 async def process_messages(producer: AnyProducer, worker: AnyWorker, handler: Handler) -> None:
     """Run a worker whose messages are acknowledged by transactions."""
     await part_of(producer).open()
-    await _catch_up_tables(Transaction(producer, None))
+    await _catch_up_tables(_new_transaction(producer))
     jobs, loop = _JobCommitter(producer, worker, handler), asyncio.get_running_loop()
     in_thread = blocking(lambda work: asyncio.run_coroutine_threadsafe(work(), loop).result())
 
@@ -291,7 +296,7 @@ class _JobCommitter:
 
     async def _commit(self, jobs: list[_Job]) -> None:
         """Commit the jobs in one transaction. Jobs that do not become part of it are removed from `jobs`."""
-        transaction = Transaction(self._producer, None)
+        transaction = _new_transaction(self._producer)
         steps_of(transaction).has_consumers = False
         async with transaction:
             for job in [*jobs]:

@@ -191,8 +191,9 @@ class Producer(Delivering, HasPart[ProducerPart], Generic[K, V]):
             open=self._opened,
             topic=lambda name, priority: self.topic(name, priority=priority),
             topic_with=self._bound,
-            schedule=self.schedule,
-            cancel=self.cancel,
+            schedule=lambda *given, **options: self.schedule(*given, **options),  # noqa: PLW0108 - a test may patch it
+            cancel=lambda topic, name: self.cancel(topic, name),  # noqa: PLW0108 - as above
+            transaction=lambda: self.transaction(),  # noqa: PLW0108 - as above
         )
 
     # --- opening and closing ---------------------------------------------------------------------------

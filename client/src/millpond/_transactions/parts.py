@@ -30,9 +30,12 @@ def part_of(owner: HasPart[P]) -> P:
     return owner._part  # noqa: SLF001 - the one way in
 
 
-def find_part(owner: object, kind: type[P]) -> P | None:
+def find_part(owner: Any, kind: type[P]) -> P | None:
     """Return the part of any object, if it has one of this kind."""
-    part = part_of(owner) if isinstance(owner, HasPart) else None
+    try:
+        part = part_of(owner)  # also through a program's wrapper
+    except AttributeError:
+        return None
     return part if isinstance(part, kind) else None
 
 
@@ -54,6 +57,8 @@ class ProducerPart(NamedTuple):
     """Binds the producer to a topic, with other serializers than its own."""
     schedule: Callable[..., Awaitable[object]]
     cancel: Callable[[str, str], Awaitable[object]]
+    transaction: Callable[[], Any]
+    """Returns a new `Transaction`."""
 
     def transactions(self) -> Transactional:
         """Return `transactional`. Raises InvalidConfig if there is none."""
