@@ -98,7 +98,7 @@ class Call(Struct, frozen=True, omit_defaults=True):
     fair: str = ""
     """A digest of what the job takes turns by. Equal values give the same one in all tasks."""
     is_fixed: bool = False
-    """Whether it has a token only because it may be sent twice, as a job of a batch or a schedule may."""
+    """Whether it has a token only because it may be sent twice, as a job of a batch may."""
 
     @property
     def message_key(self) -> str:

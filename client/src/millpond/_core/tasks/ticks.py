@@ -49,7 +49,7 @@ async def enqueue_run(jobs: Jobs, call: Call, name: str, due_ms: int) -> None:
     """Make the job for one run of the schedule with this name."""
     expires_ms = call.expires_ms and due_ms + call.expires_ms - call.enqueued_ms
     job = replace(call, kind="job", id=f"{name}-{due_ms}", token="", due_ms=due_ms, expires_ms=expires_ms)
-    job = replace(job, enqueued_ms=min(due_ms, jobs.port.now_ms()), is_fixed=not call.key)
+    job = replace(job, enqueued_ms=min(due_ms, jobs.port.now_ms()))
     await jobs.enqueue(job, is_named=False, is_stored=True, skips_overlap=call.is_unique)
 
 
