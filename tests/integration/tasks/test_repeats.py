@@ -81,8 +81,8 @@ def test_an_edit_that_commits_after_a_later_one_has_run_repeats_that_one_once(wo
 
 
 def test_an_edit_replaces_a_job_that_waits_for_its_retry(world):
-    invert = world.app.task(retries=[86_400])(lambda number: 1 / number).using(id="a", debounce=0.05)
+    invert = world.app.task(retries=[86_400])(lambda number: 1 / number)
     world.start()
-    world.until_state(invert.enqueue(0), "retrying")
-    job = invert.enqueue(2)
-    assert (job.info().arguments, job.result(30)) == ({"number": 2}, 0.5)
+    world.until_state(invert.using(id="a").enqueue(0), "retrying")
+    job = invert.using(id="a", debounce=0.05).enqueue(2)
+    assert (job.result(30), job.info().arguments) == (0.5, {"number": 2})

@@ -256,8 +256,7 @@ class Attempts:
             is_last = now_ms - (unfit_since_ms or now_ms) >= UNFIT_MS
         else:
             is_last = kind != "error" or ended.wait_s is None
-        if ended.call.is_debounced and ending.cause != "time_limit":  # its body is certainly over
-            status = replace(status, has_begun=False)  # so an edit need not wait for the retries
+        status = replace(status, has_begun=False)  # so an edit need not wait for the retries
         return replace(status, phase="failing") if is_last else status
 
     async def _settle(self, call: Call, lease: Lease, status: Status) -> Status:

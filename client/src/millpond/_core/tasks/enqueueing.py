@@ -81,13 +81,21 @@ class Enqueueing(Looking):
             other = (await self._holder(key)).job if other.status is None else other
         return other, Claim(own.version, key_version), freed_ms
 
+    async def _edited(self, call: Call, *, is_named: bool, is_stored: bool) -> tuple[Known, Claim]:
+        """As `_rival`. After a failed attempt, only the queue knows whether a body still runs."""
+        (status, version), claim, _ = await self._rival(call, is_named=is_named, is_stored=is_stored)
+        if status is not None and status.attempts and _is_replaceable(status):
+            found = await self.port.find(status.call.lane, status.call.message_key)
+            status = replace(status, has_begun=found is not None and found.place == "leased")
+        return Known(status, version), claim
+
     async def _debounce(self, given: Call, *, is_named: bool, is_stored: bool) -> Enqueued:
         for turn in range(ROUNDS_MAX):
             if (
                 (turn or is_stored) and not is_named and (await self.read(given.id)).version
             ):  # as in `enqueue`
                 return Enqueued(given.id, is_new=not is_stored)
-            other, claim, _ = await self._rival(given, is_named=is_named, is_stored=is_stored)
+            other, claim = await self._edited(given, is_named=is_named, is_stored=is_stored)
             call, rival, latest = (
                 given,
                 other.status and other.status.call,
@@ -121,7 +129,7 @@ class Enqueueing(Looking):
         """Enqueue an edit, or drop it for a later one. Returns False if its job has not ended yet."""
         call, order = edit.call, (edit.call.enqueued_ms, edit.number)
         for _ in range(ROUNDS_MAX):
-            other, claim, _ = await self._rival(call, is_named=False, is_stored=True)
+            other, claim = await self._edited(call, is_named=False, is_stored=True)
             if (await latest_edit(self.port, call)).outdates(order):  # a later job would make the claim fail
                 return True
             if other.status is not None and _covers(other.status.call, call):
