@@ -55,6 +55,7 @@ class Record(Struct, frozen=True, omit_defaults=True):
     digest: str = ""
     """Of that call's tasks and arguments."""
     task: str = ""
+    due_ms: int = 0
     has_then: bool = False
     collects: bool = False
     is_unique: bool = False
@@ -105,6 +106,7 @@ def plan(
         token=token,
         digest=digest.hexdigest(),
         task=calls[0].task if calls else "",
+        due_ms=calls[0].last_due_ms if calls else 0,
         has_then=then is not None,
         collects=collects,
         is_unique=any(call.key for call in calls),
@@ -297,7 +299,8 @@ async def _cancel_all(jobs: Jobs, record: Record, ids: Sequence[str]) -> None:
     if record.has_then:
         await cancel(record.id)
     left = await _without_ended(jobs.port, ids)
-    left = await _without_ended(jobs.port, await _cancel_waiting(jobs, record.lane, left))
+    if record.due_ms <= jobs.port.now_ms():  # or they are not in their queue yet
+        left = await _without_ended(jobs.port, await _cancel_waiting(jobs, record.lane, left))
     for start in reversed(range(0, len(left), AT_ONCE)):  # from the front, it would only follow the workers
         await jobs.port.together([cancel(job) for job in left[start : start + AT_ONCE]])
 
