@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 
 from celery import Celery, shared_task, version_info
+from celery.app.trace import trace_task
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
@@ -33,6 +34,17 @@ def make_app(url, **settings):
     )
     app.conf.update(settings)
     return app
+
+
+def run_as_worker(task, **request):
+    """Run a task in this thread, as a worker's pool does."""
+    _outages.watch_tasks()
+    return trace_task(task, "id", (), {}, {"id": "id", **request}, app=task.app)
+
+
+@shared_task
+def seven():
+    return 7
 
 
 @shared_task

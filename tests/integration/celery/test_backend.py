@@ -6,13 +6,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from celery import canvas, exceptions, signals
 from celery.app.task import Context
-from celery.app.trace import trace_task
 
 from millpond.celery.address import Address
 from millpond.celery.chords import Chord
 from millpond.celery.session import session_of
 from millpond.errors import ClientClosed, InvalidConfig
-from tests.integration.celery.project import make_app
+from tests.integration.celery.project import make_app, run_as_worker, seven
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 
@@ -101,8 +100,14 @@ def test_a_chord_that_follows_a_task_outlasts_the_timeouts_of_other_callers(url,
 
         header = [hasty.signature("a"), hasty.signature("b")]
         successor = canvas.chord(header, hasty.signature("body"), app=hasty)
-        trace_task(first, "id", (), {}, {"chain": [successor], "ignore_result": True}, app=hasty)
+        run_as_worker(first, chain=[successor], ignore_result=True)
     assert bodies(app) == [7, 7]
+
+
+def test_the_look_for_an_earlier_success_outlasts_the_timeouts_of_other_callers(url, app):
+    with make_app(f"{url}?timeout=1e-9", worker_deduplicate_successful_tasks=True) as hasty:
+        run_as_worker(hasty.tasks[seven.name], delivery_info={"redelivered": True})
+    assert app.backend.get_result("id") == 7
 
 
 def test_a_frozen_chord_runs_again(app):

@@ -4,7 +4,6 @@ import socket
 
 import pytest
 from celery import Celery
-from celery.app.trace import trace_task
 from kombu import Connection, Consumer, Exchange, Producer, Queue
 
 from millpond.celery import _options, disconnect
@@ -13,6 +12,7 @@ from millpond.celery.exchanges import matches
 from millpond.errors import ClusterUnavailable, InvalidConfig, Unauthenticated
 from millpond.testing import LocalCluster
 from millpond.wire.names import check_topic_name
+from tests.integration.celery.project import run_as_worker
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 
@@ -110,8 +110,7 @@ def test_the_successor_of_a_task_outlasts_the_timeouts_of_other_senders(url, con
         def first():
             return 7
 
-        request = {"chain": [app.signature("second")], "called_directly": False}
-        trace_task(first, "id", (), {}, request, app=app)
+        run_as_worker(first, chain=[app.signature("second")])
     assert connection.default_channel.basic_get("celery", no_ack=True).payload[0] == [7]
 
 

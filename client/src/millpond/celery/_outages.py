@@ -15,8 +15,8 @@ from functools import cache, wraps
 from typing import Any, Final
 
 from celery import Celery, states
-from celery._state import _task_stack
 from celery.exceptions import Reject
+from celery.utils.threads import LocalStack
 from kombu.exceptions import OperationalError
 
 from millpond.celery._time_limits import stalls
@@ -33,7 +33,8 @@ RETRIES_MAX: Final = 1000
 _sending: Final[ContextVar[float | None]] = ContextVar("sending", default=None)
 """While Celery sends a task: the seconds that its sender asks to wait."""
 _is_unattended: Final = ContextVar("is_unattended", default=False)
-_can_requeue: Final = ContextVar("can_requeue", default=False)
+_traced: Final = LocalStack()
+"""The task that a worker runs in this thread. Celery's own stack begins later and ends earlier."""
 _running: Final[list[str]] = []
 """The tasks that this process runs. The threads that they start inherit no context."""
 
@@ -44,8 +45,7 @@ class _Abandoned(BaseException):
 
 def is_in_task() -> bool:
     """Whether a worker runs a task in this thread. That includes sending its retry or its successors."""
-    requests = (request for task in _task_stack.stack or () for request in task.request_stack.stack or ())
-    return any(not (request.is_eager or request.called_directly) for request in requests)
+    return _traced.top is not None
 
 
 def for_caller(address: Address) -> Address:
@@ -61,7 +61,7 @@ def waiting() -> Iterator[None]:
         with nullcontext() if (own := stalls.get()) is None else own.counting():
             yield
     except OUTAGE_ERRORS as error:
-        if _can_requeue.get() and is_in_task():
+        if is_in_task() and _traced.top.acks_late:
             raise _Abandoned(str(error)) from error
         if _sending.get() is None:
             raise
@@ -120,7 +120,7 @@ def watch_tasks() -> None:
         def watched(task_id: str, *rest: Any, **more: Any) -> Any:
             if (own := stalls.get()) is not None:
                 own.clear()
-            token = _can_requeue.set(bool(task.acks_late))
+            _traced.push(task)
             _running.append(task_id)
             try:
                 return run(task_id, *rest, **more)
@@ -129,7 +129,7 @@ def watch_tasks() -> None:
                 return requeued(str(error))
             finally:
                 _running.remove(task_id)
-                _can_requeue.reset(token)
+                _traced.pop()
 
         return run if options.get("eager") else watched
 
