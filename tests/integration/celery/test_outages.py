@@ -1,5 +1,6 @@
 """Senders and real workers while their broker is paused, so that nobody knows what it has got."""
 
+import re
 from contextlib import contextmanager
 
 import pytest
@@ -144,6 +145,11 @@ def test_next_steps_run_after_an_outage_that_outlasts_the_time_limit(
             result(task(app, "report_and_wait_for", str(tmp_path / "never"), **{limit: 0.3}))
 
 
+def abandoned(log):
+    """Count the tasks that have given up in the outage. On a busy machine, others can do so before it."""
+    return len(re.findall(r"end_in_outage\S+ will run again", log.read_text()))
+
+
 def test_a_task_runs_again_after_an_outage_that_outlasts_its_wait(with_worker, cluster, url, tmp_path):
     log = tmp_path / "log"
     flags = "--concurrency=4", "--without-mingle", "--without-heartbeat", f"--logfile={log}"
@@ -151,8 +157,27 @@ def test_a_task_runs_again_after_an_outage_that_outlasts_its_wait(with_worker, c
         results = begin_all_kinds(app, tmp_path)
         with paused(cluster):
             (tmp_path / "away").touch()
-            block_until(lambda: log.read_text().count("will run again") >= len(KINDS))
+            block_until(lambda: abandoned(log) >= len(KINDS))
             for path in tmp_path.glob("began-*"):
                 path.unlink()
         assert tuple(each.get(timeout=WAIT_SECONDS) for each in results) == KINDS
         block_until(lambda: len(list(tmp_path.glob("began-*"))) == len(KINDS))
+
+
+def test_a_member_that_is_skipped_for_its_stored_success_is_counted(with_worker, cluster, url, tmp_path):
+    log, began = tmp_path / "log", tmp_path / "began-stored"
+    flags = "--concurrency=1", "--without-mingle", "--without-heartbeat", f"--logfile={log}"
+    settings = {"outage_seconds": 3, "worker_deduplicate_successful_tasks": True}
+    with with_worker(*flags, url=f"{url}?timeout=3", **settings), make_app(url) as app:
+        header = [task(app, "echo", 1), task(app, "end_in_outage", str(tmp_path), "stored")]
+        body = chord(header, task(app, "echo"), app=app).delay()
+        block_until(began.exists)
+        began.unlink()
+        app.backend.store_result(
+            body.parent[1].id, "stored", "SUCCESS"
+        )  # an outage can begin right after this
+        with paused(cluster):
+            (tmp_path / "away").touch()
+            block_until(lambda: abandoned(log))
+        assert body.get(timeout=WAIT_SECONDS) == [1, "stored"]
+    assert not began.exists()

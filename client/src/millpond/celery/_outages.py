@@ -15,6 +15,7 @@ from functools import cache, wraps
 from typing import Any, Final
 
 from celery import Celery, states
+from celery.app.task import Context
 from celery.exceptions import Reject
 from celery.utils.threads import LocalStack
 from kombu.exceptions import OperationalError
@@ -117,19 +118,23 @@ def watch_tasks() -> None:
     def build_watched(name: str, task: Any, *args: Any, **options: Any) -> Callable[..., Any]:
         run: Callable[..., Any] = build(name, task, *args, **options)
 
-        def watched(task_id: str, *rest: Any, **more: Any) -> Any:
+        def watched(task_id: str, args: Any, kwargs: Any, request: Any = None) -> Any:
             if (own := stalls.get()) is not None:
                 own.clear()
             _traced.push(task)
             _running.append(task_id)
             try:
-                return run(task_id, *rest, **more)
+                outcome = run(task_id, args, kwargs, request)
+                is_skipped = outcome.info is None and outcome.runtime is None  # it had succeeded before
+                if is_skipped and hasattr(task.backend, "count_succeeded"):
+                    task.backend.count_succeeded(Context(request))
             except _Abandoned as error:
                 log.error("task %s[%s] will run again, since the cluster is away: %s", name, task_id, error)
-                return requeued(str(error))
+                outcome = requeued(str(error))
             finally:
                 _running.remove(task_id)
                 _traced.pop()
+            return outcome
 
         return run if options.get("eager") else watched
 

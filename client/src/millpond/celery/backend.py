@@ -257,6 +257,11 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
             self.chord_error_from_stack(body, failure)
         self._patiently(lambda table: self._chord(table, group_id).finish())
 
+    def count_succeeded(self, request: Any) -> None:
+        """Count a member that Celery skips. It may have ended between its result and its count."""
+        if request.chord and (meta := self.get_task_meta(request.id))["status"] == states.SUCCESS:
+            self.on_chord_part_return(request, states.SUCCESS, meta["result"])
+
     def _header_results(self, group_id: str, parts: list[bytes]) -> list[Any]:
         """Return the argument of a chord's body. Raises ChordError if a member has failed."""
         results = {}
