@@ -4,14 +4,17 @@ import pickle
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from billiard.einfo import ExceptionInfo
 from celery import canvas, exceptions, signals
 from celery.app.task import Context
+from celery.worker.request import Request
 
+from millpond.celery import _count_lost_members
 from millpond.celery.address import Address
 from millpond.celery.chords import Chord
 from millpond.celery.session import session_of
-from millpond.errors import ClientClosed, InvalidConfig
-from tests.integration.celery.project import make_app, run_as_worker, seven
+from millpond.errors import ClientClosed, ClusterUnavailable, InvalidConfig
+from tests.integration.celery.project import echo, make_app, run_as_worker, seven
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 
@@ -130,6 +133,28 @@ def test_a_member_that_dies_before_it_starts_the_body_does_so_when_it_comes_agai
         assert chord.join("b", 1, b"B") == [b"A", b"B"]
 
     session_of(Address.parse(url, WAIT_SECONDS)).with_table("results", check)
+
+
+@pytest.mark.skipif(not hasattr(Request, "_success_was_stored"), reason="this Celery runs the member again")
+def test_a_lost_member_that_cannot_be_counted_is_requeued(app, monkeypatch):
+    def give_up(*_):
+        raise ClusterUnavailable(tried={})
+
+    monkeypatch.setattr(Request, "_success_was_stored", Request._success_was_stored)  # to restore it
+    _count_lost_members()
+    monkeypatch.setattr(app.backend, "on_chord_part_return", give_up)
+    sent = app.send_task(echo.name, [7], group_id="g", chord=app.signature("body"))
+    app.backend.mark_as_done(sent.id, 7)
+    with app.connection() as connection:
+        message = connection.default_channel.basic_get("celery")
+        request = Request(message, app=app, on_reject=message.reject_log_error)
+        try:
+            raise exceptions.WorkerLostError
+        except exceptions.WorkerLostError:
+            with pytest.raises(ClusterUnavailable):
+                request.on_failure(ExceptionInfo())
+        assert block_until(lambda: bodies(app)) == [7]
+        assert message.acknowledged
 
 
 def test_a_child_of_the_pool_closes_its_client_before_it_ends(url):

@@ -45,7 +45,11 @@ def _count_lost_members(**_: Any) -> None:
         meta, backend = stored_success(request), request.task.backend
         if meta and request.chord and isinstance(backend, Backend):
             context = request._context  # noqa: SLF001 - what Celery itself gives to backends
-            backend.on_chord_part_return(context, meta["status"], meta["result"])
+            try:
+                backend.on_chord_part_return(context, meta["status"], meta["result"])
+            except _outages.OUTAGE_ERRORS:  # Celery would hold the message for as long as the worker lives
+                request.reject(requeue=True)
+                raise
         return meta
 
     Request._success_was_stored = counting  # noqa: SLF001 - Celery has no hook here
