@@ -11,7 +11,7 @@ from celery.app.trace import trace_task
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
-from millpond.celery import _outages, backend
+from millpond.celery import _outages
 
 ODD_QUEUE = "reports/größe.dlq"
 
@@ -128,7 +128,7 @@ def end_in_outage(self, directory, kind):
 
 if "CELERY_TEST_URL" in os.environ:
     app = make_app(os.environ["CELERY_TEST_URL"], **json.loads(os.environ["CELERY_TEST_SETTINGS"]))
-    _outages.OUTAGE_SECONDS = backend.OUTAGE_SECONDS = app.conf.get("outage_seconds", backend.OUTAGE_SECONDS)
+    _outages.OUTAGE_SECONDS = app.conf.get("outage_seconds", _outages.OUTAGE_SECONDS)
     app.conf.beat_schedule = {
         "tick": {
             "task": f"{__name__}.echo",

@@ -1,6 +1,7 @@
 """Senders and real workers while their broker is paused, so that nobody knows what it has got."""
 
 import re
+import warnings
 from contextlib import contextmanager
 
 import pytest
@@ -8,12 +9,12 @@ from celery import Celery, chord, version_info
 from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from kombu.exceptions import OperationalError
 
-from millpond.celery import disconnect, queues
+from millpond.celery import _outages, disconnect, queues
 from millpond.celery._outages import OUTAGE_SECONDS, retry_seconds
 from millpond.celery.address import Address
 from millpond.tasks.app import TIMEOUT_SECONDS
 from millpond.testing import LocalCluster
-from tests.integration.celery.project import make_app
+from tests.integration.celery.project import make_app, run_as_worker, seven
 from tests.integration.celery.test_workers import result, task
 from tests.support.awake import awake
 from tests.support.waiting import WAIT_SECONDS, block_until
@@ -73,8 +74,8 @@ def test_a_retry_policy_lasts_as_long_as_its_pauses(options, seconds):
     assert retry_seconds(Celery(set_as_current=False).conf, options) == seconds
 
 
-@pytest.mark.parametrize(("options", "seconds"), [({}, 1), ({"retry_policy": {"max_retries": 5}}, 2)])
-def test_a_send_whose_outcome_is_unknown_is_not_repeated(cluster, url, monkeypatch, options, seconds):
+def pause_at_sends(cluster, monkeypatch):
+    """Let each send meet an outage, and return the list that notes them."""
     send, sends = queues.send, []
 
     def send_in_outage(*args, **more):
@@ -82,14 +83,33 @@ def test_a_send_whose_outcome_is_unknown_is_not_repeated(cluster, url, monkeypat
         with paused(cluster):
             send(*args, **more)
 
+    monkeypatch.setattr(queues, "send", send_in_outage)
+    return sends
+
+
+@pytest.mark.parametrize(("options", "seconds"), [({}, 1), ({"retry_policy": {"max_retries": 5}}, 2)])
+def test_a_send_whose_outcome_is_unknown_is_not_repeated(cluster, url, monkeypatch, options, seconds):
     with make_app(f"{url}?timeout=1") as app:
         block_until(lambda: sent(app, **options))
-        monkeypatch.setattr(queues, "send", send_in_outage)
+        sends = pause_at_sends(cluster, monkeypatch)
         with pytest.raises(OperationalError, match=f"within {seconds} s"):
             app.send_task("mail", **options)
         assert len(sends) == 1
         monkeypatch.undo()
         block_until(lambda: sent(app, **options))
+
+
+def test_a_task_without_acks_late_sends_its_callback_once_and_then_fails(cluster, url, monkeypatch):
+    monkeypatch.setattr(_outages, "LAST_CHANCE_SECONDS", 2)
+    with make_app(f"{url}?timeout=1", task_acks_late=False, result_backend="cache+memory://") as app:
+        first, callbacks = app.tasks[seven.name], [app.signature("mail")]
+        with warnings.catch_warnings(action="ignore"):  # early releases of Celery warn of such a failure
+            block_until(lambda: run_as_worker(first, callbacks=callbacks).info is None)
+            sends = pause_at_sends(cluster, monkeypatch)
+            failure = run_as_worker(first, callbacks=callbacks).info
+    assert len(sends) == 1
+    assert (failure.state, type(failure.retval)) == ("FAILURE", OperationalError)
+    assert "within 2 s" in str(failure.retval)
 
 
 @pytest.mark.parametrize("options", [{"queue": "new", "ignore_result": True}, {}], ids=["tasks", "results"])

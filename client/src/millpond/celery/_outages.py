@@ -27,6 +27,8 @@ from millpond.errors import PartialDelivery
 
 OUTAGE_SECONDS: Final = 600.0
 """How long a task's outcome, and what workers and beat send, wait for a cluster that is away."""
+LAST_CHANCE_SECONDS: Final = 3600.0
+"""The same for a task without `acks_late`, which cannot run again."""
 OUTAGE_ERRORS: Final[tuple[type[Exception], ...]] = (*TEMPORARY_ERRORS, PartialDelivery)
 RETRIES_MAX: Final = 1000
 """A policy with more retries than this counts as one without an end."""
@@ -44,20 +46,29 @@ class _Abandoned(BaseException):
     """Ends a task that is to run again. Celery would take an `Exception` for a failure, and acknowledge."""
 
 
+class _SendError(Exception):
+    """Ends a send that may have been written. Celery repeats a callback after an `OperationalError`."""
+
+
 def is_in_task() -> bool:
     """Whether a worker runs a task in this thread. That includes sending its retry or its successors."""
     return _traced.top is not None
 
 
+def outage_seconds() -> float:
+    """Return how long this thread waits if it waits out an outage."""
+    return LAST_CHANCE_SECONDS if is_in_task() and not _traced.top.acks_late else OUTAGE_SECONDS
+
+
 def for_caller(address: Address) -> Address:
     """Return the address with the timeout that suits this thread's caller."""
-    seconds = OUTAGE_SECONDS if is_in_task() else _sending.get() or 0
+    seconds = outage_seconds() if is_in_task() else _sending.get() or 0
     return replace(address, timeout=seconds) if seconds > address.timeout else address
 
 
 @contextmanager
 def waiting() -> Iterator[None]:
-    """Surround calls to the cluster. If they fail while Celery sends a task, kombu does not repeat them."""
+    """Surround calls to the cluster. If they fail while Celery sends a task, nobody repeats them."""
     try:
         with nullcontext() if (own := stalls.get()) is None else own.counting():
             yield
@@ -66,7 +77,7 @@ def waiting() -> Iterator[None]:
             raise _Abandoned(str(error)) from error
         if _sending.get() is None:
             raise
-        raise OperationalError(str(error)) from error
+        raise _SendError(str(error)) from error
 
 
 def note_unattended(**_: Any) -> None:
@@ -85,6 +96,8 @@ def watch_sends() -> None:
         )
         try:
             return send_task(app, *args, **options)
+        except _SendError as error:
+            raise OperationalError(str(error)) from error.__cause__
         finally:
             _sending.reset(token)
 

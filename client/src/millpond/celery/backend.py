@@ -17,7 +17,7 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from millpond import ABSENT, Entry, VersionConflict
 from millpond.celery import _options
-from millpond.celery._outages import OUTAGE_ERRORS, OUTAGE_SECONDS, for_caller, waiting
+from millpond.celery._outages import OUTAGE_ERRORS, for_caller, outage_seconds, waiting
 from millpond.celery.address import Address
 from millpond.celery.chords import Chord
 from millpond.celery.session import TEMPORARY_ERRORS, Table, log, session_of
@@ -71,7 +71,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
     @waiting()
     def _patiently(self, call: Callable[[Table], T]) -> T:
         """Repeat a call through an outage. It has to bear being repeated after it has taken effect."""
-        until = time.monotonic() + OUTAGE_SECONDS
+        until = time.monotonic() + outage_seconds()
         while True:
             try:
                 return session_of(for_caller(self._address)).with_table("results", call)
