@@ -8,11 +8,12 @@ from billiard.einfo import ExceptionInfo
 from celery import canvas, exceptions, signals
 from celery.app.task import Context
 from celery.worker.request import Request
+from kombu.exceptions import OperationalError
 
 from millpond.celery import _count_lost_members
 from millpond.celery.address import Address
 from millpond.celery.chords import Chord
-from millpond.celery.session import session_of
+from millpond.celery.session import TEMPORARY_ERRORS, session_of
 from millpond.errors import ClientClosed, ClusterUnavailable, InvalidConfig
 from tests.integration.celery.project import echo, make_app, run_as_worker, seven
 from tests.support.waiting import WAIT_SECONDS, block_until
@@ -105,6 +106,30 @@ def test_a_chord_that_follows_a_task_outlasts_the_timeouts_of_other_callers(url,
         successor = canvas.chord(header, hasty.signature("body"), app=hasty)
         run_as_worker(first, chain=[successor], ignore_result=True)
     assert bodies(app) == [7, 7]
+
+
+@pytest.mark.parametrize("kind", ["task", "chord"])
+@pytest.mark.parametrize("through", ["apply", "thread"])
+def test_what_a_task_sends_indirectly_outlasts_the_timeouts_of_other_callers(url, app, through, kind):
+    # As if the cluster were away for longer, from before the first connection.
+    with make_app(f"{url}?timeout=1e-9", broker_connection_timeout=1e-9, task_publish_retry=False) as hasty:
+
+        def send():
+            mail = hasty.signature("mail", [7])
+            (mail if kind == "task" else canvas.chord([mail], hasty.signature("body"), app=hasty)).delay()
+
+        @hasty.task(shared=False)
+        def outer():
+            if through == "apply":
+                hasty.task(send, shared=False).apply(throw=True)
+            else:
+                with ThreadPoolExecutor(1) as threads:
+                    threads.submit(send).result()
+
+        assert run_as_worker(outer).retval is None
+        assert bodies(app) == [7]
+        with pytest.raises((OperationalError, *TEMPORARY_ERRORS)):  # no worker runs this one
+            outer.apply(throw=True)
 
 
 def test_the_look_for_an_earlier_success_outlasts_the_timeouts_of_other_callers(url, app):

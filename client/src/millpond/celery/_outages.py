@@ -60,9 +60,17 @@ def outage_seconds() -> float:
     return LAST_CHANCE_SECONDS if is_in_task() and not _traced.top.acks_late else OUTAGE_SECONDS
 
 
-def for_caller(address: Address) -> Address:
-    """Return the address with the timeout that suits this thread's caller."""
-    seconds = outage_seconds() if is_in_task() else _sending.get() or 0
+def is_patient() -> bool:
+    """Whether this thread waits out an outage: it runs a task, or sends for a worker or beat."""
+    return is_in_task() or (_sending.get() is not None and (_is_unattended.get() or bool(_running)))
+
+
+def for_caller(address: Address, *, is_backend: bool = False) -> Address:
+    """Return the address with the timeout that suits this thread's caller.
+
+    A task's thread also waits for the backend, in which a chord begins before anything is sent.
+    """
+    seconds = outage_seconds() if is_patient() or (is_backend and _running) else _sending.get() or 0
     return replace(address, timeout=seconds) if seconds > address.timeout else address
 
 
@@ -91,9 +99,7 @@ def watch_sends() -> None:
 
     @wraps(send_task)
     def watched(app: Any, /, *args: Any, **options: Any) -> Any:
-        token = _sending.set(
-            OUTAGE_SECONDS if _is_unattended.get() or _running else retry_seconds(app.conf, options)
-        )
+        token = _sending.set(retry_seconds(app.conf, options))
         try:
             return send_task(app, *args, **options)
         except _SendError as error:

@@ -66,7 +66,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
     @waiting()
     def _with_table(self, call: Callable[[Table], T]) -> T:
         """Call once. In a task, this waits out an outage: a chord's members are sent only after it."""
-        return session_of(for_caller(self._address)).with_table("results", call)
+        return session_of(for_caller(self._address, is_backend=True)).with_table("results", call)
 
     @waiting()
     def _patiently(self, call: Callable[[Table], T]) -> T:
