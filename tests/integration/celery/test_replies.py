@@ -9,7 +9,7 @@ from kombu import Connection, Consumer, Producer
 
 from millpond.celery import _replies
 from millpond.celery.session import session_of
-from millpond.errors import UnknownTopic
+from millpond.errors import Forbidden, UnknownTopic
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 
@@ -81,3 +81,34 @@ def test_a_deleted_topic_is_told_to_those_who_wait_and_is_made_again(connection,
         with pytest.raises(UnknownTopic):
             connection.drain_events(timeout=WAIT_SECONDS)
     assert fill(connection, 1).get().payload == 0
+
+
+def test_a_result_in_a_topic_that_a_worker_has_made_again_arrives(connection, admin, name, caplog):
+    fill(connection, 0)
+    admin.delete_topic(f"{name}.exchange-")
+    block_until(lambda: "cannot receive results" in caplog.text)
+    Producer(connection).publish(7, routing_key="results")
+    assert block_until(declared(connection, "results").get).payload == 7
+
+
+@pytest.mark.parametrize("then", ["sends", "waits again"])
+def test_each_result_arrives_once_after_the_reader_has_failed(connection, replies, monkeypatch, then):
+    def refuse(_):
+        raise Forbidden(principal="ann", operation="read", resource="topic:results")
+
+    messages = []
+    with Consumer(connection, [fill(connection, 1)], on_message=messages.append):
+        connection.drain_events(timeout=WAIT_SECONDS)
+        with monkeypatch.context() as patch:
+            patch.setattr(replies, "sort", refuse)
+            block_until(lambda: replies._reader is None)
+        Producer(connection).publish(1, routing_key="results")
+        if then == "sends":
+            declared(connection, "results")
+        else:
+            with pytest.raises(Forbidden):
+                connection.drain_events(timeout=WAIT_SECONDS)
+        Producer(connection).publish(2, routing_key="results")
+        for _ in range(2):
+            connection.drain_events(timeout=WAIT_SECONDS)
+    assert [each.payload for each in messages] == [0, 1, 2]

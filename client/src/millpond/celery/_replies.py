@@ -61,6 +61,10 @@ class Replies:
     def __contains__(self, name: str) -> bool:
         return name in self._queues
 
+    @property
+    def is_reading(self) -> bool:
+        return self._reader is not None
+
     def declare(self, session: Session, name: str, expires: float | None) -> None:
         """Keep a queue's results from now on, until it has been unused for `expires` seconds."""
         if self._reader is None:
@@ -77,11 +81,11 @@ class Replies:
         feed.wake()
 
     def receive(self, session: Session, name: str) -> Arrival | None:
-        """Take one result if there is one."""
+        """Take one result if there is one. Otherwise replace a reader that has failed."""
         while True:
             with self._lock:
                 if (queue := self._queues.get(name)) is None or not queue.offsets:
-                    return None
+                    break
                 value = self._remove(offset := queue.offsets[0])
             settle = partial(self._settle, name, offset, value)
             try:
@@ -90,6 +94,9 @@ class Replies:
             except BaseException:  # the next call is to find it, whatever has ended this one
                 settle("release", "")
                 raise
+        if self._reader is None:
+            self._start(session)
+        return None
 
     def close(self) -> None:
         reader, self._reader, self._next = self._reader, None, None
@@ -100,8 +107,9 @@ class Replies:
         # Without the lock, behind which each thread would wait out an outage in turn.
         start = exchanges.end_of(session, exchanges.DEFAULT)
         with self._lock:
-            self._next = start if self._next is None else min(start, self._next)
-            self._reader = self._reader or _Reader(self, session, self._next)
+            if self._reader is None:
+                self._next = start if self._next is None else self._next
+                self._reader = _Reader(self, session, self._next)
 
     def sort(self, records: Iterable[Record[Any, Any]]) -> None:
         """Keep the records that are results for these queues."""
@@ -113,12 +121,13 @@ class Replies:
 
     def fail(self, error: Exception) -> None:
         """Tell those who wait that the reader has ended."""
-        log.error("cannot receive results until the next task is sent: %s", error)
+        log.error("cannot receive results until a caller asks again: %s", error)
         with self._lock:
             self._reader = None
-            self._next = None if isinstance(error, UnknownTopic | OffsetOutOfRange) else self._next
+            if isinstance(error, UnknownTopic | OffsetOutOfRange):
+                self._next = 0  # a worker may make the topic again, and write to it, before we look
             for feed in [feed for queue in self._queues.values() for feed in queue.feeds]:
-                feed.inbox.put([partial(fail, error)])
+                feed.fail(error)
 
     def _settle(self, name: str, offset: int, value: bytes, verdict: Verdict, reason: str) -> None:
         if verdict in ("nack", "release"):  # Celery puts back a state that it has only looked at
@@ -217,6 +226,7 @@ class ReplyFeed:
         self._session = session
         self._deliver = deliver
         self._is_awake = self._is_stopped = False
+        self._error: Exception | None = None
         self._replies = replies_of(session)
         self._replies.subscribe(self)
 
@@ -228,9 +238,24 @@ class ReplyFeed:
     def stop(self) -> None:
         self._is_stopped = True
 
+    def fail(self, error: Exception) -> None:
+        """Raise an error in the connection's next wait, unless another reader runs by then."""
+        self._error = error
+        self.wake()
+
     def _deliver_next(self) -> bool:
         self._is_awake = False
-        if self._is_stopped or (arrival := self._replies.receive(self._session, self.queue)) is None:
+        if self._is_stopped:
+            return False
+        error, self._error = self._error, None
+        try:
+            if error is not None and not self._replies.is_reading:
+                fail(error)
+            arrival = self._replies.receive(self._session, self.queue)
+        except BaseException:  # the next wait is to try again, whatever has ended this one
+            self.wake()
+            raise
+        if arrival is None:
             return False
         self.wake()
         return self._deliver(arrival)
