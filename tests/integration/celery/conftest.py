@@ -22,6 +22,12 @@ def _disconnected(millpond_cluster):
     millpond.celery.disconnect()
 
 
+@pytest.fixture(autouse=True)
+def _patient_gets(monkeypatch):
+    """A busy machine can take longer to hand out a message than `basic_get` waits."""
+    monkeypatch.setattr("millpond.celery.queues.RECEIVE_SECONDS", 20.0)
+
+
 @pytest.fixture(scope="module")
 def admin(millpond_cluster):
     with millpond_cluster.sync_client() as client:

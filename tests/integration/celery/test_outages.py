@@ -122,12 +122,11 @@ def test_a_sender_gives_up_declaring_a_queue(cluster, url, options):
 
 def begin_all_kinds(app, directory, **limits):
     """Start a task for each kind of next step, and return the results of those steps."""
+    result(chord([task(app, "echo", 1)], task(app, "echo"), app=app))
     warm = [task(app, "report_and_wait_for", str(directory / "warm")).delay() for _ in KINDS]
     block_until(lambda: all(each.state == "WAITING" for each in warm))
-    (directory / "warm").touch()
     first = {kind: task(app, "end_in_outage", str(directory), kind, **limits) for kind in KINDS}
     then = {kind: task(app, "echo", kind, immutable=True) for kind in KINDS}
-    result(chord([task(app, "echo", 1)], task(app, "echo"), app=app))
     callback = then["callback"].freeze()
     first["callback"].apply_async(link=then["callback"])
     results = [
@@ -136,6 +135,7 @@ def begin_all_kinds(app, directory, **limits):
         chord([first["chord"]], then["chord"], app=app).delay(),
         (first["retry"] | then["retry"]).delay(),
     ]
+    (directory / "warm").touch()  # only now, so that no time limit runs while the others are sent
     block_until(lambda: len(list(directory.glob("began-*"))) == len(KINDS))
     return results
 

@@ -45,6 +45,7 @@ def test_a_pool_without_processes_runs_tasks_and_acknowledges_them_all(with_work
         header = [task(app, "add", number, number) for number in range(30)]
         assert result(chord(header, task(app, "total"), app=app)) == 870
         assert list(ask(app).ping().values()) == [{"ok": "pong"}]
+        block_until(lambda: not admin.describe_queue(*queue_of(app)).leased)  # a result precedes its ack
     queue = admin.describe_queue(*queue_of(app))
     assert (queue.ready, queue.leased, queue.waiting, queue.dead) == (0, 0, 0, 0)
 
@@ -87,6 +88,7 @@ def test_a_task_retries_from_its_child(app):
 
 
 def test_a_countdown_waits_in_the_broker_until_it_is_purged(app, admin):
+    block_until(lambda: not admin.list_scheduled(queue_of(app)[0]))  # the retries of other tests
     later = task(app, "echo", 1, countdown=3600).delay()
     (scheduled,) = admin.list_scheduled(queue_of(app)[0])
     assert scheduled.key == later.id.encode()
