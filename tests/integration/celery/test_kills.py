@@ -36,6 +36,7 @@ def kill_leader(cluster):
     return leader
 
 
+@pytest.mark.timeout(360)  # it starts over a dozen processes in turn, and each wait has its own deadline
 def test_no_task_with_acks_late_is_lost_when_children_workers_and_brokers_are_killed(tmp_path):
     def holding(beside=frozenset()):
         """The ids of the processes that have begun a task."""
