@@ -7,10 +7,11 @@ import time
 from pathlib import Path
 
 from celery import Celery, shared_task, version_info
+from celery.app.trace import trace_task
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
-from millpond.celery import _outages, backend
+from millpond.celery import _outages
 
 ODD_QUEUE = "reports/größe.dlq"
 
@@ -33,6 +34,17 @@ def make_app(url, **settings):
     )
     app.conf.update(settings)
     return app
+
+
+def run_as_worker(task, **request):
+    """Run a task in this thread, as a worker's pool does."""
+    _outages.watch_tasks()
+    return trace_task(task, "id", (), {}, {"id": "id", **request}, app=task.app)
+
+
+@shared_task
+def seven():
+    return 7
 
 
 @shared_task
@@ -116,7 +128,7 @@ def end_in_outage(self, directory, kind):
 
 if "CELERY_TEST_URL" in os.environ:
     app = make_app(os.environ["CELERY_TEST_URL"], **json.loads(os.environ["CELERY_TEST_SETTINGS"]))
-    _outages.OUTAGE_SECONDS = backend.OUTAGE_SECONDS = app.conf.get("outage_seconds", backend.OUTAGE_SECONDS)
+    _outages.OUTAGE_SECONDS = app.conf.get("outage_seconds", _outages.OUTAGE_SECONDS)
     app.conf.beat_schedule = {
         "tick": {
             "task": f"{__name__}.echo",

@@ -4,15 +4,18 @@ import pickle
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from billiard.einfo import ExceptionInfo
 from celery import canvas, exceptions, signals
 from celery.app.task import Context
-from celery.app.trace import trace_task
+from celery.worker.request import Request
+from kombu.exceptions import OperationalError
 
+from millpond.celery import _count_lost_members
 from millpond.celery.address import Address
 from millpond.celery.chords import Chord
-from millpond.celery.session import session_of
-from millpond.errors import ClientClosed, InvalidConfig
-from tests.integration.celery.project import make_app
+from millpond.celery.session import TEMPORARY_ERRORS, session_of
+from millpond.errors import ClientClosed, ClusterUnavailable, InvalidConfig
+from tests.integration.celery.project import echo, make_app, run_as_worker, seven
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 
@@ -101,8 +104,38 @@ def test_a_chord_that_follows_a_task_outlasts_the_timeouts_of_other_callers(url,
 
         header = [hasty.signature("a"), hasty.signature("b")]
         successor = canvas.chord(header, hasty.signature("body"), app=hasty)
-        trace_task(first, "id", (), {}, {"chain": [successor], "ignore_result": True}, app=hasty)
+        run_as_worker(first, chain=[successor], ignore_result=True)
     assert bodies(app) == [7, 7]
+
+
+@pytest.mark.parametrize("kind", ["task", "chord"])
+@pytest.mark.parametrize("through", ["apply", "thread"])
+def test_what_a_task_sends_indirectly_outlasts_the_timeouts_of_other_callers(url, app, through, kind):
+    # As if the cluster were away for longer, from before the first connection.
+    with make_app(f"{url}?timeout=1e-9", broker_connection_timeout=1e-9, task_publish_retry=False) as hasty:
+
+        def send():
+            mail = hasty.signature("mail", [7])
+            (mail if kind == "task" else canvas.chord([mail], hasty.signature("body"), app=hasty)).delay()
+
+        @hasty.task(shared=False)
+        def outer():
+            if through == "apply":
+                hasty.task(send, shared=False).apply(throw=True)
+            else:
+                with ThreadPoolExecutor(1) as threads:
+                    threads.submit(send).result()
+
+        assert run_as_worker(outer).retval is None
+        assert bodies(app) == [7]
+        with pytest.raises((OperationalError, *TEMPORARY_ERRORS)):  # no worker runs this one
+            outer.apply(throw=True)
+
+
+def test_the_look_for_an_earlier_success_outlasts_the_timeouts_of_other_callers(url, app):
+    with make_app(f"{url}?timeout=1e-9", worker_deduplicate_successful_tasks=True) as hasty:
+        run_as_worker(hasty.tasks[seven.name], delivery_info={"redelivered": True})
+    assert app.backend.get_result("id") == 7
 
 
 def test_a_frozen_chord_runs_again(app):
@@ -125,6 +158,28 @@ def test_a_member_that_dies_before_it_starts_the_body_does_so_when_it_comes_agai
         assert chord.join("b", 1, b"B") == [b"A", b"B"]
 
     session_of(Address.parse(url, WAIT_SECONDS)).with_table("results", check)
+
+
+@pytest.mark.skipif(not hasattr(Request, "_success_was_stored"), reason="this Celery runs the member again")
+def test_a_lost_member_that_cannot_be_counted_is_requeued(app, monkeypatch):
+    def give_up(*_):
+        raise ClusterUnavailable(tried={})
+
+    monkeypatch.setattr(Request, "_success_was_stored", Request._success_was_stored)  # to restore it
+    _count_lost_members()
+    monkeypatch.setattr(app.backend, "on_chord_part_return", give_up)
+    sent = app.send_task(echo.name, [7], group_id="g", chord=app.signature("body"))
+    app.backend.mark_as_done(sent.id, 7)
+    with app.connection() as connection:
+        message = connection.default_channel.basic_get("celery")
+        request = Request(message, app=app, on_reject=message.reject_log_error)
+        try:
+            raise exceptions.WorkerLostError
+        except exceptions.WorkerLostError:
+            with pytest.raises(ClusterUnavailable):
+                request.on_failure(ExceptionInfo())
+        assert block_until(lambda: bodies(app)) == [7]
+        assert message.acknowledged
 
 
 def test_a_child_of_the_pool_closes_its_client_before_it_ends(url):

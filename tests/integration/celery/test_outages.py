@@ -1,5 +1,7 @@
 """Senders and real workers while their broker is paused, so that nobody knows what it has got."""
 
+import re
+import warnings
 from contextlib import contextmanager
 
 import pytest
@@ -7,12 +9,12 @@ from celery import Celery, chord, version_info
 from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from kombu.exceptions import OperationalError
 
-from millpond.celery import disconnect, queues
+from millpond.celery import _outages, disconnect, queues
 from millpond.celery._outages import OUTAGE_SECONDS, retry_seconds
 from millpond.celery.address import Address
 from millpond.tasks.app import TIMEOUT_SECONDS
 from millpond.testing import LocalCluster
-from tests.integration.celery.project import make_app
+from tests.integration.celery.project import make_app, run_as_worker, seven
 from tests.integration.celery.test_workers import result, task
 from tests.support.awake import awake
 from tests.support.waiting import WAIT_SECONDS, block_until
@@ -72,8 +74,8 @@ def test_a_retry_policy_lasts_as_long_as_its_pauses(options, seconds):
     assert retry_seconds(Celery(set_as_current=False).conf, options) == seconds
 
 
-@pytest.mark.parametrize(("options", "seconds"), [({}, 1), ({"retry_policy": {"max_retries": 5}}, 2)])
-def test_a_send_whose_outcome_is_unknown_is_not_repeated(cluster, url, monkeypatch, options, seconds):
+def pause_at_sends(cluster, monkeypatch):
+    """Let each send meet an outage, and return the list that notes them."""
     send, sends = queues.send, []
 
     def send_in_outage(*args, **more):
@@ -81,14 +83,33 @@ def test_a_send_whose_outcome_is_unknown_is_not_repeated(cluster, url, monkeypat
         with paused(cluster):
             send(*args, **more)
 
+    monkeypatch.setattr(queues, "send", send_in_outage)
+    return sends
+
+
+@pytest.mark.parametrize(("options", "seconds"), [({}, 1), ({"retry_policy": {"max_retries": 5}}, 2)])
+def test_a_send_whose_outcome_is_unknown_is_not_repeated(cluster, url, monkeypatch, options, seconds):
     with make_app(f"{url}?timeout=1") as app:
         block_until(lambda: sent(app, **options))
-        monkeypatch.setattr(queues, "send", send_in_outage)
+        sends = pause_at_sends(cluster, monkeypatch)
         with pytest.raises(OperationalError, match=f"within {seconds} s"):
             app.send_task("mail", **options)
         assert len(sends) == 1
         monkeypatch.undo()
         block_until(lambda: sent(app, **options))
+
+
+def test_a_task_without_acks_late_sends_its_callback_once_and_then_fails(cluster, url, monkeypatch):
+    monkeypatch.setattr(_outages, "LAST_CHANCE_SECONDS", 2)
+    with make_app(f"{url}?timeout=1", task_acks_late=False, result_backend="cache+memory://") as app:
+        first, callbacks = app.tasks[seven.name], [app.signature("mail")]
+        with warnings.catch_warnings(action="ignore"):  # early releases of Celery warn of such a failure
+            block_until(lambda: run_as_worker(first, callbacks=callbacks).info is None)
+            sends = pause_at_sends(cluster, monkeypatch)
+            failure = run_as_worker(first, callbacks=callbacks).info
+    assert len(sends) == 1
+    assert (failure.state, type(failure.retval)) == ("FAILURE", OperationalError)
+    assert "within 2 s" in str(failure.retval)
 
 
 @pytest.mark.parametrize("options", [{"queue": "new", "ignore_result": True}, {}], ids=["tasks", "results"])
@@ -101,12 +122,11 @@ def test_a_sender_gives_up_declaring_a_queue(cluster, url, options):
 
 def begin_all_kinds(app, directory, **limits):
     """Start a task for each kind of next step, and return the results of those steps."""
+    result(chord([task(app, "echo", 1)], task(app, "echo"), app=app))
     warm = [task(app, "report_and_wait_for", str(directory / "warm")).delay() for _ in KINDS]
     block_until(lambda: all(each.state == "WAITING" for each in warm))
-    (directory / "warm").touch()
     first = {kind: task(app, "end_in_outage", str(directory), kind, **limits) for kind in KINDS}
     then = {kind: task(app, "echo", kind, immutable=True) for kind in KINDS}
-    result(chord([task(app, "echo", 1)], task(app, "echo"), app=app))
     callback = then["callback"].freeze()
     first["callback"].apply_async(link=then["callback"])
     results = [
@@ -115,6 +135,7 @@ def begin_all_kinds(app, directory, **limits):
         chord([first["chord"]], then["chord"], app=app).delay(),
         (first["retry"] | then["retry"]).delay(),
     ]
+    (directory / "warm").touch()  # only now, so that no time limit runs while the others are sent
     block_until(lambda: len(list(directory.glob("began-*"))) == len(KINDS))
     return results
 
@@ -144,6 +165,11 @@ def test_next_steps_run_after_an_outage_that_outlasts_the_time_limit(
             result(task(app, "report_and_wait_for", str(tmp_path / "never"), **{limit: 0.3}))
 
 
+def abandoned(log):
+    """Count the tasks that have given up in the outage. On a busy machine, others can do so before it."""
+    return len(re.findall(r"end_in_outage\S+ will run again", log.read_text()))
+
+
 def test_a_task_runs_again_after_an_outage_that_outlasts_its_wait(with_worker, cluster, url, tmp_path):
     log = tmp_path / "log"
     flags = "--concurrency=4", "--without-mingle", "--without-heartbeat", f"--logfile={log}"
@@ -151,8 +177,27 @@ def test_a_task_runs_again_after_an_outage_that_outlasts_its_wait(with_worker, c
         results = begin_all_kinds(app, tmp_path)
         with paused(cluster):
             (tmp_path / "away").touch()
-            block_until(lambda: log.read_text().count("will run again") >= len(KINDS))
+            block_until(lambda: abandoned(log) >= len(KINDS))
             for path in tmp_path.glob("began-*"):
                 path.unlink()
         assert tuple(each.get(timeout=WAIT_SECONDS) for each in results) == KINDS
         block_until(lambda: len(list(tmp_path.glob("began-*"))) == len(KINDS))
+
+
+def test_a_member_that_is_skipped_for_its_stored_success_is_counted(with_worker, cluster, url, tmp_path):
+    log, began = tmp_path / "log", tmp_path / "began-stored"
+    flags = "--concurrency=1", "--without-mingle", "--without-heartbeat", f"--logfile={log}"
+    settings = {"outage_seconds": 3, "worker_deduplicate_successful_tasks": True}
+    with with_worker(*flags, url=f"{url}?timeout=3", **settings), make_app(url) as app:
+        header = [task(app, "echo", 1), task(app, "end_in_outage", str(tmp_path), "stored")]
+        body = chord(header, task(app, "echo"), app=app).delay()
+        block_until(began.exists)
+        began.unlink()
+        app.backend.store_result(
+            body.parent[1].id, "stored", "SUCCESS"
+        )  # an outage can begin right after this
+        with paused(cluster):
+            (tmp_path / "away").touch()
+            block_until(lambda: abandoned(log))
+        assert body.get(timeout=WAIT_SECONDS) == [1, "stored"]
+    assert not began.exists()

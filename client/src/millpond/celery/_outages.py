@@ -15,8 +15,9 @@ from functools import cache, wraps
 from typing import Any, Final
 
 from celery import Celery, states
-from celery._state import _task_stack
+from celery.app.task import Context
 from celery.exceptions import Reject
+from celery.utils.threads import LocalStack
 from kombu.exceptions import OperationalError
 
 from millpond.celery._time_limits import stalls
@@ -26,6 +27,8 @@ from millpond.errors import PartialDelivery
 
 OUTAGE_SECONDS: Final = 600.0
 """How long a task's outcome, and what workers and beat send, wait for a cluster that is away."""
+LAST_CHANCE_SECONDS: Final = 3600.0
+"""The same for a task without `acks_late`, which cannot run again."""
 OUTAGE_ERRORS: Final[tuple[type[Exception], ...]] = (*TEMPORARY_ERRORS, PartialDelivery)
 RETRIES_MAX: Final = 1000
 """A policy with more retries than this counts as one without an end."""
@@ -33,7 +36,8 @@ RETRIES_MAX: Final = 1000
 _sending: Final[ContextVar[float | None]] = ContextVar("sending", default=None)
 """While Celery sends a task: the seconds that its sender asks to wait."""
 _is_unattended: Final = ContextVar("is_unattended", default=False)
-_can_requeue: Final = ContextVar("can_requeue", default=False)
+_traced: Final = LocalStack()
+"""The task that a worker runs in this thread. Celery's own stack begins later and ends earlier."""
 _running: Final[list[str]] = []
 """The tasks that this process runs. The threads that they start inherit no context."""
 
@@ -42,30 +46,46 @@ class _Abandoned(BaseException):
     """Ends a task that is to run again. Celery would take an `Exception` for a failure, and acknowledge."""
 
 
+class _SendError(Exception):
+    """Ends a send that may have been written. Celery repeats a callback after an `OperationalError`."""
+
+
 def is_in_task() -> bool:
     """Whether a worker runs a task in this thread. That includes sending its retry or its successors."""
-    requests = (request for task in _task_stack.stack or () for request in task.request_stack.stack or ())
-    return any(not (request.is_eager or request.called_directly) for request in requests)
+    return _traced.top is not None
 
 
-def for_caller(address: Address) -> Address:
-    """Return the address with the timeout that suits this thread's caller."""
-    seconds = OUTAGE_SECONDS if is_in_task() else _sending.get() or 0
+def outage_seconds() -> float:
+    """Return how long this thread waits if it waits out an outage."""
+    return LAST_CHANCE_SECONDS if is_in_task() and not _traced.top.acks_late else OUTAGE_SECONDS
+
+
+def is_patient() -> bool:
+    """Whether this thread waits out an outage: it runs a task, or sends for a worker or beat."""
+    return is_in_task() or (_sending.get() is not None and (_is_unattended.get() or bool(_running)))
+
+
+def for_caller(address: Address, *, is_backend: bool = False) -> Address:
+    """Return the address with the timeout that suits this thread's caller.
+
+    A task's thread also waits for the backend, in which a chord begins before anything is sent.
+    """
+    seconds = outage_seconds() if is_patient() or (is_backend and _running) else _sending.get() or 0
     return replace(address, timeout=seconds) if seconds > address.timeout else address
 
 
 @contextmanager
 def waiting() -> Iterator[None]:
-    """Surround calls to the cluster. If they fail while Celery sends a task, kombu does not repeat them."""
+    """Surround calls to the cluster. If they fail while Celery sends a task, nobody repeats them."""
     try:
         with nullcontext() if (own := stalls.get()) is None else own.counting():
             yield
     except OUTAGE_ERRORS as error:
-        if _can_requeue.get() and is_in_task():
+        if is_in_task() and _traced.top.acks_late:
             raise _Abandoned(str(error)) from error
         if _sending.get() is None:
             raise
-        raise OperationalError(str(error)) from error
+        raise _SendError(str(error)) from error
 
 
 def note_unattended(**_: Any) -> None:
@@ -79,11 +99,11 @@ def watch_sends() -> None:
 
     @wraps(send_task)
     def watched(app: Any, /, *args: Any, **options: Any) -> Any:
-        token = _sending.set(
-            OUTAGE_SECONDS if _is_unattended.get() or _running else retry_seconds(app.conf, options)
-        )
+        token = _sending.set(retry_seconds(app.conf, options))
         try:
             return send_task(app, *args, **options)
+        except _SendError as error:
+            raise OperationalError(str(error)) from error.__cause__
         finally:
             _sending.reset(token)
 
@@ -117,19 +137,23 @@ def watch_tasks() -> None:
     def build_watched(name: str, task: Any, *args: Any, **options: Any) -> Callable[..., Any]:
         run: Callable[..., Any] = build(name, task, *args, **options)
 
-        def watched(task_id: str, *rest: Any, **more: Any) -> Any:
+        def watched(task_id: str, args: Any, kwargs: Any, request: Any = None) -> Any:
             if (own := stalls.get()) is not None:
                 own.clear()
-            token = _can_requeue.set(bool(task.acks_late))
+            _traced.push(task)
             _running.append(task_id)
             try:
-                return run(task_id, *rest, **more)
+                outcome = run(task_id, args, kwargs, request)
+                is_skipped = outcome.info is None and outcome.runtime is None  # it had succeeded before
+                if is_skipped and hasattr(task.backend, "count_succeeded"):
+                    task.backend.count_succeeded(Context(request))
             except _Abandoned as error:
                 log.error("task %s[%s] will run again, since the cluster is away: %s", name, task_id, error)
-                return requeued(str(error))
+                outcome = requeued(str(error))
             finally:
                 _running.remove(task_id)
-                _can_requeue.reset(token)
+                _traced.pop()
+            return outcome
 
         return run if options.get("eager") else watched
 

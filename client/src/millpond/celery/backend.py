@@ -17,7 +17,7 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from millpond import ABSENT, Entry, VersionConflict
 from millpond.celery import _options
-from millpond.celery._outages import OUTAGE_ERRORS, OUTAGE_SECONDS, for_caller, waiting
+from millpond.celery._outages import OUTAGE_ERRORS, for_caller, outage_seconds, waiting
 from millpond.celery.address import Address
 from millpond.celery.chords import Chord
 from millpond.celery.session import TEMPORARY_ERRORS, Table, log, session_of
@@ -66,12 +66,12 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
     @waiting()
     def _with_table(self, call: Callable[[Table], T]) -> T:
         """Call once. In a task, this waits out an outage: a chord's members are sent only after it."""
-        return session_of(for_caller(self._address)).with_table("results", call)
+        return session_of(for_caller(self._address, is_backend=True)).with_table("results", call)
 
     @waiting()
     def _patiently(self, call: Callable[[Table], T]) -> T:
         """Repeat a call through an outage. It has to bear being repeated after it has taken effect."""
-        until = time.monotonic() + OUTAGE_SECONDS
+        until = time.monotonic() + outage_seconds()
         while True:
             try:
                 return session_of(for_caller(self._address)).with_table("results", call)
@@ -256,6 +256,11 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
             )
             self.chord_error_from_stack(body, failure)
         self._patiently(lambda table: self._chord(table, group_id).finish())
+
+    def count_succeeded(self, request: Any) -> None:
+        """Count a member that Celery skips. It may have ended between its result and its count."""
+        if request.chord and (meta := self.get_task_meta(request.id))["status"] == states.SUCCESS:
+            self.on_chord_part_return(request, states.SUCCESS, meta["result"])
 
     def _header_results(self, group_id: str, parts: list[bytes]) -> list[Any]:
         """Return the argument of a chord's body. Raises ChordError if a member has failed."""
