@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import groupby
 
-from millpond._core.tasks.batches import Planned, enqueue_batch, relay_part
+from millpond._core.tasks.batches import Planned, enqueue_batch, read_record, relay_part
 from millpond._core.tasks.enqueueing import Enqueued
 from millpond._core.tasks.jobs import Jobs
+from millpond.tasks.job import warn_if_other
 from millpond.tasks.task import Prepared
 
 
@@ -26,6 +27,8 @@ async def send_prepared(jobs: Jobs, prepared: Sequence[Prepared], *, is_stored: 
             continue
         planned = Planned(record, calls, then) if record.size else Planned(record, [], calls[0])
         sent = await relay_part(jobs, planned) if is_stored else (await enqueue_batch(jobs, planned))[1]
+        if record.name and not any(each.is_new for each in sent):
+            warn_if_other(await read_record(jobs.port, record.id), record)
         # The batch that has this name may have another size.
         found += [*sent, *(Enqueued(it.id, not record.size) for it in calls[len(sent) :])][: len(calls)]
     return found

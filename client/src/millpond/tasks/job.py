@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -248,3 +249,10 @@ def result_of(app: App, status: Status, timeout: Duration | None) -> Any:
         raise error
     task = app.find_task(status.call.task)
     return json.decode(status.result) if task is None else task.signature.result.decode(bytes(status.result))
+
+
+def warn_if_other(stored: Record | None, own: Record) -> None:
+    """Log that a batch's id was taken. It is no error: a caller that runs again may compute other jobs."""
+    if stored is not None and stored.digest != own.digest:
+        what = "batch %s exists with other jobs, so these of %s are not sent"
+        logging.getLogger("millpond").warning(what, own.name, own.task)

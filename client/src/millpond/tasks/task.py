@@ -19,7 +19,7 @@ from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, encode, 
 from millpond._core.tasks.enqueueing import Enqueued
 from millpond._core.tasks.jobs import Jobs
 from millpond.tasks.deferral import Deferral, Deferred, deferral_of
-from millpond.tasks.job import Batch, Job, batch_of, job_of
+from millpond.tasks.job import Batch, Job, batch_of, job_of, warn_if_other
 from millpond.tasks.options import KeyLimit, TaskOptions, settings_of
 from millpond.tasks.session import Work, new_id
 from millpond.tasks.signature import Signature
@@ -232,6 +232,7 @@ class Bound(Generic[P, R]):
             app, (record, found) = self._task.app, await enqueue_batch(jobs, planned)
             if record.task not in ("", planned.record.task) and app.find_task(record.task) is not self._task:
                 raise InvalidRequest(reason=f"batch {record.name} exists, with jobs of {record.task}")
+            warn_if_other(record, planned.record)
             members = [Job[R](app, each.id, record.lane, is_new=each.is_new) for each in found]
             return batch_of(app, record, members, is_new=record.token == planned.record.token)
 

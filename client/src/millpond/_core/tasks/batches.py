@@ -7,7 +7,6 @@ the id of its continuation. `members` counts the finished ones, and `guards` end
 from __future__ import annotations
 
 import hashlib
-import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -80,7 +79,6 @@ class Planned(NamedTuple):
     then: Call | None
 
 
-_log: Final = logging.getLogger("millpond")
 _decode: Final = json.Decoder(Record).decode
 
 
@@ -189,7 +187,6 @@ async def enqueue_batch(jobs: Jobs, planned: Planned) -> tuple[Record, list[Enqu
         for it in await jobs_in(port, record, range(record.size if _is_closed(record) else record.sent))
     ]
     if _is_closed(record):
-        _warn_if_other(record, own)
         return record, found
     _check_resumable(record, own)
     try:
@@ -228,8 +225,6 @@ async def relay_part(jobs: Jobs, part: Planned) -> list[Enqueued]:
     """Enqueue some members of a batch that an outbox has. It can be repeated."""
     own, port = replace(part.record, is_relayed=True), jobs.port
     record = await change_record(port, own, replace)
-    if _is_closed(record):
-        _warn_if_other(record, own)
     if record.is_cancelled or (
         record.token != own.token and _is_closed(record) and record.digest != own.digest
     ):
@@ -252,12 +247,6 @@ async def relay_part(jobs: Jobs, part: Planned) -> list[Enqueued]:
 
 def _is_closed(record: Record) -> bool:
     return record.is_sent or record.is_relayed or record.is_cancelled
-
-
-def _warn_if_other(record: Record, own: Record) -> None:
-    """It is no error, because a caller that runs again may compute other arguments."""
-    if record.digest != own.digest:
-        _log.warning("batch %s exists with other jobs, so these of %s are not sent", record.name, own.task)
 
 
 def _check_resumable(record: Record, own: Record) -> None:
