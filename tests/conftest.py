@@ -4,6 +4,7 @@ import gc
 import inspect
 import os
 import signal
+from collections import Counter
 from collections.abc import Generator
 from pathlib import Path
 
@@ -112,6 +113,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if not any(_is_in(item, path) for path in APART):
             group = next((path for path in TOGETHER if _is_in(item, path)), str(item.path))
             item.add_marker(pytest.mark.xdist_group(group))
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Sum up the skipped tests by their reasons. `-rs` lists each."""
+    skipped = terminalreporter.stats.get("skipped", ())
+    for reason, count in Counter(it.longrepr[2].removeprefix("Skipped: ") for it in skipped).most_common():
+        terminalreporter.write_line(f"{count:4} skipped: {reason}")
 
 
 def _is_in(item: pytest.Item, path: str) -> bool:
