@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
-from functools import partial
+from functools import cache, partial
 from typing import Any, Generic, Literal, Self, TypeVar
 
 from millpond import consumer as asyncio_consumer
@@ -132,7 +132,9 @@ class Consumer(Closing, Generic[K, V]):
         seconds.
         """
         self._check()
-        return self._read_or_put_back(lambda: self._inner.poll(max_records, timeout))
+        connection = self._inner._connection  # noqa: SLF001 - one consumer with two surfaces
+        deadline = cache(partial(connection.deadline, timeout))  # the poll begins again after each callback
+        return self._read_or_put_back(lambda: self._inner.poll(max_records, connection.left_s(deadline())))
 
     @property
     def finished(self) -> bool:

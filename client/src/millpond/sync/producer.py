@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from datetime import datetime, tzinfo
@@ -66,16 +67,18 @@ class Delivery:
         Raises DeliveryTimeout with an unknown outcome after `timeout` seconds; the producer then goes on
         trying to deliver the record.
         """
-        timeout = in_seconds(timeout)
+        return self._result(timeout, 0.0)
+
+    def _result(self, timeout: Duration | None, used_s: float) -> Ack:
         batch, index = self._batch, self._index
         if not batch.settled:
-            self._wait(timeout)
+            self._wait(in_seconds(timeout), used_s)
         elif batch.error is not None:
             with self._shared.lock:
                 batch.claim(index)
         return batch.ack(index)
 
-    def _wait(self, timeout: float | None) -> None:
+    def _wait(self, timeout: float | None, used_s: float) -> None:
         batch, index, shared = self._batch, self._index, self._shared
         shared.thread.check()
         shared.thread.refuse_itself(Outcome.UNKNOWN)  # the record is on its way
@@ -89,7 +92,7 @@ class Delivery:
             batch.waiters[wake] = None
         in_time: bool | None = None
         try:
-            in_time = shared.thread.wait(done, timeout)
+            in_time = shared.thread.wait(done, None if timeout is None else timeout - used_s)
         finally:
             if not in_time:
                 with shared.lock:
@@ -421,8 +424,11 @@ class BoundTopic(Generic[K, V]):
         self._thread.check()
         if timeout is None:
             timeout = inner.pipeline.delivery_timeout
+        left_s = timeout
         if not inner.view.topic_id:
+            began = time.monotonic()
             self._thread.run(lambda: inner.learn(inner.pipeline.deadline(timeout)))
+            left_s -= time.monotonic() - began
         record = inner.record(value, key, headers, timestamp)
         done = threading.Lock()
         done.acquire()
@@ -441,7 +447,7 @@ class BoundTopic(Generic[K, V]):
         try:
             with self._lock:
                 accumulator.join(waiter)
-            if not self._thread.wait(done, timeout):
+            if not self._thread.wait(done, left_s):
                 raise accumulator.no_room(timeout)
             with self._lock:
                 inner.pipeline.check_writable(writes)
@@ -469,10 +475,11 @@ class BoundTopic(Generic[K, V]):
     ) -> Ack:
         """Send one record and wait until it is acknowledged; see `millpond.producer.BoundTopic.send`."""
         self._thread.refuse_itself()
+        began = time.monotonic()
         delivery = self.enqueue(
             value, key=key, headers=headers, partition=partition, timestamp=timestamp, timeout=timeout
         )
-        return delivery.result(timeout)
+        return delivery._result(timeout, time.monotonic() - began)  # noqa: SLF001 - made in this module
 
     def send_many(
         self,
