@@ -32,7 +32,7 @@ class Writer:
     def produce(self, key: bytes | None, value: bytes | None) -> tuple[int, int]:
         """Append one record without options, and return its partition and offset."""
         with self._store.tracked_call():
-            check_record(key, value, self._store.config.record_bytes_max)
+            key, value = check_record(key, value, self._store.config.record_bytes_max)
             if key is None:
                 self._check_keyless_allowed()
             keyless = self._next_keyless_partition()

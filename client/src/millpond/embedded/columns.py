@@ -81,8 +81,8 @@ def columns_of(
     header_bytes = 0 if way.headers is None else _size_of(way.headers)
     if header_bytes > bytes_max:
         raise RecordTooLarge(size_bytes=header_bytes, limit_bytes=bytes_max)
-    for index, (key, value) in enumerate(pairs):
-        check_record(key, value, bytes_max)
+    for index, (given_key, given_value) in enumerate(pairs):
+        key, value = check_record(given_key, given_value, bytes_max)
         number = place or (keyless if key is None else partition_for(key, partitions))
         column = columns.get(number)
         if column is None:
@@ -91,14 +91,22 @@ def columns_of(
     return columns
 
 
-def check_record(key: bytes | None, value: bytes | None, bytes_max: int) -> None:
-    """Raise TypeError for anything but bytes or None, and RecordTooLarge."""
-    for name, part in (("key", key), ("value", value)):
-        if part is not None and not isinstance(part, bytes):
-            raise TypeError(f"{name} must be bytes or None, not {type(part).__name__}; encode it first")
+def _as_bytes(name: str, part: object) -> bytes:
+    if not isinstance(part, bytes | bytearray | memoryview):
+        raise TypeError(f"{name} must be bytes or None, not {type(part).__name__}; encode it first")
+    return bytes(part)
+
+
+def check_record(key: bytes | None, value: bytes | None, bytes_max: int) -> Pair:
+    """Return the record, with buffers copied to bytes. Raises TypeError and RecordTooLarge."""
+    if key is not None and type(key) is not bytes:
+        key = _as_bytes("key", key)
+    if value is not None and type(value) is not bytes:
+        value = _as_bytes("value", value)
     size_bytes = len(key or b"") + len(value or b"")
     if size_bytes > bytes_max:
         raise RecordTooLarge(size_bytes=size_bytes, limit_bytes=bytes_max)
+    return key, value
 
 
 def results_of(

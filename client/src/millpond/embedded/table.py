@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import inspect
 import logging
+import math
 import threading
+import time
 from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence, ValuesView
 from contextlib import suppress
 from operator import ge
@@ -12,7 +14,10 @@ from types import TracebackType
 from typing import Any, Final, Literal, Self
 
 from millpond._core.consumer.record_batch import Reading, deserialize_record
+from millpond._core.durations import Duration, in_seconds
+from millpond._core.retry import Deadline
 from millpond._core.serdes import Encode, Key, SerdeContext, Serializer, Value, encode_with
+from millpond._core.timestamps import seconds
 from millpond.embedded._places import TOPIC
 from millpond.embedded.partition import Partition, RawRecord
 from millpond.embedded.shield import Arrivals
@@ -24,6 +29,7 @@ from millpond.wire.errors import (
     InvalidRequest,
     MillpondError,
     OffsetOutOfRange,
+    OperationTimeout,
 )
 
 OnChange = Callable[[Any, Any], object]
@@ -111,48 +117,53 @@ class Table(Mapping[Key, Value]):
 
     # --- writing --------------------------------------------------------------------------------------
 
-    def set(self, key: Key, value: Value) -> None:
+    def set(self, key: Key, value: Value, *, timeout: Duration | None = None) -> None:
         """Store a value. When this returns, it is durable as a produced record is, and this table has it. A
-        call from `on_change` does not wait for the table. Raises the errors of `Queue.produce`, and
-        ClientClosed.
+        call from `on_change` does not wait for the table. Raises the errors of `Queue.produce`,
+        ClientClosed, and OperationTimeout if the value is stored but not in the table after `timeout`.
         """
         if value is None:
             raise TypeError("a table cannot store None; use delete()")
-        self._write(key, value)
+        self._write(key, value, _deadline(timeout))
 
-    def delete(self, key: Key) -> None:
+    def delete(self, key: Key, *, timeout: Duration | None = None) -> None:
         """Delete a key, even if it is absent. Waits and raises as `set` does."""
-        self._write(key, None)
+        self._write(key, None, _deadline(timeout))
 
     def _serialized(self, field: Literal["key", "value"], item: Any) -> Any:
         encode = self._encoders.get(field)
         return item if encode is None or item is None else encode(item, SerdeContext(TOPIC, field))
 
-    def _write(self, key: Key, value: Value | None) -> None:
+    def _write(self, key: Key, value: Value | None, deadline: Deadline) -> None:
+        if key is None:
+            raise TypeError("a key of a table cannot be None")
         if self._error is not None:
             raise self._error
         number, offset = self._produce(self._serialized("key", key), self._serialized("value", value))
         if threading.current_thread() is not self._thread:
-            self._wait_until(lambda: self._positions[number] > offset)
+            self._wait_until(lambda: self._positions[number] > offset, deadline)
 
-    def catch_up(self) -> None:
+    def catch_up(self, *, timeout: Duration | None = None) -> None:
         """Wait until the table has everything that was in the queue before this call. Raises ClientClosed,
-        and InvalidRequest in `on_change`.
+        OperationTimeout, and InvalidRequest in `on_change`.
         """
         if self._error is not None:
             raise self._error
         if threading.current_thread() is self._thread:
             raise InvalidRequest(reason="on_change cannot wait for its table, which waits for it")
+        deadline = _deadline(timeout)
         self._look()
         ends = [partition.readable_end for partition in self._partitions]
         starts = [partition.bounds()[0] for partition in self._partitions]
         self._arrivals.notify()  # retention wakes nobody
-        self._wait_until(lambda: all(map(ge, self._positions, ends)))
-        self._wait_until(lambda: all(map(ge, self._starts, starts)) and not self._is_doubtful)
+        self._wait_until(lambda: all(map(ge, self._positions, ends)), deadline)
+        self._wait_until(lambda: all(map(ge, self._starts, starts)) and not self._is_doubtful, deadline)
 
-    def _wait_until(self, is_applied: Callable[[], bool]) -> None:
+    def _wait_until(self, is_applied: Callable[[], bool], deadline: Deadline) -> None:
         with self._applied:
-            self._applied.wait_for(lambda: is_applied() or self._error is not None)
+            left_s = min(deadline.left_s(time.monotonic()), threading.TIMEOUT_MAX / 2)
+            if not self._applied.wait_for(lambda: is_applied() or self._error is not None, left_s):
+                raise OperationTimeout(what="waiting for the table", timeout=deadline.timeout)
             if not is_applied() and self._error is not None:
                 raise self._error
 
@@ -248,12 +259,12 @@ class Table(Mapping[Key, Value]):
 
     # --- closing --------------------------------------------------------------------------------------
 
-    def close(self) -> None:
+    def close(self, timeout: Duration | None = None) -> None:
         """Stop following the queue. The values can still be looked up. Closing again does nothing."""
         self._stop_with_error(ClientClosed(what="table"))
         self._arrivals.notify()
         if threading.current_thread() is not self._thread:
-            self._thread.join()
+            self._thread.join(in_seconds(timeout))
 
     def _stop_with_error(self, error: MillpondError) -> None:
         with self._applied:
@@ -267,6 +278,10 @@ class Table(Mapping[Key, Value]):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+
+def _deadline(timeout: Duration | None) -> Deadline:
+    return Deadline.after(time.monotonic(), math.inf if timeout is None else seconds(timeout, "timeout"))
 
 
 def _stored_records(partition: Partition) -> Iterator[RawRecord]:

@@ -173,7 +173,6 @@ def test_flush_interval_syncs_by_itself_within_the_interval(directory: Path) -> 
     [
         ("text", b"v", "key must be bytes or None, not str"),
         (b"k", "text", "value must be bytes or None, not str"),
-        (b"k", bytearray(b"v"), "value must be bytes or None, not bytearray"),
         (b"k", 7, "value must be bytes or None, not int"),
     ],
 )

@@ -10,7 +10,7 @@ import pytest
 
 from millpond import embedded
 from millpond.embedded.queue import Queue
-from millpond.errors import ClientClosed, InvalidConfig, InvalidRecord
+from millpond.errors import ClientClosed, InvalidConfig, InvalidRecord, OperationTimeout
 
 COMPACT = {"cleanup_policy": "compact", "segment_bytes": 4096, "delete_retention_ms": 0}
 
@@ -125,6 +125,9 @@ def test_a_table_that_has_missed_a_tombstone_drops_the_key(directory):
         while queue._store.data[0].read(0, 1 << 20)[0].key == b"gone":
             queue.produce(b"kept", b"2")
             queue._store.upkeep.compact(queue._store.data[0], is_forced=True)
+        for call, *given in ((table.catch_up,), (table.set, b"kept", b"2"), (table.delete, b"other")):
+            with pytest.raises(OperationTimeout):
+                call(*given, timeout=0.01)
         may_go_on.set()
         table.catch_up()
         assert table.copy() == {b"kept": b"2"}
