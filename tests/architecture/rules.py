@@ -56,6 +56,7 @@ EARLIER_NAMES: Final = MappingProxyType(
         "millpond.rebalancing": "millpond.admin.rebalance",
         "millpond.message_trace": "millpond.admin.trace",
         "millpond.trace_search": "millpond.admin.traces",
+        "millpond.embedded.lanes": "millpond.embedded._places",
         "millpond.wire.error_base": "millpond.wire.errors.base",
         "millpond.wire.error_codes": "millpond.wire.errors.codes",
         "millpond.wire.access_errors": "millpond.wire.errors.access",
