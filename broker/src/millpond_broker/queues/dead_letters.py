@@ -22,7 +22,7 @@ from millpond_broker.core.cluster.admin_requests import new_topic
 from millpond_broker.core.cluster.companions import owned_by
 from millpond_broker.core.queues.dead_letter_format import Message, encode_dead_letters
 from millpond_broker.core.queues.lease_table import LeaseTable
-from millpond_broker.core.queues.pending_dead_letters import Letter
+from millpond_broker.core.queues.pending_dead_letters import RETENTION_MS, TOGETHER_MAX, Letter
 from millpond_broker.core.queues.progress import Posting
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event
@@ -31,10 +31,6 @@ from millpond_broker.system import Clock
 
 _log: Final = logging.getLogger(__name__)
 
-RETENTION_MS: Final = 30 * 24 * 3600 * 1000
-"""The retention of a new dead-letter topic."""
-TOGETHER_MAX: Final = 500
-"""The most dead letters in one batch."""
 TOGETHER_BYTES: Final = 256 << 10
 """The maximum number of bytes in one batch, unless it has only one dead letter."""
 READ_BYTES: Final = 1 << 20

@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final, TypeVar
 
+from millpond.embedded._letters import DeadLetters
 from millpond.embedded._places import TOPIC, Places
 from millpond.embedded.backup import Source, back_up
 from millpond.embedded.commits import Commits
@@ -53,7 +54,9 @@ _logger = logging.getLogger("millpond.embedded")
 class Store:
     """The parts of an open queue. Use them in `shield`, and inside `tracked_call`."""
 
-    def __init__(self, files: Files, path: Path, partitions: int | None, config: TopicConfig) -> None:
+    def __init__(
+        self, files: Files, path: Path, partitions: int | None, config: TopicConfig, letters_ms: float
+    ) -> None:
         self.path = path
         self.config = config
         self._pid = os.getpid()
@@ -78,10 +81,11 @@ class Store:
                 taken.callback(group_commit.close)
                 self.commits = Commits(group_commit)
                 taken.callback(self._abandon_logs)
-                self._open_logs(files, partitions)
+                self._open_logs(files, partitions, letters_ms)
                 self.intake.take_in()
                 self.upkeep = self._create_upkeep(files)
                 self.upkeep.retain()
+                self.work.trim_letters()
             except OSError as error:
                 full = error.errno in DISK_FULL
                 raise (
@@ -90,7 +94,7 @@ class Store:
             self.upkeep.start()
             self._taken = taken.pop_all()
 
-    def _open_logs(self, files: Files, partitions: int | None) -> None:
+    def _open_logs(self, files: Files, partitions: int | None, letters_ms: float) -> None:
         settings = load_settings(files, self._directory, partitions, self.config.flush)
         config = self.config
         options = log_options_of(config, prepares_space=False)  # nothing runs when it is idle
@@ -136,7 +140,15 @@ class Store:
         self.work = WorkQueues(
             files,
             self.path,
-            topic=TOPIC,
+            letters=DeadLetters(
+                files,
+                self.path,
+                settings,
+                self.commits,
+                retention_ms=letters_ms,
+                open_log=open_single,
+                exists=exists,
+            ),
             settings=settings,
             places=self.places,
             is_compacted=config.cleanup_policy != "delete",
@@ -202,10 +214,16 @@ class Store:
                 self.path,
                 records=lambda: [*self.places.messages.values(), *self.work.logs()[1]],
                 positions=[*progress, *scheduled, self._offsets_log],
-                pause=self.intake.scheduler.turn,
+                pause=self._posting_nothing(),
                 is_compacted=self.config.cleanup_policy != "delete",
             )
             back_up(self._files, source, to)
+
+    @contextmanager
+    def _posting_nothing(self) -> Iterator[None]:
+        """A copy whose logs were ahead of its stored sequences would take new postings for repetitions."""
+        with self.intake.scheduler.turn, self.work.letters.posting:
+            yield
 
     def close(self) -> None:
         """Wait for running calls, and release everything. Raises as `Queue.close`."""

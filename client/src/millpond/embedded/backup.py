@@ -34,8 +34,8 @@ _READ_BYTES: Final = 1 << 20
 
 class Source:
     """The logs to back up. `records` returns the logs of messages. `positions` are the logs with the progress
-    of groups and workers, and with scheduled messages. Holding `pause` stops scheduled messages from being
-    posted.
+    of groups and workers, and with scheduled messages. Holding `pause` stops scheduled messages and dead
+    letters from being posted.
     """
 
     def __init__(
@@ -120,6 +120,10 @@ class _BackupWriter:
             ends = {each: each.bounds()[1] for each in source.records()}
         records = [(each, self._open(each, source)) for each in ends]
         for each, copy in records:
+            with each.lock:
+                first = each.log.first_offset
+            if first > copy.log.log_end:  # a copy must not use the offsets of deleted records again
+                copy.log.restart_at(first)
             for piece in _batches_from(each, copy.log.log_end, ends[each]):
                 _append(copy, piece)
         self._sync([copy for _, copy in records])

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from millpond._core.consumer.record_batch import PackedBatch
 from millpond.wire.batch import Batch, decode_batch
-from millpond.wire.errors import CorruptBatch, Outcome, OutOfOrderSequence, StorageFailed
+from millpond.wire.errors import CorruptBatch, OffsetOutOfRange, Outcome, OutOfOrderSequence, StorageFailed
 from millpond.wire.record import Record
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.scan import StoredBatch
@@ -96,6 +96,11 @@ class Partition:
             appended = self.log.append([batch], LEADER_EPOCH)
             return PendingAppend(self, self.log.generation, *appended)
 
+    def all_appended(self) -> PendingAppend:
+        """A ticket for all appends so far."""
+        with self.lock:
+            return PendingAppend(self, self.log.generation, self.log.log_start, self.log.log_end)
+
     def read(self, offset: int, bytes_max: int) -> list[RawRecord]:
         """Read a few batches of records from `offset` on. The result is empty at the readable end.
 
@@ -114,6 +119,16 @@ class Partition:
             if records and records[0].offset < offset:
                 records = [record for record in records if record.offset >= offset]
         return records
+
+    def read_remaining(self, offset: int, bytes_max: int) -> list[RawRecord]:
+        """As `read`, but from the log start if that is later."""
+        while True:
+            try:
+                return self.read(offset, bytes_max)
+            except OffsetOutOfRange:
+                if offset >= (start := self.bounds()[0]):
+                    raise
+                offset = start
 
     def read_packed(self, offset: int, bytes_max: int) -> list[PackedBatch]:
         """Read a few whole batches from `offset`, or from a later log start. Raises as `read`."""

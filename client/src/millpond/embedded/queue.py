@@ -36,7 +36,7 @@ from millpond.embedded.lazy_table import LazyTable
 from millpond.embedded.partition import RawRecord
 from millpond.embedded.scheduled import Scheduler
 from millpond.embedded.sending import HeadersLike, at_once, later
-from millpond.embedded.single_messages import SingleMessages, WorkCounts
+from millpond.embedded.single_messages import Filter, SingleMessages, WorkCounts
 from millpond.embedded.stats import QueueStats
 from millpond.embedded.table import Table
 from millpond.embedded.worker import Worker, check_options
@@ -49,6 +49,7 @@ from millpond.wire.names import check_group_name
 from millpond.wire.partitioner import partition_for
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.metadata.topic_config import TopicConfig
+from millpond_broker.core.queues.pending_dead_letters import RETENTION_MS
 from millpond_broker.storage.files import Files
 
 T = TypeVar("T")
@@ -62,9 +63,16 @@ class Queue:
     and ForkedClient in a forked child process.
     """
 
-    def __init__(self, files: Files, path: Path, partitions: int | None, config: TopicConfig) -> None:
+    def __init__(
+        self,
+        files: Files,
+        path: Path,
+        partitions: int | None,
+        config: TopicConfig,
+        letters_ms: float = RETENTION_MS,
+    ) -> None:
         self.path = path
-        self._store = Store(files, path, partitions, config)
+        self._store = Store(files, path, partitions, config, letters_ms)
         self._writer = Writer(self._store)
         self._reader = Reader(self._store)
         self._messages = SingleMessages(self._store.work)
@@ -358,9 +366,45 @@ class Queue:
         cancel = self._messages.cancel
         return self._run(self._with_messages, cancel, group, checked_key(key), checked_wait(wait))
 
-    def redrive(self, group: str, *, key: bytes) -> int:
-        """Deliver the message with this key to a group again if it is a dead letter. Returns 1 or 0."""
-        return self._run(self._with_messages, self._messages.redrive, group, checked_key(key))
+    def redrive(
+        self,
+        group: str,
+        *,
+        since: int | datetime | None = None,
+        reason: str | None = None,
+        limit: int | None = None,
+        id: str | None = None,  # noqa: A002 - as on a cluster
+        key: bytes | None = None,
+        dry_run: bool = False,
+    ) -> int:
+        """Deliver a group's dead letters to it again, as `Admin.redrive` does: all, or those that match.
+
+        Returns their number. Without `key`, it raises UnknownGroup if the group has never had a worker.
+        """
+        wanted = Filter.of(since, reason, limit, id)
+        if key is None:
+            return self._run(self._with_messages, self._messages.redrive_all, group, wanted, dry_run)
+        if wanted != Filter():
+            raise InvalidConfig(key="key", reason="cannot be combined with since, reason, limit or id")
+        return self._run(self._with_messages, self._messages.redrive, group, checked_key(key), dry_run)
+
+    def purge(
+        self,
+        group: str,
+        *,
+        state: MessageState | None = None,
+        since: int | datetime | None = None,
+        reason: str | None = None,
+        limit: int | None = None,
+        id: str | None = None,  # noqa: A002 - as on a cluster
+        dry_run: bool = False,
+    ) -> int:
+        """Discard a group's messages, as `Admin.purge` does: all but dead letters, or those in one `state`.
+
+        Returns their number. Raises UnknownGroup if the group has never had a worker.
+        """
+        wanted = Filter.of(since, reason, limit, id)
+        return self._run(self._with_messages, self._messages.purge, group, state, wanted, dry_run)
 
     def describe(self, group: str) -> WorkCounts:
         """Count a group's messages by state."""
@@ -371,11 +415,20 @@ class Queue:
         group: str,
         *,
         state: MessageState = "ready",
+        since: int | datetime | None = None,
+        reason: str | None = None,
         limit: int = 100,
         after: Mapping[TopicPartition, int] | None = None,
     ) -> list[MessageStatus]:
         """List a group's messages in one state without taking them, as `Admin.peek` does."""
-        return self._run(self._with_messages, self._messages.peek, group, state, limit, after or {})
+        return self._run(
+            self._with_messages,
+            self._messages.peek,
+            group,
+            state,
+            Filter.of(since, reason, limit),
+            after or {},
+        )
 
     def _with_messages(self, function: Callable[..., T], group: str, *given: object) -> T:
         check_group_name(group)
@@ -385,7 +438,8 @@ class Queue:
 
     def dead_letters(self) -> Iterator[RawRecord]:
         """Iterate over the messages that no worker could handle, the oldest first. Their headers give the
-        reason (`millpond-dead-reason`) and the group.
+        reason (`millpond-dead-reason`) and the group. Those that were purged, cancelled, or handled after a
+        redrive are left out.
         """
         offset = 0
         while records := self._run(self._dead_letters, offset):

@@ -68,12 +68,22 @@ def check_open_files(partitions: int) -> None:
 class Settings:
     """The settings that cannot change after the creation of a queue."""
 
-    def __init__(self, topic_id: str, partitions: int, flush: str, *, has_workers: bool = False) -> None:
+    def __init__(
+        self,
+        topic_id: str,
+        partitions: int,
+        flush: str,
+        *,
+        has_workers: bool = False,
+        letters_expire_from: int | None = 0,
+    ) -> None:
         self.topic_id = topic_id
         self.partitions = partitions
         self.flush = flush
         self.has_workers = has_workers
         """Whether the queue has had a worker while not compacted. If so, it is never compacted (rule 34)."""
+        self.letters_expire_from = letters_expire_from
+        """Dead letters before this offset are from a version that kept them for ever. None: all are."""
 
 
 def stored_settings(files: Files, path: Path) -> Settings | None:
@@ -85,7 +95,13 @@ def stored_settings(files: Files, path: Path) -> Settings | None:
     if stored is None:
         return None
     has_workers = stored.get("has_workers", False)
-    return Settings(stored["topic_id"], stored["partitions"], stored["flush"], has_workers=has_workers)
+    return Settings(
+        stored["topic_id"],
+        stored["partitions"],
+        stored["flush"],
+        has_workers=has_workers,
+        letters_expire_from=stored.get("letters_expire_from"),
+    )
 
 
 def store_settings(files: Files, path: Path, settings: Settings) -> None:
@@ -95,15 +111,24 @@ def store_settings(files: Files, path: Path, settings: Settings) -> None:
 
 def note_workers(files: Files, path: Path, settings: Settings) -> None:
     """Set `has_workers` in the queue's stored settings. Raises StorageFull and StorageFailed."""
-    if settings.has_workers:
-        return
+    if not settings.has_workers:
+        _change(files, path, settings, has_workers=True)
+
+
+def note_letters_expire(files: Files, path: Path, settings: Settings, offset: int) -> None:
+    """Store `letters_expire_from`, unless it is known. Raises StorageFull and StorageFailed."""
+    if settings.letters_expire_from is None:
+        _change(files, path, settings, letters_expire_from=offset)
+
+
+def _change(files: Files, path: Path, settings: Settings, **changes: object) -> None:
     try:
-        write_document(files, path / _DOCUMENT, _DOCUMENT, vars(settings) | {"has_workers": True})
+        write_document(files, path / _DOCUMENT, _DOCUMENT, vars(settings) | changes)
     except OSError as error:
         if error.errno in DISK_FULL:
             raise StorageFull(path=str(path)) from error
         raise StorageFailed(path=str(path), reason=str(error)) from error
-    settings.has_workers = True
+    vars(settings).update(changes)
 
 
 def load_settings(files: Files, directory: DataDirectory, partitions: int | None, flush: str) -> Settings:

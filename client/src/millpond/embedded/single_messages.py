@@ -1,15 +1,17 @@
-"""Finds, counts, cancels and redrives the messages of an embedded queue's groups (rules Q14 and Q15)."""
+"""Finds, counts, cancels, purges and redrives the messages of embedded groups (rules Q10, Q14 and Q15)."""
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from functools import partial
-from typing import Final
+from itertools import islice
+from typing import Final, NamedTuple, Self
 
-from millpond._core.queue_lanes import dead_letter
+from millpond._core.queue_lanes import dead_letter, place_of
 from millpond._core.queue_messages import (
     Cancellation,
     MessageState,
@@ -18,21 +20,25 @@ from millpond._core.queue_messages import (
     newest,
     with_letter,
 )
+from millpond._core.timestamps import milliseconds
 from millpond.embedded._places import LETTERS
 from millpond.embedded.partition import Partition, RawRecord
 from millpond.embedded.work import ASK_SECONDS
 from millpond.embedded.work_queues import WorkQueues
 from millpond.wire.batch import Batch
-from millpond.wire.errors import InvalidConfig, OffsetOutOfRange, OperationTimeout
-from millpond.wire.ranges import Range
+from millpond.wire.errors import InvalidConfig, OffsetOutOfRange, OperationTimeout, UnknownGroup
+from millpond.wire.ranges import OffsetSet, Range
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.queues import administration, cancelling
 from millpond_broker.core.queues.administration import Located, State
 from millpond_broker.core.queues.key_search import KeySearch, Log
 from millpond_broker.core.queues.lease_table import LeaseTable
+from millpond_broker.core.queues.leases import Changed
 
 POLL_SECONDS: Final = 0.01
 """The pause between two checks of whether a handler has stopped, or a dead letter is posted."""
+POSTING_SECONDS: Final = 10.0
+"""How long a change of dead letters waits for those that are about to be posted."""
 PAGE: Final = 1000
 """How many messages are listed at once."""
 
@@ -55,6 +61,31 @@ class WorkCounts:
     waiting: int
     dead: int
     expired: int
+
+
+class Filter(NamedTuple):
+    """Which messages a call is about, and the most that it takes."""
+
+    since_ms: int | None = None
+    reason: str | None = None
+    limit: int | None = None
+    id: str | None = None
+
+    @classmethod
+    def of(
+        cls, since: int | datetime | None, reason: str | None, limit: int | None, name: str | None = None
+    ) -> Self:
+        """Check the arguments of a call. Raises InvalidConfig, and as `milliseconds`."""
+        if name is not None and place_of(name) is None:
+            raise InvalidConfig(key="id", reason=f"{name!r} is not the id of a message, such as queue-0-17")
+        if limit is not None and limit < 1:
+            raise InvalidConfig(key="limit", reason=f"must be at least 1, not {limit}")
+        return cls(None if since is None else milliseconds(since, "since"), reason, limit, name)
+
+    def matches(self, message: MessageStatus) -> bool:
+        """Whether the message has the id, the reason and the time."""
+        is_recent = message.record.timestamp >= (self.since_ms or 0)
+        return is_recent and self.id in (None, message.id) and (self.reason or "") in message.reason
 
 
 class SingleMessages:
@@ -114,17 +145,58 @@ class SingleMessages:
                 return cancellation_of(state, is_cancelled=is_cancelled, never_ran=never_ran)
         return None
 
-    def redrive(self, group: str, key: bytes) -> int:
+    def redrive(self, group: str, key: bytes, dry_run: bool) -> int:
         """Redrive the message with this key if it is dead, and return how many that were."""
         deadline = time.monotonic() + ASK_SECONDS
         while (found := self.find(group, key)) is not None and found.state == "dead":
+            if dry_run:
+                return 1
             if (place := self._place_of(found)) == LETTERS:
-                return self._work.change(group, place, partial(_reopen, found.record.offset))
+                return self._reopen(group, OffsetSet([(found.record.offset, found.record.offset + 1)]))
             if time.monotonic() >= deadline:
                 raise OperationTimeout(what=f"posting the dead letter of {found.id}", timeout=ASK_SECONDS)
             self._work.change(group, place, lambda _table: None)  # a running group posts its letters
             time.sleep(POLL_SECONDS)
         return 0
+
+    def redrive_all(self, group: str, wanted: Filter, dry_run: bool) -> int:
+        """Redrive the dead letters that match, and return how many that were."""
+        found = self._select(group, ["dead"], wanted).values()
+        return sum(offsets.count if dry_run else self._reopen(group, offsets) for offsets in found)
+
+    def _reopen(self, group: str, offsets: OffsetSet) -> int:
+        with self._work.letters.staying:
+            return self._change(group, LETTERS, offsets, reopens=True)
+
+    def purge(self, group: str, state: MessageState | None, wanted: Filter, dry_run: bool) -> int:
+        """Settle the messages that match, and return how many that were."""
+        found = self._select(group, ["ready", "leased", "waiting"] if state is None else [state], wanted)
+        if dry_run:
+            return sum(offsets.count for offsets in found.values())
+        count = sum(self._change(group, place, offsets, reopens=False) for place, offsets in found.items())
+        self._work.trim_letters()
+        return count
+
+    def _change(self, group: str, place: int, offsets: OffsetSet, *, reopens: bool) -> int:
+        count, left = 0, iter(offsets)
+        while page := list(islice(left, PAGE)):
+            count += self._work.change(group, place, partial(_change, page, reopens=reopens))
+        return count
+
+    def _select(self, group: str, states: Sequence[MessageState], wanted: Filter) -> dict[int, OffsetSet]:
+        """Return the offsets of the messages that match, by place."""
+        if not self._work.knows(group):  # a change would create it, and retention would then wait for it
+            raise UnknownGroup(group=group)
+        until = time.monotonic() + POSTING_SECONDS
+        for place in self._work.sources() if "dead" in states else ():
+            dying = self._work.read(group, place, _dying)
+            while dying and time.monotonic() < until:
+                time.sleep(POLL_SECONDS)
+                dying &= self._work.change(group, place, _dying)  # a running group posts its letters
+        found: dict[int, OffsetSet] = {}
+        for place, message in islice(self._matching(group, states, wanted, {}), wanted.limit):
+            found.setdefault(place, OffsetSet()).add(message.record.offset, message.record.offset + 1)
+        return found
 
     def _place_of(self, found: MessageStatus) -> int:
         return next(at for at, each in self._work.sources().items() if each.log.partition == found.record[:2])
@@ -135,7 +207,10 @@ class SingleMessages:
         found = {place: self._work.read(group, place, describe) for place in self._work.sources()}
         dead = sum(each.dead for each in found.values())
         if (letters := found.get(LETTERS)) is not None:  # redriven ones count as what they are now
-            dead -= letters.finished + letters.ready + letters.leased + letters.waiting
+            dead -= letters.finished
+            if self._work.sources()[LETTERS].bounds()[0]:  # the totals include letters that were deleted
+                dead = min(dead, self._count_remaining_letters(group))
+            dead -= letters.ready + letters.leased + letters.waiting
         return WorkCounts(
             ready=sum(each.ready for each in found.values()),
             leased=sum(each.leased for each in found.values()),
@@ -144,39 +219,59 @@ class SingleMessages:
             expired=sum(each.expired for each in found.values()),
         )
 
+    def _count_remaining_letters(self, group: str) -> int:
+        """Count the unfinished dead letters. One that is being posted may count twice."""
+        dying = sum(len(self._work.read(group, place, _dying)) for place in self._work.sources())
+        posted = self._work.letters.offsets_of(group)
+        for part in self._work.read(group, LETTERS, lambda table: list(table.changes.progress.finished)):
+            posted.discard(*part)
+        return dying + posted.count
+
     def peek(
-        self, group: str, state: MessageState, limit: int, after: Mapping[TopicPartition, int]
+        self, group: str, state: MessageState, wanted: Filter, after: Mapping[TopicPartition, int]
     ) -> list[MessageStatus]:
         """Return the first messages of each log in this state, which share the limit, sorted by time."""
-        if state not in _LISTED:
-            raise InvalidConfig(key="state", reason=f"{state!r} is not one of {', '.join(_LISTED)}")
-        if limit < 1:
-            raise InvalidConfig(key="limit", reason=f"must be at least 1, not {limit}")
+        found = islice(self._matching(group, [state], wanted, after), wanted.limit)
+        return sorted((message for _, message in found), key=lambda each: each.record.timestamp)
+
+    def _matching(
+        self, group: str, states: Sequence[MessageState], wanted: Filter, after: Mapping[TopicPartition, int]
+    ) -> Iterator[tuple[int, MessageStatus]]:
+        """Yield the messages that match with their places. The logs take turns."""
+        for state in states:
+            if state not in _LISTED:
+                raise InvalidConfig(key="state", reason=f"{state!r} is not one of {', '.join(_LISTED)}")
         lists = [
-            self._list_at(group, place, _LISTED[state], after.get(log.log.partition, 0), min(limit, PAGE))
+            (
+                place,
+                self._list_at(
+                    group, place, _LISTED[state], after.get(log.log.partition, 0), wanted.limit or PAGE
+                ),
+            )
+            for state in states
             for place, log in self._work.sources().items()
             if place == LETTERS or state != "dead"
         ]
-        found: list[MessageStatus] = []
-        while lists and len(found) < limit:
-            if (message := next(first := lists.pop(0), None)) is not None:
-                found.append(message)
-                lists.append(first)
-        return sorted(found, key=lambda each: each.record.timestamp)
+        while lists:
+            place, messages = lists.pop(0)
+            if (message := next(filter(wanted.matches, messages), None)) is not None:
+                yield place, message
+                lists.append((place, messages))
 
     def _list_at(
         self, group: str, place: int, state: State, start: int, size: int
     ) -> Iterator[MessageStatus]:
         partition, records = self._work.sources()[place], dict[int, RawRecord]()
-        listing = partial(administration.list_records, state=state, now_ms=_now_ms(), limit=size)
-        while page := self._work.read(group, place, partial(listing, start=start)):
+        listing = partial(administration.list_records, state=state, now_ms=_now_ms())
+        listing = partial(listing, end=partition.readable_end)  # a purge must not follow producers for ever
+        while page := self._work.read(group, place, partial(listing, start=start, limit=min(size, PAGE))):
             for listed in page:
                 if listed.offset not in records and listed.offset >= partition.bounds()[0]:
-                    records = {each.offset: each for each in partition.read(listed.offset, 1)}
+                    records = {each.offset: each for each in partition.read_remaining(listed.offset, 1)}
                 record = records.get(listed.offset)
                 if record is not None and (place != LETTERS or _is_letter_of(record, group)):
                     yield _status_of(record, Located(state, listed), place)
-            start = page[-1].offset + 1
+            start, size = page[-1].offset + 1, PAGE
 
 
 def _read(partition: Partition, offset: int, bytes_max: int) -> list[Batch]:
@@ -190,11 +285,17 @@ def _cancel(offset: int, table: LeaseTable) -> tuple[MessageState, bool, bool]:
     return _NAMES[state], has_effect, offset in table.changes.never_ran
 
 
-def _reopen(offset: int, table: LeaseTable) -> int:
-    before = table.changes.pending.reopened.count
-    administration.change(table, None, [], [Range(offset, offset + 1)], time.monotonic())
-    table.changes.pending.answers.pop()  # the group answers the caller in its own way
-    return table.changes.pending.reopened.count - before
+def _change(records: Sequence[Range], table: LeaseTable, *, reopens: bool) -> int:
+    administration.change(
+        table, None, [] if reopens else records, records if reopens else [], time.monotonic()
+    )
+    answer = table.changes.pending.answers.pop()  # the group answers the caller in its own way
+    assert isinstance(answer, Changed), "it was just added"
+    return answer.settled + answer.reopened
+
+
+def _dying(table: LeaseTable) -> set[int]:
+    return set(table.letters.offsets())
 
 
 def _is_letter_of(record: RawRecord, group: str) -> bool:

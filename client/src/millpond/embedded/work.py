@@ -28,8 +28,8 @@ from weakref import WeakValueDictionary
 from millpond._core.queue_lanes import DEAD, revived
 from millpond._core.worker.messages import Message
 from millpond._core.worker.prefetcher import FAIR_AHEAD_MAX, READY_BYTES_MAX
+from millpond.embedded._letters import DeadLetters
 from millpond.embedded._places import LETTERS, Places, priority_at
-from millpond.embedded.commits import Commits
 from millpond.embedded.partition import Partition, RawRecord
 from millpond.embedded.read_ahead import ReadAhead, size_of
 from millpond.embedded.running import Begun, Running
@@ -49,10 +49,9 @@ from millpond.wire.ranges import Range
 from millpond.wire.record import Record
 from millpond.wire.turns import Turns
 from millpond_broker.core.queues.cancelling import to_be_stopped
-from millpond_broker.core.queues.dead_letter_format import encode_dead_letters
 from millpond_broker.core.queues.lease_table import AWAY_SECONDS, LEADER_LEASE_SECONDS, LeaseTable
 from millpond_broker.core.queues.leases import Lease, Settled, Settlement, Terms, Verdict
-from millpond_broker.core.queues.machine import LoadProgress, ReadProgress, StoreProgress
+from millpond_broker.core.queues.machine import LoadProgress, StoreProgress
 from millpond_broker.core.queues.placement.record_keys import HEADER, hashed
 from millpond_broker.core.queues.progress import Limit, Progress
 from millpond_broker.core.queues.rate import Bucket
@@ -177,15 +176,13 @@ class Home:
     path: Path
     topic_id: str
     places: Places
-    commits: Commits
     intake: Intake
     log: WorkLog
-    letters: Callable[[], Partition]
-    """The log of dead letters, which is created for the first one."""
+    letters: DeadLetters
 
     def log_at(self, place: int) -> Partition:
         """Return a log of messages, or that of the dead letters."""
-        return self.letters() if place == LETTERS else self.places.at(place)
+        return self.letters.created() if place == LETTERS else self.places.at(place)
 
 
 class Group:
@@ -215,8 +212,8 @@ class Group:
         self._is_closing = False
         self._has_trouble = False
         self.failure: BaseException | None = None
-        (letters,) = home.log.ask([ReadProgress(self._key(LETTERS))])
-        logs = {**home.places.messages, **({LETTERS: home.letters()} if letters.progress.is_closed else {})}
+        has_letters = home.log.read(self._key(LETTERS)).is_closed
+        logs = {**home.places.messages, **({LETTERS: home.letters.created()} if has_letters else {})}
         self._tables = self._load_lease_tables(logs, self.running.found, terms)
         """The lease table of each place."""
         self._thread = threading.Thread(target=self._run_thread, name="millpond-work", daemon=True)
@@ -418,7 +415,7 @@ class Group:
         """
         logs = self._home.places.messages
         if has_letters:
-            logs = {**logs, LETTERS: self._home.letters()}
+            logs = {**logs, LETTERS: self._home.letters.created()}
         if not logs.keys() <= self._tables.keys():
             new = {number: log for number, log in logs.items() if number not in self._tables}
             for number, table in self._load_lease_tables(new, (), Terms()).items():
@@ -640,31 +637,23 @@ class Group:
         return True
 
     def _post_dead_letters(self) -> bool:
-        """Post the next dead letter of each partition."""
-        is_busy = False
+        """Post the next batch of dead letters of each partition, and delete old ones."""
+        home, is_busy = self._home, False
         for number, table in self._tables.items():
-            letters = table.letters
-            found = letters.next()
-            if not found or number in self._damaged:
+            if not table.letters.has_next or number in self._damaged:
                 continue
             is_busy = True
-            if letters.posting is None:
-                letters.set_producer_id(secrets.randbits(PRODUCER_ID_BITS))
+            if table.letters.posting is None:
+                table.letters.set_producer_id(secrets.randbits(PRODUCER_ID_BITS))
                 continue
-            ((offset, again),) = found
-            partition = self._home.log_at(number)
+            # If a power loss took back the batch's sequence, other letters would pass for its repetition.
+            home.log.sync_with(source := home.log_at(number))
+            home.letters.created().check_takes_appends()
             try:
-                records = partition.read(offset, 1)[:1]
+                home.letters.post(self._name, table.letters, source, number, self._ahead)
             except CorruptBatch as error:
                 self._mark_damaged(number, error)
-                continue
-            for record in records:
-                if record.offset == offset:
-                    batch = encode_dead_letters([(record, again)], self._name, letters.posting, _now_ms())
-                    ticket = self._home.letters().append_once(batch)
-                    for failure in self._home.commits.wait([] if ticket is None else [ticket]).values():
-                        raise failure
-            letters.posted(found)
+        home.letters.trim_if_due(home.log)
         return is_busy
 
 

@@ -14,7 +14,9 @@ from millpond.wire.batch import DecodedBatch, parse_batch
 from millpond.wire.errors import MillpondError
 from millpond_broker.core.coordination import is_snapshot_due, load, slices
 from millpond_broker.core.coordinator_log import StoredState, event_batch, snapshot_batch
-from millpond_broker.core.queues.machine import QueueMachine
+from millpond_broker.core.queues.lease_table import LeaseTable
+from millpond_broker.core.queues.machine import QueueMachine, ReadProgress
+from millpond_broker.core.queues.progress import Progress
 
 _READ_BYTES: Final = 1 << 20
 _logger: Final = logging.getLogger("millpond.embedded")
@@ -47,6 +49,19 @@ class WorkLog:
         """The groups that have stored progress."""
         with self._lock:
             return sorted(group for group, _ in self._machine.topics())
+
+    def read(self, key: tuple[str, str, int]) -> Progress:
+        """The stored progress of a group, topic id and place."""
+        progress: Progress = self.ask([ReadProgress(key)])[0].progress
+        return progress
+
+    def sync_with(self, messages: Partition) -> None:
+        """Make all progress and these messages durable, also with flush="interval". Raises as an append."""
+        if not self._partition.waits_for_sync:
+            for error in self._commits.wait(
+                [messages.all_appended(), self._partition.all_appended()]
+            ).values():
+                raise error
 
     def ask(self, requests: Sequence[object]) -> list[Any]:
         """Run requests for different partitions through the state machine, store their events as durably as
@@ -92,3 +107,13 @@ class WorkLog:
         self._wait_durable(self._partition.append([parse_batch(snapshot_batch(taken_at, [], now_ms))]))
         with self._partition.lock:
             self._partition.log.trim(taken_at)
+
+
+def idle_table(progress: Progress, log: Partition, *, has_letters: bool) -> LeaseTable:
+    """Return a lease table without workers, for questions about stored progress."""
+    start, end = log.bounds()
+    table = LeaseTable(
+        progress, load=0, epoch_start=end, epoch_began=0, now=0, jitter=float, has_letters=has_letters
+    )
+    table.advance(start, log.readable_end)
+    return table

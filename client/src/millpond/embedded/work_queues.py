@@ -11,16 +11,17 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from millpond._core.consumer.record_batch import Reading
+from millpond.embedded._letters import DeadLetters
 from millpond.embedded._places import LETTERS, Places
 from millpond.embedded.commits import Commits
 from millpond.embedded.partition import Partition, RawRecord
 from millpond.embedded.settings import Settings, note_workers
 from millpond.embedded.spool import Intake
 from millpond.embedded.work import Group, Home
-from millpond.embedded.work_log import WorkLog
+from millpond.embedded.work_log import WorkLog, idle_table
 from millpond.embedded.worker import CONCURRENCY_MAX, Worker
-from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import CorruptBatch, InvalidConfig, MillpondError
+from millpond_broker.core.queues.administration import State
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Terms
 from millpond_broker.core.queues.machine import LoadProgress, ReadProgress
@@ -33,7 +34,6 @@ T = TypeVar("T")
 PROGRESS: Final = "__queues"
 """The log of message outcomes."""
 _PROGRESS_SEGMENT_BYTES: Final = 1 << 20
-_READ_BYTES: Final = 1 << 20
 _WHY_NOT_BOTH: Final = "a later message with the same key would remove one that nobody has handled"
 
 _logger = logging.getLogger("millpond.embedded")
@@ -54,14 +54,14 @@ def beside_workers(options: LogOptions, settings: Settings, path: Path) -> LogOp
 
 
 class WorkQueues:
-    """Owns the worker groups of a queue, and the logs of their progress and dead letters. Thread-safe."""
+    """Owns the worker groups of a queue, and the log of their progress. Thread-safe."""
 
     def __init__(
         self,
         files: Files,
         path: Path,
         *,
-        topic: str,
+        letters: DeadLetters,
         settings: Settings,
         places: Places,
         is_compacted: bool,
@@ -72,7 +72,7 @@ class WorkQueues:
     ) -> None:
         self._files = files
         self._path = path
-        self._letters_topic = topic + DEAD_LETTERS
+        self.letters: Final = letters
         self._settings = settings
         self._topic_id = settings.topic_id
         self._is_compacted = is_compacted
@@ -82,13 +82,10 @@ class WorkQueues:
         self._open_log = open_log
         self._exists = exists
         self._lock = threading.Lock()
-        self._letters: Partition | None = None
         self._stored: Partition | None = None
         self._log: WorkLog | None = None
         self._groups: dict[str, Group] = {}
         self._workers: list[Worker[Any, Any]] = []
-        if exists(self._letters_topic):
-            self.letters()
         if exists(PROGRESS) and not places.partitions[0].waits_for_sync:
             with suppress(CorruptBatch):  # `worker` raises it
                 self._clamp_progress_to_log_ends()
@@ -137,19 +134,34 @@ class WorkQueues:
         """The log of message outcomes and the log of dead letters, each in a list: empty if absent."""
         with self._lock:
             progress = [self._open_progress()] if self._stored or self._exists(PROGRESS) else []
-            return progress, [] if self._letters is None else [self._letters]
+            return progress, [] if self.letters.log is None else [self.letters.log]
 
-    def letters(self) -> Partition:
-        """The log of dead letters, which is created if there is none."""
-        if self._letters is None:
-            self._letters = self._open_log(self._letters_topic, LogOptions())
-        return self._letters
+    def knows(self, name: str) -> bool:
+        """Whether a group has stored progress."""
+        with self._lock:
+            return self._exists(PROGRESS) and name in self._work_log().groups()
+
+    def _progress_of_letters(self) -> WorkLog | None:
+        """The progress, if there are dead letters and it can be read. Without it, all letters stay."""
+        with self._lock, suppress(MillpondError, OSError):  # `worker` raises it
+            if self.letters.log is not None and self._exists(PROGRESS):
+                return self._work_log()
+        return None
 
     def dead_letters(self, offset: int) -> list[RawRecord]:
-        """Read the next dead letters from `offset` on. The list is empty at the end of their log."""
-        if self._letters is None:
-            return []
-        return self._letters.read(max(offset, self._letters.bounds()[0]), _READ_BYTES)
+        """Read the next unfinished dead letters from `offset` on. The list is empty at the end."""
+        progress = self._progress_of_letters()
+        while (records := self.letters.read(offset)) and progress is not None:
+            state_of = self.letters.states(progress)
+            if left := [each for each in records if state_of(each) is not State.SETTLED]:
+                return left
+            offset = records[-1].offset + 1
+        return records
+
+    def trim_letters(self) -> None:
+        """Delete the dead letters that are finished or too old."""
+        if (progress := self._progress_of_letters()) is not None:
+            self.letters.trim(progress)
 
     def worker(
         self,
@@ -190,7 +202,6 @@ class WorkQueues:
                 self._path,
                 self._topic_id,
                 self._places,
-                self._commits,
                 self._intake,
                 self._work_log(),
                 self.letters,
@@ -205,7 +216,7 @@ class WorkQueues:
 
     def sources(self) -> dict[int, Partition]:
         """The logs that workers take from, by place; the dead letters are the last, if there are any."""
-        return {**self._places.messages, **({} if self._letters is None else {LETTERS: self._letters})}
+        return {**self._places.messages, **({} if self.letters.log is None else {LETTERS: self.letters.log})}
 
     def change(self, name: str, place: int, function: Callable[[LeaseTable], T]) -> T:
         """Call a function with a group's lease table, and return its result once its changes are stored."""
@@ -219,22 +230,10 @@ class WorkQueues:
             self._check_not_compacted()
             group, progress = self._groups.get(name), Progress()
             if group is None and (self._stored or self._exists(PROGRESS)):
-                progress = self._work_log().ask([ReadProgress((name, self._topic_id, place))])[0].progress
+                progress = self._work_log().read((name, self._topic_id, place))
         if group is not None:
             return group.ask(place, function)
-        log = self.sources()[place]
-        start, end = log.bounds()
-        table = LeaseTable(
-            progress,
-            load=0,
-            epoch_start=end,
-            epoch_began=0,
-            now=0,
-            jitter=float,
-            has_letters=place != LETTERS,
-        )
-        table.advance(start, log.readable_end)
-        return function(table)
+        return function(idle_table(progress, self.sources()[place], has_letters=place != LETTERS))
 
     def look(self) -> None:
         """Wake all groups, because there are new records."""

@@ -15,7 +15,8 @@ from millpond.embedded import worker as worker_module
 from millpond.errors import MillpondError, PartialDelivery
 from tests.sim.disk import SimFiles, SimulatedCrash
 from tests.support.awake import awake
-from tests.unit.sdk.embedded.watched import end_thread
+from tests.unit.sdk.embedded.taking import taken
+from tests.unit.sdk.embedded.watched import WatchedFiles, end_thread
 
 pytestmark = pytest.mark.simulated
 
@@ -287,3 +288,47 @@ def test_a_crash_at_any_operation_loses_and_repeats_nothing_of_others(*, is_powe
             ]
         assert len(set(keys)) == len(keys)
         assert set(acknowledged) <= set(keys) <= set(attempted)
+
+
+@pytest.mark.parametrize("flush", ["commit", "interval"])
+def test_a_crash_at_any_operation_of_posting_or_purging_loses_and_doubles_no_dead_letter(flush) -> None:
+    keys = [b"%d" % number for number in range(6)]
+
+    def open_on(files: SimFiles | WatchedFiles) -> embedded.Queue:
+        config = {"flush_interval_ms": 3_600_000} if flush == "interval" else {}
+        return embedded.open(HOME, partitions=1, flush=flush, config=config, files=files)
+
+    def reject_all(queue: embedded.Queue, order: int) -> None:
+        counts = queue.describe("g")
+        with queue.worker("g", retries=RETRIES) as worker:
+            messages = taken(worker, counts.ready + counts.waiting)[::order]
+            queue._store.work.change("g", 0, lambda _: [each.reject(each.key.decode()) for each in messages])
+
+    def remember(operation: str, _path: Path) -> None:
+        if operation not in ("read", "open", "list"):
+            moments.append((disk.clone(Random(0)), allowed))
+
+    files, moments, allowed = WatchedFiles(), [], [keys]
+    files.inner = disk = SimFiles(Random(0))
+    with open_on(files) as queue:
+        queue.worker("g").close()
+        queue.produce_many([(key, b"v") for key in keys])
+    with open_on(files) as queue:
+        files.hook = remember
+        reject_all(queue, 1)
+        assert queue.redrive("g", dry_run=True) == len(keys)  # it waits until all are posted
+        for count, before, after in ((2, keys, keys[2:]), (4, keys[2:], [])):
+            allowed = [before, after]
+            assert queue.purge("g", state="dead", limit=count) == count
+        allowed = [[]]
+    assert len(moments) > 20
+    for number, (moment, expected) in enumerate(moments):
+        for seed in range(3):
+            left = moment.clone(Random(3 * number + seed))
+            left.crash() if seed else left.kill()
+            with open_on(left) as queue:
+                reject_all(queue, -1)  # in another order, which shows a sequence number that is used twice
+                count = queue.redrive("g", dry_run=True)
+                found = sorted(letter.key for letter in queue.dead_letters())
+                assert found in expected, (number, seed)
+                assert queue.describe("g").dead == count == len(found), (number, seed)

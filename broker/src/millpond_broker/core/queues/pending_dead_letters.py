@@ -8,10 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import islice
+from typing import Final
 
 from millpond.wire.ranges import Range
 from millpond_broker.core.queues.pending_changes import PendingChanges
 from millpond_broker.core.queues.progress import Posting, Redelivery
+
+RETENTION_MS: Final = 30 * 24 * 3600 * 1000
+"""How long dead letters are kept by default."""
+TOGETHER_MAX: Final = 500
+"""The most dead letters in one batch."""
 
 Letter = tuple[int, Redelivery]
 """The offset of a message, and why it is dead."""

@@ -1,0 +1,222 @@
+"""The dead letters of an embedded queue: posts them (rule Q9), and deletes those that nobody needs.
+
+All groups share one log. A group's progress at the place LETTERS says which of its letters are redriven, and
+which are finished: purged, cancelled or handled after all. The log is only cut from its beginning, so a
+letter that has to stay keeps all later ones.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import cache, partial
+from pathlib import Path
+from typing import Final
+
+from millpond._core.queue_lanes import dead_letter
+from millpond.embedded._places import LETTERS, TOPIC
+from millpond.embedded.commits import Commits
+from millpond.embedded.partition import Partition, RawRecord
+from millpond.embedded.read_ahead import ReadAhead, size_of
+from millpond.embedded.settings import Settings, note_letters_expire
+from millpond.embedded.work_log import WorkLog, idle_table
+from millpond.wire.companions import DEAD_LETTERS
+from millpond.wire.errors import MillpondError, OffsetOutOfRange
+from millpond.wire.ranges import OffsetSet
+from millpond.wire.record import NO_HEADERS, Record
+from millpond_broker.core.queues.administration import State, locate
+from millpond_broker.core.queues.dead_letter_format import encode_dead_letters
+from millpond_broker.core.queues.lease_table import LeaseTable
+from millpond_broker.core.queues.pending_dead_letters import TOGETHER_MAX, Letter, Letters
+from millpond_broker.storage.files import Files
+from millpond_broker.storage.log import LogOptions
+
+TRIM_SECONDS: Final = 5.0
+"""How often the groups' threads look for letters to delete."""
+TRIM_WORK_SECONDS: Final = 0.1
+"""How long one look may keep such a thread from its workers."""
+_SEGMENT_BYTES: Final = 8 << 20
+"""Deleted letters give their space back in steps of this size."""
+_TOGETHER_BYTES: Final = 4 << 20
+"""The most in one batch of several letters. It is more than in a broker, where a batch holds up the loop."""
+_READ_BYTES: Final = 1 << 20
+_TOPIC: Final = TOPIC + DEAD_LETTERS
+
+_logger = logging.getLogger("millpond.embedded")
+
+
+class DeadLetters:
+    """Owns the log of dead letters, which is created for the first one. Thread-safe."""
+
+    def __init__(
+        self,
+        files: Files,
+        path: Path,
+        settings: Settings,
+        commits: Commits,
+        *,
+        retention_ms: float,
+        open_log: Callable[[str, LogOptions], Partition],
+        exists: Callable[[str], bool],
+    ) -> None:
+        self._settings = settings
+        self._commits = commits
+        self._retention_ms = retention_ms
+        self._open = partial(open_log, _TOPIC, LogOptions(segment_bytes=_SEGMENT_BYTES))
+        self._note_expiry = partial(note_letters_expire, files, path, settings)
+        self._creating = threading.Lock()
+        self.log: Partition | None = self._open() if exists(_TOPIC) else None
+        self.posting: Final = threading.Lock()
+        """No letter is appended while somebody holds this."""
+        self.staying: Final = threading.Lock()
+        """No letter is deleted while somebody holds this. It also guards the attributes below."""
+        self._trim_due = 0.0
+        self._warned = ""
+        self._offsets: defaultdict[str, OffsetSet] = defaultdict(OffsetSet)
+        """The letters of each group, before `_indexed_end`."""
+        self._indexed_end = 0
+
+    def created(self) -> Partition:
+        """Return the log, creating it if needed. Raises the errors of `Log.open`."""
+        with self._creating:
+            if self.log is None:
+                self.log = self._open()
+            return self.log
+
+    # --- posting --------------------------------------------------------------------------------------
+
+    def post(self, group: str, letters: Letters, source: Partition, place: int, ahead: ReadAhead) -> None:
+        """Post the next batch of `letters` durably, unless the log has it already. Their messages are in
+        `source`, at `place`. Raises the errors of a read and of an append.
+        """
+        assert letters.posting is not None, "the caller has stored a producer id"
+        found, log = letters.next(), self.created()
+        read = partial(_message_at, ahead, place)
+        if len(found) > 1 or read(found[0][0]) is not None:
+            # The batch may be stored already, so it keeps its size even if retention has removed a message.
+            whole = [
+                (read(offset) or Record(*source.log.partition, offset, 0, None, None, NO_HEADERS), again)
+                for offset, again in found
+            ]
+            with self.posting:
+                self._note_expiry(log.bounds()[1])
+                ticket = log.append_once(encode_dead_letters(whole, group, letters.posting, _now_ms()))
+            for failure in self._commits.wait([ticket or log.all_appended()]).values():
+                raise failure
+        letters.posted(found, _count_fitting(letters.after(found, TOGETHER_MAX), read))
+
+    # --- reading --------------------------------------------------------------------------------------
+
+    def read(self, offset: int, bytes_max: int = _READ_BYTES) -> list[RawRecord]:
+        """Read the next letters from `offset` on, finished ones too. The list is empty at the end."""
+        return [] if self.log is None else self.log.read_remaining(offset, bytes_max)
+
+    def _from(self, offset: int) -> Iterator[RawRecord]:
+        bytes_max = 1  # most looks end at the first letter
+        while records := self.read(offset, bytes_max):
+            yield from records
+            offset, bytes_max = records[-1].offset + 1, _READ_BYTES
+
+    def offsets_of(self, group: str) -> OffsetSet:
+        """The offsets of a group's letters that are still in the log. Each letter is read only once."""
+        with self.staying:
+            for record in self._from(self._indexed_end):
+                self._offsets[_group_of(record)].add(record.offset, record.offset + 1)
+                self._indexed_end = record.offset + 1
+            for offsets in self._offsets.values():
+                offsets.discard(0, self.created().bounds()[0])
+            return self._offsets.get(group, OffsetSet()).copy()
+
+    def states(self, progress: WorkLog) -> Callable[[RawRecord], State]:
+        """Return a function that tells a letter's stored state: DEAD, SETTLED, or another if redriven."""
+
+        @cache
+        def table_of(group: str) -> LeaseTable:
+            stored = progress.read((group, self._settings.topic_id, LETTERS))
+            return idle_table(stored, self.created(), has_letters=False)
+
+        return lambda record: locate(table_of(_group_of(record)), record.offset, 0).state
+
+    # --- deleting -------------------------------------------------------------------------------------
+
+    def trim(self, progress: WorkLog) -> None:
+        """Delete the first letters as far as they are finished or too old. Errors are only logged."""
+        with self.staying:
+            self._trim(progress, math.inf)
+
+    def trim_if_due(self, progress: WorkLog) -> None:
+        """Do some of `trim` now and then. It waits for nobody, since a holder may wait for the caller."""
+        if (now := time.monotonic()) >= self._trim_due and self.staying.acquire(blocking=False):
+            try:
+                self._trim_due = now + TRIM_SECONDS
+                self._trim(progress, now + TRIM_WORK_SECONDS)
+            finally:
+                self.staying.release()
+
+    def _trim(self, progress: WorkLog, until: float) -> None:
+        if (log := self.log) is None:
+            return
+        try:
+            state_of, start = self.states(progress), 0
+            for record in self._from(0):
+                if not self._may_go(record, state_of(record)):
+                    break
+                start = record.offset + 1
+                if time.monotonic() >= until:
+                    self._trim_due = 0.0
+                    break
+            with log.lock:
+                log.log.trim(min(start, log.log.durable_end))
+        except (MillpondError, OSError) as error:
+            self._trim_due = time.monotonic() + TRIM_SECONDS
+            self._warn(str(error))
+
+    def _may_go(self, record: RawRecord, state: State) -> bool:
+        if state is not State.DEAD or record.timestamp >= _now_ms() - self._retention_ms:
+            return state is State.SETTLED
+        first = self._settings.letters_expire_from
+        if first is not None and record.offset >= first:
+            return True
+        self._warn(f"group {_group_of(record)} has some from an earlier version, which stay until purged")
+        return False
+
+    def _warn(self, reason: str) -> None:
+        if reason != self._warned:
+            self._warned = reason
+            _logger.warning("dead letters in %s are not deleted: %s", self.created().log.directory, reason)
+
+
+def _message_at(ahead: ReadAhead, place: int, offset: int) -> RawRecord | None:
+    """Return a message, or None if it was removed or lost."""
+    with suppress(OffsetOutOfRange):
+        if chunk := ahead.chunk_at(place, offset):
+            return next(iter(chunk.between(offset, offset + 1)), None)
+    return None
+
+
+def _count_fitting(letters: Sequence[Letter], read: Callable[[int], RawRecord | None]) -> int:
+    """How many of these letters fit in one batch."""
+    size_bytes = 0
+    for count, (offset, again) in enumerate(letters):
+        message = read(offset)
+        if (
+            message is None
+            or (size_bytes := size_bytes + size_of([message]) + len(again.reason)) > _TOGETHER_BYTES
+        ):
+            return count
+    return len(letters)
+
+
+def _group_of(record: RawRecord) -> str:
+    letter = dead_letter(record)
+    assert letter is not None, "only `post` writes to this log"
+    return letter.group
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000

@@ -1,0 +1,187 @@
+"""Dead letters of an embedded queue share their syncs, and leave the disk when they are old or purged."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from datetime import timedelta
+
+import pytest
+
+from millpond import embedded
+from millpond.embedded import _letters
+from millpond.errors import InvalidConfig
+from millpond.tasks import App
+from millpond_broker.storage.document import read_document, write_document
+from millpond_broker.storage.files import OsFiles
+from tests.support.waiting import block_until, until
+from tests.unit.sdk.embedded.taking import taken
+from tests.unit.sdk.embedded.watched import WatchedFiles
+
+
+@pytest.fixture
+def days(monkeypatch):
+    """How many days have passed for dead letters."""
+    passed = [0]
+    monkeypatch.setattr(_letters, "_now_ms", lambda: round(1000 * (time.time() + passed[0] * 86_400)))
+    monkeypatch.setattr(_letters, "TRIM_SECONDS", 0.0)
+    return passed
+
+
+def opened(directory, **options):
+    return embedded.open(directory, partitions=1, **{"files": WatchedFiles(syncs_really=False)} | options)
+
+
+def fail(queue, *keys, value=b"v"):
+    queue.produce_many([(key, value) for key in keys])
+    with queue.worker("g") as worker:
+        for message in taken(worker, len(keys)):
+            message.reject("no")
+    block_until(lambda: keys[-1] in letters(queue))
+
+
+def letters(queue):
+    return [letter.key for letter in queue.dead_letters()]
+
+
+def stored_bytes(directory):
+    return sum(path.stat().st_size for path in directory.glob("**/queue.dlq-*/*.log"))
+
+
+def test_many_letters_share_their_syncs_and_a_purge_frees_their_space(directory):
+    files, keys, synced = WatchedFiles(syncs_really=False), [b"%d" % n for n in range(1200)], []
+    files.hook = lambda operation, path: synced.append(path) if operation == "sync" else None
+    with opened(directory, files=files) as queue:
+        queue.produce_many([(key, b"v") for key in keys])
+        with queue.worker("g") as worker:
+            messages = taken(worker, len(keys))
+            # In the group's thread, so that all are dead before it posts the first.
+            queue._store.work.change("g", 0, lambda _table: [each.reject("no") for each in messages])
+        block_until(lambda: letters(queue) == keys)
+        assert sum(path.match("queue.dlq-*/*.log") for path in synced) in (4, 5), "1, 500, 500, 199; creation"
+        assert queue.purge("g", state="dead") == 1200
+        assert (letters(queue), stored_bytes(directory)) == ([], 0)
+
+
+def test_large_letters_go_in_smaller_batches(directory, monkeypatch):
+    monkeypatch.setattr(_letters, "_TOGETHER_BYTES", 25_000)
+    with opened(directory) as queue:
+        fail(queue, *(b"%d" % n for n in range(9)), value=bytes(10_000))
+        assert max(len(queue._store.work.letters.read(offset, 1)) for offset in range(9)) <= 2
+
+
+def test_letters_go_after_thirty_days_while_the_queue_is_open_or_when_it_opens(directory, days):
+    with opened(directory) as queue:
+        fail(queue, b"old")
+        assert queue.cancel_message("g", key=b"old").state == "dead"
+        days[0] = 29
+        fail(queue, b"new")
+        assert letters(queue) == [b"old", b"new"]
+        days[0] = 31
+        block_until(lambda: letters(queue) == [b"new"])
+        assert (queue.describe("g").dead, queue.redrive("g", key=b"old")) == (1, 0)
+    with opened(directory) as queue:
+        assert (queue.describe("g").dead, queue.describe("g").ready) == (1, 0)
+    days[0] = 60
+    with opened(directory) as queue:
+        assert (letters(queue), queue.describe("g").dead, stored_bytes(directory)) == ([], 0, 0)
+        fail(queue, b"next")
+        assert (queue.describe("g").dead, queue.redrive("g")) == (1, 1)
+
+
+def test_the_time_can_be_chosen(directory, days):
+    with opened(directory) as queue:
+        fail(queue, b"k")
+    days[0] = 100
+    for keep, left in ((None, [b"k"]), (timedelta(days=101), [b"k"]), (99 * 86_400, [])):
+        with opened(directory, keep_dead_letters=keep) as queue:
+            assert letters(queue) == left
+    for keep in (0, -1, math.nan):
+        with pytest.raises(InvalidConfig, match="keep_dead_letters"):
+            opened(directory, keep_dead_letters=keep)
+
+
+def test_a_redriven_letter_stays_until_it_is_handled(directory, days):
+    with opened(directory) as queue:
+        fail(queue, b"k")
+        assert queue.redrive("g") == 1
+    days[0] = 31
+    with opened(directory) as queue, queue.worker("g") as worker:
+        taken(worker, 1)[0].ack().result()
+        assert letters(queue) == []
+    opened(directory).close()
+    assert stored_bytes(directory) == 0
+
+
+def test_letters_of_an_earlier_version_stay_until_they_are_purged(directory, days, caplog):
+    with opened(directory) as queue:
+        fail(queue, b"earlier")
+    settings = read_document(OsFiles(), directory / "queue", "queue")
+    del settings["letters_expire_from"]
+    write_document(OsFiles(), directory / "queue", "queue", settings)
+    days[0] = 31
+    with opened(directory) as queue:
+        fail(queue, b"later")
+    days[0] = 62
+    with opened(directory) as queue:
+        assert letters(queue) == [b"earlier", b"later"]
+        assert "group g has some from an earlier version" in caplog.text
+        assert queue.purge("g", state="dead", limit=1) == 1
+        assert (letters(queue), stored_bytes(directory)) == ([], 0)
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+def test_a_backup_after_a_purge_takes_no_new_letter_for_a_purged_one(directory, is_first):
+    copy = directory.with_name("copy")
+    with opened(directory) as queue:
+        fail(queue, b"a")
+        if not is_first:
+            queue.backup(copy)
+        fail(queue, b"b")
+        queue.purge("g", state="dead")
+        queue.backup(copy)
+    with opened(copy) as queue:
+        fail(queue, b"c")
+        assert (letters(queue), queue.describe("g").dead) == ([b"c"], 1)
+
+
+def test_no_letter_is_posted_while_a_backup_reads_the_progress(directory):
+    files, pauses = WatchedFiles(syncs_really=False), set()
+
+    def watch(operation, path):
+        if operation == "read" and path.is_relative_to(directory) and path.match("__queues-*/*.log"):
+            pauses.add(queue._store.work.letters.posting.locked())
+
+    with opened(directory, files=files) as queue:
+        fail(queue, b"k")
+        files.hook = watch
+        queue.backup(directory.with_name("copy"))
+        assert pauses == {True}
+
+
+@pytest.mark.parametrize("is_purged", [True, False])
+def test_the_failed_jobs_of_an_app_go_too(directory, days, is_purged):
+    app = App("shop", directory=directory)
+
+    @app.task(name="broken", retries=0)
+    async def broken() -> None:
+        raise ValueError("no")
+
+    async def run() -> None:
+        async with app.running():
+            await broken.aenqueue()
+            await until(lambda: stored_bytes(directory))
+
+    try:
+        asyncio.run(run())
+        assert len(app.jobs(state="failed")) == 1
+        app.close()
+        if is_purged:
+            with embedded.open(directory / "queue-default") as queue:
+                assert queue.purge("tasks", state="dead") == 1
+        else:
+            days[0] = 31
+        assert (app.jobs(state="failed"), stored_bytes(directory)) == ([], 0)
+    finally:
+        app.close()
