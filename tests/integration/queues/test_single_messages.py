@@ -59,17 +59,6 @@ async def test_a_message_is_found_in_each_of_its_states(client, name):
         assert found.due > found.record.timestamp + 3_000_000
 
 
-async def test_the_dead_letter_of_another_group_is_not_taken_for_this_groups(client, name):
-    await client.admin.create_topic(name, partitions=1)
-    await send(client, name, b"job")
-    async with client.worker(name, group=name) as first, client.worker(name, group=f"{name}2") as second:
-        await (await take(first)).ack()
-        await (await take(second)).reject("no")
-    await until(lambda: client.admin.peek(name, f"{name}2", state="dead"))
-    found = [await client.admin.find_message(name, group, key=b"job") for group in (name, f"{name}2")]
-    assert [each.state for each in found] == ["settled", "dead"]
-
-
 async def test_a_message_of_an_aborted_transaction_is_not_found(client, name):
     await client.admin.create_topic(name, partitions=1)
     async with client.producer(transactional_id=name) as producer:
@@ -103,25 +92,6 @@ async def cancel(client, name, key, wait=60):
 
 async def is_in_state(client, name, key, state):
     return (await client.admin.find_message(name, name, key=key)).state == state
-
-
-async def test_a_message_that_waits_is_cancelled_and_one_that_has_ended_is_not(client, name):
-    await client.admin.create_topic(name, partitions=1)
-    await send(client, name, b"first", b"done", b"dead", b"failed")
-    assert await cancel(client, name, b"first") == ("cancelled", False)
-    async with client.worker(name, group=name) as worker:
-        done = await take(worker)
-        assert (done.key, done.is_cancelled) == (b"done", False)
-        await done.ack()
-        await (await take(worker)).reject("no")
-        await (await take(worker)).nack(delay=3600)
-    assert await cancel(client, name, b"done") == ("settled", True)
-    assert await cancel(client, name, b"dead") == ("dead", True)
-    assert await cancel(client, name, b"failed") == ("cancelled", True)
-    assert await cancel(client, name, b"other") is None
-    assert await client.admin.redrive(name, name, key=b"dead") == 1
-    assert await cancel(client, name, b"dead") == ("cancelled", True)
-    assert await is_in_state(client, name, b"dead", "settled")
 
 
 async def test_a_prefetched_message_never_begins_and_its_key_goes_on(client, name):

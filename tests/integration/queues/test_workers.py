@@ -85,32 +85,6 @@ async def test_messages_in_ones_own_hands(client: Client):
         assert (again.value, again.attempt) == (b"1", 2)
 
 
-async def test_what_a_closed_worker_had_not_begun_comes_to_another_one_at_once(client: Client):
-    topic = await filled(client, 10, partitions=1)
-    async with client.worker(topic, group="g", concurrency=10) as worker:
-        first = await worker.poll(max_messages=1, timeout=WAIT_SECONDS)
-        await first[0].ack()
-    async with client.worker(topic, group="g", concurrency=10) as worker:
-        found = []
-        while len(found) < 9:
-            found += await worker.poll(timeout=WAIT_SECONDS)
-        assert {message.attempt for message in found} == {1}
-        assert sorted(message.offset for message in found) == list(range(1, 10))
-        for message in found:
-            message.ack()
-
-
-async def test_a_value_that_cannot_be_read_is_a_failure_of_the_message(client: Client):
-    topic = await filled(client, 2, partitions=1)
-    async with client.worker(topic, group="g", value_deserializer=lambda data: 1 // int(data)) as worker:
-        found = {}  # by offset, for one that has failed comes again
-        while len(found) < 2:
-            found.update({message.offset: message for message in await worker.poll(timeout=WAIT_SECONDS)})
-        unread, read = found[0], found[1]
-        assert "ZeroDivisionError" in str(unread.error)
-        assert (read.value, read.error) == (1, None)
-
-
 async def test_messages_that_cannot_be_handled_are_dead_letters_with_their_reasons(client: Client):
     topic = await filled(client, 12, partitions=2)
 

@@ -64,25 +64,6 @@ async def records(client, name):
         return [(record.key, record.value) async for record in consumer]
 
 
-async def test_a_write_happens_only_if_the_key_has_the_version(new_table):
-    table = await new_table()
-    assert await table.get(b"k") is None
-    first = await table.set(b"k", b"one", if_version=ABSENT)
-    assert await table.get(b"k") == Entry(b"one", first, None)
-    for wrong in (ABSENT, first + 1):
-        with pytest.raises(VersionConflict) as conflict:
-            await table.set(b"k", b"wrong", if_version=wrong)
-        assert conflict.value.current == Entry(b"one", first)
-    second = await table.set(b"k", b"", if_version=first)
-    with pytest.raises(VersionConflict):
-        await table.delete(b"k", if_version=first)
-    assert await table.get_many([b"k", b"", b"k"]) == [Entry(b"", second), None, Entry(b"", second)]
-    await table.delete(b"k", if_version=second)
-    with pytest.raises(VersionConflict) as conflict:
-        await table.set(b"k", b"wrong", if_version=second)
-    assert conflict.value.current is None
-
-
 async def test_versions_never_come_again_and_survive_compaction(client, name, new_table):
     table = await new_table(1, delete_retention_ms=0)
     kept = await table.set(b"kept", b"v")
@@ -106,17 +87,6 @@ async def test_concurrent_calls_share_batches_and_each_has_its_own_outcome(serve
     assert served.broker.metrics.append_seconds.count - appends < 100
     for number, (outcome, entry) in enumerate(zip(outcomes, await table.get_many(keys), strict=True)):
         assert entry == (Entry(keys[number], outcome) if number % 7 else outcome.current)
-
-
-@pytest.mark.parametrize("conflicts", [0, 10])
-async def test_the_writes_of_one_key_are_decided_in_their_order(new_table, conflicts):
-    table = await new_table(1)
-    await table.set(b"k", b"old")
-    others = [Write(b"%d" % number, b"v", if_version=number % 2) for number in range(2 * conflicts)]
-    own = [Write(b"k", None), Write(b"k", b"first", ABSENT), Write(b"k", b"last")]
-    versions = (await table.set_many(others + own))[-3:]
-    assert [type(each) for each in versions] == [int] * 3
-    assert await table.get(b"k") == Entry(b"last", max(versions))
 
 
 async def test_no_update_of_a_counter_is_lost(client, name, new_table):

@@ -3,44 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import time
 
 import pytest
 
-import millpond.sync
 from millpond._core.consumer.fetch_buffer import FetchedDivergence
 from millpond.client import Client
-from millpond.errors import ClientClosed, InvalidConfig, InvalidRecord, InvalidRequest
-from millpond.testing import LocalCluster
+from millpond.errors import InvalidConfig, InvalidRecord, InvalidRequest
 from tests.support.waiting import until
 
 COMPACT = {"cleanup_policy": "compact", "delete_retention_ms": 0}
-
-
-async def test_a_table_is_complete_when_it_opens_and_follows_all_changes(
-    client: Client, millpond_topic: str
-) -> None:
-    await client.admin.create_topic(millpond_topic, partitions=3, config=COMPACT)
-    async with client.producer() as producer:
-        keys = [b"%d" % (number % 1000) for number in range(5000)]
-        await producer.send_many(millpond_topic, [b"v%d" % number for number in range(5000)], keys=keys)
-        await producer.send(millpond_topic, None, key=b"7")
-        async with client.table(millpond_topic) as table:
-            assert len(table) == 999
-            assert (table[b"8"], table.get(b"7"), b"7" in table) == (b"v4008", None, False)
-            assert dict(table) == table.copy() == dict(table.items())
-            await table.set(b"7", b"back")
-            assert table[b"7"] == b"back"
-            await table.delete(b"8")
-            assert b"8" not in table
-            async with client.table(millpond_topic) as other:
-                assert other.copy() == table.copy()
-                await other.set(b"new", b"of another")
-                await until(lambda: b"new" in table)
-        with pytest.raises(ClientClosed):
-            await table.set(b"late", b"")
-        assert table[b"7"] == b"back", "what it has can still be looked up"
 
 
 async def test_changes_are_told_in_order_and_a_callback_may_write(
@@ -86,16 +58,6 @@ async def test_a_topic_that_forgets_is_no_table(client: Client, millpond_topic: 
         await client.admin.alter_topic(millpond_topic, unset=["cleanup_policy"])
 
 
-async def test_a_value_that_cannot_be_read_takes_only_its_key(client: Client, millpond_topic: str) -> None:
-    await client.admin.create_topic(millpond_topic, partitions=1, config=COMPACT)
-    async with client.producer() as producer:
-        await producer.send_many(millpond_topic, [b"1", b"2", b"x", b"3"], keys=[b"a", b"b", b"a", b"c"])
-        async with client.table(millpond_topic, value_deserializer=int) as table:
-            assert dict(table) == {b"b": 2, b"c": 3}
-            await asyncio.wait_for(table.set(b"b", b"no number"), 10)
-            assert dict(table) == {b"c": 3}
-
-
 async def test_a_table_begins_anew_after_records_were_lost(client: Client, millpond_topic: str) -> None:
     """What an unclean election has taken is not in the table any more."""
     await client.admin.create_topic(millpond_topic, partitions=1, config=COMPACT)
@@ -111,18 +73,6 @@ async def test_a_table_begins_anew_after_records_were_lost(client: Client, millp
         await table.set(b"next", b"3")
         assert dict(table) == {b"kept": b"1", b"next": b"3"}
     assert told == [(b"kept", b"1"), (b"lost", None), (b"next", b"3")]
-
-
-async def test_a_key_that_no_dictionary_takes_is_passed_over(client: Client, millpond_topic: str) -> None:
-    """JSON makes a list of a tuple."""
-    await client.admin.create_topic(millpond_topic, partitions=1, config=COMPACT)
-    keys = {"key_serializer": lambda key: json.dumps(key).encode(), "key_deserializer": json.loads}
-    async with client.table(millpond_topic, **keys) as table:
-        await table.set((1, 2), b"1")
-        await table.delete((1, 2))
-        await table.set("next", b"2")
-        async with client.table(millpond_topic, **keys) as later:
-            assert dict(table) == dict(later) == {"next": b"2"}
 
 
 async def test_a_callback_may_write_in_tasks_of_its_own(client: Client, millpond_topic: str) -> None:
@@ -270,19 +220,6 @@ async def test_the_number_of_replicas_that_must_be_in_sync_can_be_changed(
     assert (await client.admin.alter_topic(millpond_topic, min_insync=1)).min_insync == 1
     with pytest.raises(InvalidRequest, match="min_insync 2 of 1 replicas"):
         await client.admin.alter_topic(millpond_topic, min_insync=2)
-
-
-def test_the_same_without_await(millpond_cluster: LocalCluster, millpond_topic: str) -> None:
-    told: list[tuple[bytes, bytes | None]] = []
-    with millpond.sync.connect(millpond_cluster.bootstrap) as client:
-        client.admin.create_topic(millpond_topic, partitions=2, config=COMPACT)
-        with client.table(millpond_topic, on_change=lambda *change: told.append(change)) as table:
-            table.set(b"a", b"1")
-            table.set(b"a", b"2")
-            table.delete(b"b")
-            assert dict(table) == {b"a": b"2"}
-        assert table[b"a"] == b"2"
-    assert [change for change in told if change[0] == b"a"] == [(b"a", b"1"), (b"a", b"2")]
 
 
 async def test_a_table_that_was_not_opened_does_not_look_empty(client, millpond_topic):

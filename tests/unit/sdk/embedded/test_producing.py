@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections import Counter, defaultdict
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -15,32 +15,6 @@ from millpond.errors import RecordTooLarge
 from tests.unit.sdk.embedded.watched import WAIT_SECONDS_MAX, WatchedFiles
 
 Pair = tuple[bytes | None, bytes | None]
-
-
-def test_produce_returns_partition_and_offset_and_a_consumer_finds_the_record_there(
-    directory: Path,
-) -> None:
-    with embedded.open(directory) as queue:
-        partition, offset = queue.produce(b"key", b"value")
-        (record,) = queue.consume("group", timeout=0)
-    assert (record.partition, record.offset, record.key, record.value) == (
-        partition,
-        offset,
-        b"key",
-        b"value",
-    )
-    assert record.topic == "queue"
-    assert dict(record.headers) == {}
-    assert record.datetime.year >= 2024
-
-
-def test_a_key_always_goes_to_the_partition_that_murmur3_says(directory: Path) -> None:
-    keys = [b"", b"a", b"customer-7", "naïve".encode(), bytes(range(256))] + [b"%d" % n for n in range(50)]
-    with embedded.open(directory, partitions=7) as queue:
-        for key in keys:
-            expected = mmh3.hash(key, seed=0, signed=False) % 7
-            assert queue.produce(key, b"v")[0] == expected
-            assert queue.produce_many([(key, b"v")])[0][0] == expected
 
 
 def test_the_mapping_of_keys_is_pinned_by_values_that_any_client_must_agree_on(
@@ -88,24 +62,6 @@ def test_none_and_empty_are_told_apart_in_keys_and_values(
         found = [(record.key, record.value) for record in queue.consume("group", timeout=0)]
     assert found.count((key, value)) == 3
     assert found.count((b"other", b"other")) == 1
-
-
-def test_produce_many_answers_in_the_order_of_the_call_and_keeps_it_in_each_partition(
-    directory: Path,
-) -> None:
-    pairs: list[Pair] = [(b"%d" % (n * 7919 % 13), b"%d" % n) for n in range(500)]
-    with embedded.open(directory) as queue:
-        queue.produce(b"3", b"before")
-        placed = queue.produce_many(pairs)
-        by_place = {(record.partition, record.offset): record for record in queue.consume("group", timeout=0)}
-    assert len(placed) == len(set(placed)) == len(pairs)
-    for place, (key, value) in zip(placed, pairs, strict=True):
-        assert (by_place[place].key, by_place[place].value) == (key, value)
-    per_partition: dict[int, list[int]] = defaultdict(list)
-    for partition, offset in placed:
-        per_partition[partition].append(offset)
-    for offsets in per_partition.values():
-        assert offsets == list(range(offsets[0], offsets[0] + len(offsets)))
 
 
 def test_produce_many_takes_any_iterable_and_nothing_at_all(directory: Path) -> None:

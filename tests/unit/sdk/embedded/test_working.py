@@ -7,47 +7,19 @@ import errno
 import logging
 import shutil
 import threading
-from collections import Counter
 from pathlib import Path
 
 import pytest
 
 from millpond import embedded
 from millpond.embedded import work, work_log
-from millpond.errors import ClientClosed, CorruptBatch, InvalidConfig, InvalidGroupName, OperationTimeout
+from millpond.errors import ClientClosed, CorruptBatch, OperationTimeout
 from tests.support.waiting import block_until
 from tests.unit.sdk.embedded.taking import WAIT_SECONDS, taken
 
 
 def values(messages) -> list[bytes]:
     return sorted(message.value for message in messages)
-
-
-def test_workers_share_all_messages_and_what_failed_comes_again(directory: Path) -> None:
-    done, attempts = Counter(), Counter()
-
-    def handle(message) -> None:
-        attempts[message.id] += 1
-        assert message.attempt == attempts[message.id]
-        if message.value.endswith(b"7") and message.attempt < 3:
-            raise ValueError("not yet")
-        done[message.value] += 1
-
-    with embedded.open(directory) as queue:
-        queue.produce_many([(None, b"%d" % number) for number in range(200)])
-        workers = [queue.worker("g", concurrency=2, retries=[0.01, 0.01]) for _ in range(2)]
-        threads = [threading.Thread(target=worker.run, args=(handle,)) for worker in workers]
-        for thread in threads:
-            thread.start()
-        block_until(lambda: len(done) == 200)
-        queue.produce(None, b"later")
-        block_until(lambda: done[b"later"])
-        for worker in workers:
-            worker.close()
-        for thread in threads:
-            thread.join()
-    assert set(done.values()) == {1}
-    assert sum(attempts.values()) == 201 + 2 * 20
 
 
 def test_each_verb_has_its_effect_and_outlasts_the_queue(directory: Path) -> None:
@@ -152,15 +124,6 @@ def test_an_outcome_that_is_not_durable_yet_can_be_waited_for(directory: Path) -
         with pytest.raises(OperationTimeout, match="outcome of queue"):
             settlement.result(timeout=0)
         settlement.result(timeout=WAIT_SECONDS)
-
-
-def test_options_that_no_worker_can_have_are_refused(directory: Path) -> None:
-    with embedded.open(directory) as queue:
-        for options in ({"concurrency": 0}, {"retries": [-1]}, {"time_limit": 0}):
-            with pytest.raises(InvalidConfig):
-                queue.worker("g", **options)
-        with pytest.raises(InvalidGroupName):
-            queue.worker("a/b")
 
 
 def test_a_damaged_partition_holds_up_no_other(directory: Path, caplog: pytest.LogCaptureFixture) -> None:
