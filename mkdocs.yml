@@ -94,6 +94,7 @@ nav:
           - reference/behaviour/requests.md
           - reference/behaviour/tables.md
           - reference/behaviour/transactions.md
+          - reference/behaviour/embedded.md
           - reference/behaviour/types.md
           - reference/behaviour/schemas.md
           - reference/behaviour/web.md
