@@ -20,9 +20,9 @@ from typing import Final
 
 from millpond._core.queue_lanes import dead_letter
 from millpond.embedded._places import LETTERS, TOPIC
+from millpond.embedded._read_ahead import ReadAhead, size_of
 from millpond.embedded.commits import Commits
 from millpond.embedded.partition import Partition, RawRecord
-from millpond.embedded.read_ahead import ReadAhead, size_of
 from millpond.embedded.settings import Settings, note_letters_expire
 from millpond.embedded.work_log import WorkLog, idle_table
 from millpond.wire.companions import DEAD_LETTERS

@@ -30,8 +30,8 @@ from millpond._core.worker.messages import Message
 from millpond._core.worker.prefetcher import FAIR_AHEAD_MAX, READY_BYTES_MAX
 from millpond.embedded._letters import DeadLetters
 from millpond.embedded._places import LETTERS, Places, priority_at
+from millpond.embedded._read_ahead import ReadAhead, size_of
 from millpond.embedded.partition import Partition, RawRecord
-from millpond.embedded.read_ahead import ReadAhead, size_of
 from millpond.embedded.running import Begun, Running
 from millpond.embedded.shield import Arrivals
 from millpond.embedded.spool import POLL_SECONDS, Intake
