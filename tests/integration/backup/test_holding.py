@@ -18,7 +18,7 @@ from tests.support.served_broker import serving
 
 
 @pytest.fixture
-async def client(tmp_path):
+async def shop(tmp_path):
     async with serving(tmp_path / "broker") as broker, millpond.connect(broker.address) as client:
         for topic in ("orders", "invoices"):
             await client.admin.create_topic(topic, partitions=1)
@@ -65,7 +65,7 @@ async def restore_all(client, store):
 
 
 @pytest.mark.parametrize("kind", ["consumer", "worker"])
-async def test_a_commit_waits_while_positions_are_read_and_is_left_out(client, store, monkeypatch, kind):
+async def test_a_commit_waits_while_positions_are_read_and_is_left_out(shop, store, monkeypatch, kind):
     enter, commits = CommitGate.enter, asyncio.Event()
 
     async def noticed(gate, name):
@@ -73,56 +73,56 @@ async def test_a_commit_waits_while_positions_are_read_and_is_left_out(client, s
         await enter(gate, name)
 
     async def begin_billing():
-        tasks.create_task(bill(client, kind))
+        tasks.create_task(bill(shop, kind))
         await asyncio.wait_for(commits.wait(), 60)
 
     monkeypatch.setattr(CommitGate, "enter", noticed)
     monkeypatch.setattr(holding, "HOLD_SECONDS", (30.0,))
     after_positions(monkeypatch, begin_billing)
     async with asyncio.TaskGroup() as tasks:
-        assert (await back_up(client, store, topics=["orders", "invoices"])).missing == ()
-    await restore_all(client, store)
-    assert await values(client, "invoices") == []
-    await bill(client, kind)
-    assert await values(client, "invoices") == [b"order"]
+        assert (await back_up(shop, store, topics=["orders", "invoices"])).missing == ()
+    await restore_all(shop, store)
+    assert await values(shop, "invoices") == []
+    await bill(shop, kind)
+    assert await values(shop, "invoices") == [b"order"]
 
 
 @pytest.mark.parametrize("kind", ["consumer", "worker"])
-async def test_positions_are_read_again_if_a_hold_runs_out(client, store, monkeypatch, kind):
+async def test_positions_are_read_again_if_a_hold_runs_out(shop, store, monkeypatch, kind):
     monkeypatch.setattr(holding, "HOLD_SECONDS", (0.5, 3.0, 30.0, 30.0))
-    after_positions(monkeypatch, lambda: bill(client, kind))
-    assert (await back_up(client, store)).missing == ()
-    await restore_all(client, store)
-    await bill(client, kind)
-    assert await values(client, "invoices") == [b"order"]
+    after_positions(monkeypatch, lambda: bill(shop, kind))
+    assert (await back_up(shop, store)).missing == ()
+    await restore_all(shop, store)
+    await bill(shop, kind)
+    assert await values(shop, "invoices") == [b"order"]
 
 
-async def test_what_a_later_transaction_schedules_is_left_out_with_it(client, store, monkeypatch):
+async def test_what_a_later_transaction_schedules_is_left_out_with_it(shop, store, monkeypatch):
     find_cut = writing.find_cut
 
     async def after_posting(*arguments):
-        async with client.producer(transactional_id="billing") as producer, producer.transaction():
+        async with shop.producer(transactional_id="billing") as producer, producer.transaction():
             await producer.schedule("invoices", b"reminder", delay=0)
-        async with client.consumer("invoices") as consumer:
+        async with shop.consumer("invoices") as consumer:
             assert await consumer.poll(timeout=60)
         return await find_cut(*arguments)
 
     monkeypatch.setattr(writing, "find_cut", after_posting)
-    await back_up(client, store)
-    await restore_all(client, store)
-    assert await values(client, "invoices") == []
+    await back_up(shop, store)
+    await restore_all(shop, store)
+    assert await values(shop, "invoices") == []
 
 
-async def test_a_snapshot_is_incomplete_if_the_last_hold_runs_out(client, store, monkeypatch):
+async def test_a_snapshot_is_incomplete_if_the_last_hold_runs_out(shop, store, monkeypatch):
     monkeypatch.setattr(holding, "HOLD_SECONDS", (0.5,))
-    after_positions(monkeypatch, lambda: bill(client))
-    (missing,) = (await back_up(client, store, topics=["orders", "invoices"])).missing
+    after_positions(monkeypatch, lambda: bill(shop))
+    (missing,) = (await back_up(shop, store, topics=["orders", "invoices"])).missing
     assert "could not be held" in missing
 
 
-async def test_during_an_upgrade_a_backup_says_what_it_cannot_promise(client, store, monkeypatch):
+async def test_during_an_upgrade_a_backup_says_what_it_cannot_promise(shop, store, monkeypatch):
     monkeypatch.setattr(coordinator, "HELD_COMMITS_LEVEL", 1000)
-    saved = await back_up(client, store)
+    saved = await back_up(shop, store)
     assert saved.missing == ()
     assert "until all brokers are upgraded" in saved.notes[0]
 

@@ -24,7 +24,7 @@ JOBS = TopicPartition("jobs", 0)
 
 
 @pytest_asyncio.fixture
-async def client(tmp_path, monkeypatch):
+async def backlogged(tmp_path, monkeypatch):
     """Of 120 jobs, every other waits for its retry."""
     for each in (*SMALL_BOUNDS, (restoring, "PART_LINES", 4), (rpc, "WHOLE_BYTES_MAX", 1000)):
         monkeypatch.setattr(*each)
@@ -45,8 +45,8 @@ async def state(client):
     return found.ready, found.waiting, found.reasons
 
 
-async def test_waiting_jobs_come_back_although_parts_are_lost_and_repeated(client, tmp_path, monkeypatch):
-    ask, lost, parts, before = calls.ask_leader, [], [], await state(client)
+async def test_waiting_jobs_come_back_although_parts_are_lost_and_repeated(backlogged, tmp_path, monkeypatch):
+    ask, lost, parts, before = calls.ask_leader, [], [], await state(backlogged)
 
     async def losing(connection, key, method, request, **more):
         if method == "ReadProgress" and request.rest and not lost:
@@ -60,27 +60,27 @@ async def test_waiting_jobs_come_back_although_parts_are_lost_and_repeated(clien
     for module in calls, restoring:
         monkeypatch.setattr(module, "ask_leader", losing)
     async with opened(str(tmp_path / "backup"), is_new=True) as store:
-        assert (await back_up(client, store)).missing == ()
-        await client.admin.delete_topic("jobs")
-        await restore(client, store)
+        assert (await back_up(backlogged, store)).missing == ()
+        await backlogged.admin.delete_topic("jobs")
+        await restore(backlogged, store)
     assert (len(lost), parts[:6], before[:2]) == (1, [0, 1, 2, 0, 1, 2], (0, 60))
-    assert await state(client) == before
+    assert await state(backlogged) == before
 
 
 async def test_a_state_in_one_message_is_served_if_it_fits_and_bad_pages_are_refused(
-    client, tmp_path, monkeypatch
+    backlogged, tmp_path, monkeypatch
 ):
     async def ask(method, **fields):
-        topic_id = calls.topic_of(client._connection, "jobs").topic_id
+        topic_id = calls.topic_of(backlogged._connection, "jobs").topic_id
         request = getattr(pb, f"{method}Request")(group="g", topic_id=topic_id, **fields)
-        return await calls.ask_leader(client._connection, JOBS, method, request)
+        return await calls.ask_leader(backlogged._connection, JOBS, method, request)
 
     with pytest.raises(InvalidRequest, match="use a newer"):
         await ask("ReadProgress")
     with pytest.raises(InvalidRequest, match="interrupted"):
         await ask("ReadProgress", rest=b"no name of a rest")
     monkeypatch.setattr(rpc, "WHOLE_BYTES_MAX", 100_000)
-    lines, before = (await ask("ReadProgress")).progress.split(b"\n"), await state(client)
+    lines, before = (await ask("ReadProgress")).progress.split(b"\n"), await state(backlogged)
     head = [line for line in lines if b'"page"' not in line]
 
     def page(first=16, notes=([0, True, 1, 0, "", False, []],), rows=bytes(20), text=None):
@@ -98,24 +98,24 @@ async def test_a_state_in_one_message_is_served_if_it_fits_and_bad_pages_are_ref
 
     monkeypatch.setattr(restoring, "set_progress", as_an_earlier_client)
     async with opened(str(tmp_path / "backup"), is_new=True) as store:
-        await back_up(client, store)
-        await client.admin.delete_topic("jobs")
-        await restore(client, store)
-    assert await state(client) == before
+        await back_up(backlogged, store)
+        await backlogged.admin.delete_topic("jobs")
+        await restore(backlogged, store)
+    assert await state(backlogged) == before
 
 
-async def test_a_restored_queue_goes_on_taking_turns(client, tmp_path):
-    await client.admin.alter_queue("jobs", "g", fair="key")
-    async with client.producer() as producer:
+async def test_a_restored_queue_goes_on_taking_turns(backlogged, tmp_path):
+    await backlogged.admin.alter_queue("jobs", "g", fair="key")
+    async with backlogged.producer() as producer:
         await producer.send_many("jobs", [b"job"] * 80, keys=[b"big"] * 60 + [b"small"] * 20)
-    async with client.worker("jobs", group="g") as worker:
+    async with backlogged.worker("jobs", group="g") as worker:
         await (await anext(worker)).release()
     async with opened(str(tmp_path / "backup"), is_new=True) as store:
-        await back_up(client, store)
-        await client.admin.delete_topic("jobs")
-        await restore(client, store)
+        await back_up(backlogged, store)
+        await backlogged.admin.delete_topic("jobs")
+        await restore(backlogged, store)
     jobs = []
-    async with client.worker("jobs", group="g") as worker:
+    async with backlogged.worker("jobs", group="g") as worker:
         for _ in range(80):
             with await anext(worker) as job:
                 jobs.append(job)

@@ -5,24 +5,12 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-import pytest_asyncio
 
-import millpond
 from millpond._transport.admin import ends
 from millpond._transport.backup import cut
 from millpond.backup import back_up, opened, restore, writing
 from millpond.errors import InvalidRequest, OperationTimeout, TopicExists
 from tests.support.cluster import values
-from tests.support.served_broker import serving
-
-
-@pytest_asyncio.fixture(scope="module")
-async def client(tmp_path_factory):
-    async with (
-        serving(tmp_path_factory.mktemp("broker")) as broker,
-        millpond.connect(broker.address) as client,
-    ):
-        yield client
 
 
 async def restored(client, store, *topics):
@@ -33,9 +21,9 @@ async def restored(client, store, *topics):
 
 
 async def test_what_was_committed_behind_an_open_transaction_is_waited_for_or_the_backup_fails(
-    client, tmp_path, monkeypatch
+    served_client, tmp_path, monkeypatch
 ):
-    await client.admin.create_topic("invoices", partitions=1)
+    await served_client.admin.create_topic("invoices", partitions=1)
     wait, waits = ends._wait_for_open_transactions, asyncio.Event()
 
     async def at_once(*arguments, until):
@@ -47,33 +35,36 @@ async def test_what_was_committed_behind_an_open_transaction_is_waited_for_or_th
 
     async with (
         opened(str(tmp_path), is_new=True) as store,
-        client.producer(transactional_id="slow") as slow,
-        client.producer() as other,
+        served_client.producer(transactional_id="slow") as slow,
+        served_client.producer() as other,
     ):
         async with slow.transaction() as transaction:
             await slow.send("invoices", b"aborted")
             await other.send("invoices", b"acknowledged")
             monkeypatch.setattr(ends, "_wait_for_open_transactions", at_once)
             with pytest.raises(OperationTimeout, match="open in invoices-0"):
-                await back_up(client, store, topics=["invoices"])
+                await back_up(served_client, store, topics=["invoices"])
             assert await writing.snapshots(store) == []
 
             monkeypatch.setattr(ends, "_wait_for_open_transactions", noticed)
-            saving = asyncio.create_task(back_up(client, store, topics=["invoices"]))
+            saving = asyncio.create_task(back_up(served_client, store, topics=["invoices"]))
             await asyncio.wait_for(waits.wait(), 60)
             await transaction.abort()
         assert (await saving).notes == ()
-        assert await restored(client, store, "invoices") == [[b"acknowledged"]]
+        assert await restored(served_client, store, "invoices") == [[b"acknowledged"]]
 
 
 async def test_a_transaction_that_the_ends_divide_is_left_out_and_is_in_the_next_snapshot(
-    client, tmp_path, monkeypatch
+    served_client, tmp_path, monkeypatch
 ):
     """Rule 25: one leader tells its end before a commit, and the other one after it."""
     topics, find = ["debits", "credits"], cut.find_ends
     for topic in topics:
-        await client.admin.create_topic(topic, partitions=1)
-    async with opened(str(tmp_path), is_new=True) as store, client.producer(transactional_id="bank") as bank:
+        await served_client.admin.create_topic(topic, partitions=1)
+    async with (
+        opened(str(tmp_path), is_new=True) as store,
+        served_client.producer(transactional_id="bank") as bank,
+    ):
 
         async def pay(value):
             async with bank.transaction():
@@ -88,72 +79,72 @@ async def test_a_transaction_that_the_ends_divide_is_left_out_and_is_in_the_next
         await pay(b"before")
         with monkeypatch.context() as patched:
             patched.setattr(cut, "find_ends", divided)
-            first = await back_up(client, store, topics=topics)
-        await back_up(client, store, topics=topics)
-        assert await restored(client, store, *topics) == 2 * [[b"before", b"meanwhile"]]
+            first = await back_up(served_client, store, topics=topics)
+        await back_up(served_client, store, topics=topics)
+        assert await restored(served_client, store, *topics) == 2 * [[b"before", b"meanwhile"]]
         for topic in topics:
-            await client.admin.delete_topic(topic)
-        await restore(client, store, snapshot=first.id)
-    assert [await values(client, topic) for topic in topics] == 2 * [[b"before"]]
+            await served_client.admin.delete_topic(topic)
+        await restore(served_client, store, snapshot=first.id)
+    assert [await values(served_client, topic) for topic in topics] == 2 * [[b"before"]]
 
 
 @pytest.mark.parametrize("is_half_copied", [False, True])
 async def test_a_backup_has_every_key_although_compaction_passes_its_end(
-    client, tmp_path, monkeypatch, is_half_copied
+    served_client, tmp_path, monkeypatch, is_half_copied
 ):
     """Half way, compaction also joins batches that are copied with others that are not."""
     topic, keys = f"balances-{is_half_copied}", [b"%d" % number for number in range(100)]
-    await client.admin.create_topic(topic, partitions=1, config={"cleanup_policy": "compact"})
+    await served_client.admin.create_topic(topic, partitions=1, config={"cleanup_policy": "compact"})
     copy, copies = writing._BackupRun._copy, []
 
     async def overtaken(run, key, end, at):
         if not copies:
             copies.append(await copy(run, key, 50, at) if is_half_copied else None)
             await producer.send_many(topic, [b"new"] * 40, keys=keys[30:70])
-            await client.admin.compact_topic(topic)
+            await served_client.admin.compact_topic(topic)
         await copy(run, key, end, at)
 
-    async with opened(str(tmp_path), is_new=True) as store, client.producer() as producer:
+    async with opened(str(tmp_path), is_new=True) as store, served_client.producer() as producer:
         for start in range(0, 100, 5):
             await producer.send_many(topic, [b"old"] * 5, keys=keys[start : start + 5])
         monkeypatch.setattr(writing._BackupRun, "_copy", overtaken)
-        await back_up(client, store, topics=[topic])
-        await restored(client, store, topic)
-    async with client.table(topic) as table:
+        await back_up(served_client, store, topics=[topic])
+        await restored(served_client, store, topic)
+    async with served_client.table(topic) as table:
         assert table.copy() == dict.fromkeys(keys, b"old") | dict.fromkeys(keys[30:70], b"new")
 
 
 async def test_a_restore_that_was_interrupted_while_it_opened_topics_is_completed(
-    client, tmp_path, monkeypatch
+    served_client, tmp_path, monkeypatch
 ):
-    topics, alter = ["a", "b", "c"], type(client.admin).alter_topic
+    topics, alter = ["a", "b", "c"], type(served_client.admin).alter_topic
 
     async def failing(admin, name, **changes):
         if name == "b" and "unset" in changes:
             raise OperationTimeout(what="this", timeout=1.0)
         return await alter(admin, name, **changes)
 
-    async with opened(str(tmp_path), is_new=True) as store, client.producer() as producer:
+    async with opened(str(tmp_path), is_new=True) as store, served_client.producer() as producer:
         for topic in topics:
-            await client.admin.create_topic(topic, partitions=1)
+            await served_client.admin.create_topic(topic, partitions=1)
             await producer.send(topic, b"record")
-        await back_up(client, store, topics=topics)
+        await back_up(served_client, store, topics=topics)
         for topic in topics:
-            await client.admin.delete_topic(topic)
+            await served_client.admin.delete_topic(topic)
         with monkeypatch.context() as patched:
-            patched.setattr(type(client.admin), "alter_topic", failing)
+            patched.setattr(type(served_client.admin), "alter_topic", failing)
             with pytest.raises(OperationTimeout):
-                await restore(client, store)
-        await restore(client, store)
-        assert [await values(client, topic) for topic in topics] == 3 * [[b"record"]]
+                await restore(served_client, store)
+        await restore(served_client, store)
+        assert [await values(served_client, topic) for topic in topics] == 3 * [[b"record"]]
         with pytest.raises(InvalidRequest, match="exist already: a, b, c; delete them"):
-            await restore(client, store)
+            await restore(served_client, store)
 
 
 async def test_a_restore_finds_a_topic_that_is_newer_than_its_view_before_it_makes_others(
-    client, tmp_path, monkeypatch
+    served_client, tmp_path, monkeypatch
 ):
-    topics, until, waits = ["first", "second"], client.connection.until, asyncio.Event()
+    topics, until, waits = ["first", "second"], served_client.connection.until, asyncio.Event()
 
     async def noticed(*arguments):
         waits.set()
@@ -161,38 +152,40 @@ async def test_a_restore_finds_a_topic_that_is_newer_than_its_view_before_it_mak
 
     async with opened(str(tmp_path), is_new=True) as store:
         for topic in topics:
-            await client.admin.create_topic(topic, partitions=1)
-        await back_up(client, store, topics=topics)
+            await served_client.admin.create_topic(topic, partitions=1)
+        await back_up(served_client, store, topics=topics)
         for topic in topics:
-            await client.admin.delete_topic(topic)
-        behind = client.connection.view
-        await client.admin.create_topic("second", partitions=1)
-        client.connection.view = behind
-        monkeypatch.setattr(client.connection, "until", noticed)
-        restoring = asyncio.create_task(restore(client, store))
+            await served_client.admin.delete_topic(topic)
+        behind = served_client.connection.view
+        await served_client.admin.create_topic("second", partitions=1)
+        served_client.connection.view = behind
+        monkeypatch.setattr(served_client.connection, "until", noticed)
+        restoring = asyncio.create_task(restore(served_client, store))
         await asyncio.wait_for(waits.wait(), 60)
-        await client.admin.alter_topic("second", config={"retention_ms": 60_000})  # the watch tells of it
+        await served_client.admin.alter_topic(
+            "second", config={"retention_ms": 60_000}
+        )  # the watch tells of it
         with pytest.raises(TopicExists, match="second"):
             await restoring
-    assert "first" not in client.connection.view.topics
+    assert "first" not in served_client.connection.view.topics
 
 
 async def test_a_backup_outlasts_a_topic_that_is_made_anew_with_fewer_partitions(
-    client, tmp_path, monkeypatch
+    served_client, tmp_path, monkeypatch
 ):
-    await client.admin.create_topic("shrinks", partitions=3)
-    async with client.producer() as producer:
+    await served_client.admin.create_topic("shrinks", partitions=3)
+    async with served_client.producer() as producer:
         await producer.send("shrinks", b"old", partition=2)
     copy_all = writing._BackupRun._copy_all
 
     async def too_late(run, *arguments):
         monkeypatch.undo()
-        await client.admin.delete_topic("shrinks")
-        await client.admin.create_topic("shrinks", partitions=1)
+        await served_client.admin.delete_topic("shrinks")
+        await served_client.admin.create_topic("shrinks", partitions=1)
         return await copy_all(run, *arguments)
 
     monkeypatch.setattr(writing._BackupRun, "_copy_all", too_late)
     async with opened(str(tmp_path / "store"), is_new=True) as store:
-        saved = await back_up(client, store, topics=["shrinks"])
+        saved = await back_up(served_client, store, topics=["shrinks"])
     assert saved.records == 0
     assert "shrinks" in " ".join(saved.notes)

@@ -16,7 +16,7 @@ from tests.support.served_broker import serving
 
 
 @pytest_asyncio.fixture(scope="module")
-async def client(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Client]:
+async def filled(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Client]:
     """Of a broker with a record in each of the topics `a` and `b`."""
     async with (
         serving(tmp_path_factory.mktemp("broker")) as broker,
@@ -29,18 +29,18 @@ async def client(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clie
         yield client
 
 
-async def test_files_of_others_are_neither_in_the_way_nor_removed(client: Client, tmp_path: Path) -> None:
+async def test_files_of_others_are_neither_in_the_way_nor_removed(filled: Client, tmp_path: Path) -> None:
     """framps/raspiBackup#530: a directory that network storage makes by itself stopped all backups."""
     for directory in ("@eaDir", "files/@eaDir"):
         (tmp_path / directory).mkdir(parents=True)
     letter = tmp_path / "files" / "letter.txt"
     letter.touch()
     async with opened(str(tmp_path), is_new=True) as store:
-        await back_up(client, store, keep=1)
+        await back_up(filled, store, keep=1)
     assert letter.exists()
     (tmp_path / "how-to-restore.txt").touch()
     async with opened(str(tmp_path)) as store:
-        assert (await restore(client, store, dry_run=True)).records == 2
+        assert (await restore(filled, store, dry_run=True)).records == 2
 
 
 async def test_what_a_killed_run_was_writing_goes_with_the_next(tmp_path: Path) -> None:
@@ -53,26 +53,26 @@ async def test_what_a_killed_run_was_writing_goes_with_the_next(tmp_path: Path) 
         assert not half.exists()
 
 
-async def test_a_file_that_was_cut_short_is_not_relied_on(client: Client, tmp_path: Path) -> None:
+async def test_a_file_that_was_cut_short_is_not_relied_on(filled: Client, tmp_path: Path) -> None:
     """restic/restic#21953: a store had truncated files, and each later snapshot used them again."""
     async with opened(str(tmp_path), is_new=True) as store:
-        await back_up(client, store)
+        await back_up(filled, store)
         (file,) = await store.names("files")
         await store.write(file, (await store.read(file))[:-1])
-        (note,) = (await back_up(client, store)).notes
+        (note,) = (await back_up(filled, store)).notes
         assert file in note
-        assert (await restore(client, store, dry_run=True)).records == 2
-        healed = await back_up(client, store)
+        assert (await restore(filled, store, dry_run=True)).records == 2
+        healed = await back_up(filled, store)
         assert (healed.new_records, healed.notes) == (0, ())
 
 
-async def test_a_topic_comes_from_the_last_snapshot_that_has_it(client: Client, tmp_path: Path) -> None:
+async def test_a_topic_comes_from_the_last_snapshot_that_has_it(filled: Client, tmp_path: Path) -> None:
     """k8up-io/k8up#867: the last snapshot of all was taken, which was one of something else."""
     async with opened(str(tmp_path), is_new=True) as store:
-        _, wanted, last = [await back_up(client, store, topics=topics) for topics in ([], ["a"], ["b"])]
-        restored = await restore(client, store, topics=["a"], dry_run=True)
+        _, wanted, last = [await back_up(filled, store, topics=topics) for topics in ([], ["a"], ["b"])]
+        restored = await restore(filled, store, topics=["a"], dry_run=True)
         assert restored.id == wanted.id
         assert wanted.id in restored.notes[0]
-        assert "only of b" in (await restore(client, store, dry_run=True)).notes[0]
+        assert "only of b" in (await restore(filled, store, dry_run=True)).notes[0]
         with pytest.raises(UnknownTopic):
-            await restore(client, store, snapshot=last.id, topics=["a"], dry_run=True)
+            await restore(filled, store, snapshot=last.id, topics=["a"], dry_run=True)

@@ -15,7 +15,7 @@ NewTopic = Callable[..., Awaitable[bytes]]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def client(served: Served) -> AsyncIterator[RawClient]:
+async def raw(served: Served) -> AsyncIterator[RawClient]:
     async with RawClient(served.address) as made:
         yield made
 
@@ -24,10 +24,10 @@ _numbers = count()
 
 
 @pytest.fixture
-def new_topic(client: RawClient) -> NewTopic:
+def new_topic(raw: RawClient) -> NewTopic:
     """Makes a topic of its own for a test; its id."""
 
     async def make(partitions: int = 1, **config: str) -> bytes:
-        return await client.create_topic(f"topic-{next(_numbers)}", partitions, **config)
+        return await raw.create_topic(f"topic-{next(_numbers)}", partitions, **config)
 
     return make

@@ -106,10 +106,10 @@ async def _assert_still_serves(client: RawClient, topic: bytes) -> None:
     ids=lambda misbehave: misbehave.__name__.strip("_"),
 )
 async def test_streams_by_the_thousand_leave_nothing_behind(
-    served: Served, client: RawClient, new_topic: NewTopic, misbehave: Misbehave
+    served: Served, raw: RawClient, new_topic: NewTopic, misbehave: Misbehave
 ) -> None:
     topic = await new_topic()
-    await _assert_still_serves(client, topic)
+    await _assert_still_serves(raw, topic)
     metrics = served.broker.metrics
 
     def idle() -> bool:
@@ -131,7 +131,7 @@ async def test_streams_by_the_thousand_leave_nothing_behind(
         await until(lambda: len(asyncio.all_tasks()) <= tasks)
         assert len(descriptors()) <= files
         assert resident_bytes() - before < LEFT_BYTES_MAX
-        await _assert_still_serves(client, topic)
+        await _assert_still_serves(raw, topic)
 
 
 # --- junk in every field ------------------------------------------------------------------------------
@@ -211,15 +211,15 @@ _FUZZ = settings(
 @_FUZZ
 @given(data=st.data())
 async def test_any_request_is_answered_or_refused_by_name(
-    client: RawClient, service: str, method: str, kind: type[Message], data: st.DataObject
+    raw: RawClient, service: str, method: str, kind: type[Message], data: st.DataObject
 ) -> None:
-    known = {"name": "fuzzed", "topic_id": await fuzzed(client), "partitions": 2}
+    known = {"name": "fuzzed", "topic_id": await fuzzed(raw), "partitions": 2}
     request = data.draw(st.one_of(messages(kind, known), st.binary(max_size=60)))
     try:
-        await client.call(service, method, request)
+        await raw.call(service, method, request)
     except grpc.aio.AioRpcError as error:
         check_detail(detail_of(error), request)
-    await remove_but(client, {"fuzzed"})
+    await remove_but(raw, {"fuzzed"})
 
 
 async def remove_but(client: RawClient, names: set[str]) -> None:
@@ -239,10 +239,10 @@ async def fuzzed(client: RawClient) -> bytes:
 @_FUZZ
 @given(data=st.data())
 async def test_anything_in_a_produce_stream_is_answered_or_refused_by_name(
-    client: RawClient, data: st.DataObject
+    raw: RawClient, data: st.DataObject
 ) -> None:
-    known = {"topic_id": await fuzzed(client), "acks": 3, "batch": batch([b"x"])}
-    stream = client.produce()
+    known = {"topic_id": await fuzzed(raw), "acks": 3, "batch": batch([b"x"])}
+    stream = raw.produce()
     sent = data.draw(st.lists(messages(produce_pb2.ProduceRequest, known), max_size=4))
     try:
         for message in sent:
@@ -259,10 +259,10 @@ async def test_anything_in_a_produce_stream_is_answered_or_refused_by_name(
 @_FUZZ
 @given(data=st.data())
 async def test_anything_in_a_fetch_stream_is_answered_or_refused_by_name(
-    client: RawClient, data: st.DataObject
+    raw: RawClient, data: st.DataObject
 ) -> None:
-    known = {"topic_id": await fuzzed(client), "credit_bytes": 1 << 20}
-    stream = client.fetch()
+    known = {"topic_id": await fuzzed(raw), "credit_bytes": 1 << 20}
+    stream = raw.fetch()
     sent = data.draw(st.lists(messages(fetch_pb2.FetchRequest, known), max_size=4))
     try:
         for message in sent:

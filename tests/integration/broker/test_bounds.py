@@ -50,44 +50,44 @@ def too_long(topic_id: bytes, length: int) -> list[tuple[str, Any]]:
 
 @pytest.mark.parametrize("length", LONG)
 async def test_names_and_settings_of_any_length_are_refused_by_name(
-    client: RawClient, new_topic: Any, length: int
+    raw: RawClient, new_topic: Any, length: int
 ) -> None:
     """What gRPC sends with a refusal has a bound of its own, beyond which the refusal loses its name."""
     topic = await new_topic()
     expected = {"INVALID_TOPIC_NAME", "UNKNOWN_TOPIC", "INVALID_CONFIG", "INVALID_REQUEST"}
     for method, request in too_long(topic, length):
-        assert await code_of_refusal(client.call("AdminService", method, request)) in expected
+        assert await code_of_refusal(raw.call("AdminService", method, request)) in expected
 
 
-async def test_topic_ids_of_any_length_are_refused_by_name_in_streams(client: RawClient) -> None:
+async def test_topic_ids_of_any_length_are_refused_by_name_in_streams(raw: RawClient) -> None:
     topic_id = b"x" * 12_000_000
-    produce = client.produce()
+    produce = raw.produce()
     item = produce_pb2.ProduceBatch(id=1, topic_id=topic_id)
     await produce.write(produce_pb2.ProduceRequest(acks=produce_pb2.ACKS_ALL, batches=[item]))
     (result,) = (await produce.read()).results
     assert code_of(result.error) == "INVALID_REQUEST"
     await produce.done_writing()
-    fetch = client.fetch()
+    fetch = raw.fetch()
     await fetch.write(fetch_pb2.FetchRequest(start=[fetch_pb2.FetchStart(handle=1, topic_id=topic_id)]))
     assert await code_of_refusal(fetch.read()) == "INVALID_REQUEST"
 
 
-async def test_an_answer_to_the_most_queries_fits_a_message(client: RawClient) -> None:
+async def test_an_answer_to_the_most_queries_fits_a_message(raw: RawClient) -> None:
     queries = [offsets_pb2.OffsetQuery(topic_id=b"x" * 60)] * 20_000
     request = offsets_pb2.ListOffsetsRequest(queries=queries)
-    answer = await client.call("OffsetService", "ListOffsets", request, timeout=30)
+    answer = await raw.call("OffsetService", "ListOffsets", request, timeout=30)
     assert {code_of(found.error) for found in answer.offsets} == {"INVALID_REQUEST"}
     request.queries.extend([offsets_pb2.OffsetQuery(topic_id=b"x" * 1500)] * 20_000)
-    assert await code_of_refusal(client.call("OffsetService", "ListOffsets", request)) == "INVALID_REQUEST"
+    assert await code_of_refusal(raw.call("OffsetService", "ListOffsets", request)) == "INVALID_REQUEST"
 
 
 @pytest.mark.parametrize("count", [20_001, 30_000_000])
-async def test_a_list_of_subscriptions_to_stop_has_a_bound(client: RawClient, count: int) -> None:
+async def test_a_list_of_subscriptions_to_stop_has_a_bound(raw: RawClient, count: int) -> None:
     """The broker takes the list of 30 MB for what it is before it parses it: others are not kept waiting."""
     packed = b"\x1a" + varint(count) + b"\x01" * count  # field 3, made without a message on this side
 
     async def send() -> None:
-        stream = client.fetch()
+        stream = raw.fetch()
         await stream.write(fetch_pb2.FetchRequest(ping=1))
         await stream.read()
         await stream.write(packed)

@@ -58,35 +58,35 @@ async def ping(stream: Bidi, number: int) -> list[fetch_pb2.Fetched]:
 
 
 async def test_a_reader_at_the_end_is_told_where_it_is_and_pushed_what_comes(
-    client: RawClient, new_topic: NewTopic
+    raw: RawClient, new_topic: NewTopic
 ) -> None:
     """Rule 33, without polling: the answer comes because of the append."""
     topic = await new_topic()
-    await client.send(topic, batch([b"old"]))
-    async with fetching(client) as stream:
+    await raw.send(topic, batch([b"old"]))
+    async with fetching(raw) as stream:
         await stream.write(fetch_pb2.FetchRequest(credit_bytes=MIB, start=[start(1, topic, 1)]))
         (first,) = await answers(stream, bool)
         assert (first.batches, first.high_watermark, first.log_start) == (b"", 1, 0)
-        await client.send(topic, batch([b"new"]))
+        await raw.send(topic, batch([b"new"]))
         (second,) = await answers(stream, bool)
         assert (values_of(second.batches), second.high_watermark) == ([b"new"], 2)
 
 
-async def test_a_reader_inside_a_batch_gets_the_whole_of_it(client: RawClient, new_topic: NewTopic) -> None:
+async def test_a_reader_inside_a_batch_gets_the_whole_of_it(raw: RawClient, new_topic: NewTopic) -> None:
     topic = await new_topic()
-    await client.send(topic, batch([b"a", b"b", b"c"]))
-    async with fetching(client) as stream:
+    await raw.send(topic, batch([b"a", b"b", b"c"]))
+    async with fetching(raw) as stream:
         await stream.write(fetch_pb2.FetchRequest(credit_bytes=MIB, start=[start(1, topic, 2)]))
         (only,) = await answers(stream, bool)
     assert values_of(only.batches) == [b"a", b"b", b"c"]
 
 
 async def test_without_credit_nothing_comes_but_the_answer_to_a_ping(
-    client: RawClient, new_topic: NewTopic
+    raw: RawClient, new_topic: NewTopic
 ) -> None:
     topic = await new_topic()
-    await client.send(topic, batch([b"a"]))
-    async with fetching(client) as stream:
+    await raw.send(topic, batch([b"a"]))
+    async with fetching(raw) as stream:
         await stream.write(fetch_pb2.FetchRequest(start=[start(1, topic, 0)]))
         assert await ping(stream, 5) == []
         await stream.write(fetch_pb2.FetchRequest(credit_bytes=1))
@@ -95,14 +95,14 @@ async def test_without_credit_nothing_comes_but_the_answer_to_a_ping(
 
 
 async def test_a_reader_that_stops_reading_costs_its_credit_and_one_batch_at_most(
-    client: RawClient, new_topic: NewTopic
+    raw: RawClient, new_topic: NewTopic
 ) -> None:
     """Rule 38."""
     topic = await new_topic()
     data = batch([b"x" * 100_000])
-    await client.send(topic, *[data] * 30)
+    await raw.send(topic, *[data] * 30)
     credit = 250_000
-    async with fetching(client) as stream:
+    async with fetching(raw) as stream:
         await stream.write(fetch_pb2.FetchRequest(credit_bytes=credit, start=[start(1, topic, 0)]))
         got = await answers(stream, lambda got: sum(len(item.batches) for item in got) >= credit)
         got += await ping(stream, 1)
@@ -116,25 +116,25 @@ async def test_a_reader_that_stops_reading_costs_its_credit_and_one_batch_at_mos
 
 
 async def test_a_batch_larger_than_all_credit_passes_an_untouched_window(
-    client: RawClient, new_topic: NewTopic
+    raw: RawClient, new_topic: NewTopic
 ) -> None:
     """Rule 38."""
     topic = await new_topic()
-    await client.send(topic, batch([b"x" * 900_000]))
-    async with fetching(client) as stream:
+    await raw.send(topic, batch([b"x" * 900_000]))
+    async with fetching(raw) as stream:
         await stream.write(fetch_pb2.FetchRequest(credit_bytes=10, start=[start(1, topic, 0)]))
         (only,) = await answers(stream, bool)
         assert len(only.batches) > 900_000
 
 
-async def test_partitions_take_turns(client: RawClient, new_topic: NewTopic) -> None:
+async def test_partitions_take_turns(raw: RawClient, new_topic: NewTopic) -> None:
     """A long backlog in one does not keep the others waiting."""
     topic = await new_topic(partitions=3)
     data = batch([b"x" * 500_000])
-    await client.send(topic, *[data] * 20, partition=0)
+    await raw.send(topic, *[data] * 20, partition=0)
     for partition in (1, 2):
-        await client.send(topic, batch([b"short"]), partition=partition)
-    async with fetching(client) as stream:
+        await raw.send(topic, batch([b"short"]), partition=partition)
+    async with fetching(raw) as stream:
         starts = [start(1 + partition, topic, 0, partition) for partition in range(3)]
         await stream.write(fetch_pb2.FetchRequest(credit_bytes=4 * MIB, start=starts))
         got = await answers(stream, lambda got: {item.handle for item in got} == {1, 2, 3})
@@ -142,26 +142,26 @@ async def test_partitions_take_turns(client: RawClient, new_topic: NewTopic) -> 
 
 
 async def test_a_stopped_subscription_is_silent_and_another_position_takes_over(
-    client: RawClient, new_topic: NewTopic
+    raw: RawClient, new_topic: NewTopic
 ) -> None:
     topic = await new_topic()
-    await client.send(topic, batch([b"a"]), batch([b"b"]))
-    async with fetching(client) as stream:
+    await raw.send(topic, batch([b"a"]), batch([b"b"]))
+    async with fetching(raw) as stream:
         await stream.write(fetch_pb2.FetchRequest(credit_bytes=MIB, start=[start(1, topic, 2)]))
         await answers(stream, bool)
         await stream.write(fetch_pb2.FetchRequest(stop=[1, 99], start=[start(2, topic, 1)]))
         (again,) = await answers(stream, bool)
         assert (again.handle, values_of(again.batches)) == (2, [b"b"])
-        await client.send(topic, batch([b"c"]))
+        await raw.send(topic, batch([b"c"]))
         (more,) = await answers(stream, bool)
         assert (more.handle, values_of(more.batches)) == (2, [b"c"])
         assert await ping(stream, 1) == []
 
 
-async def test_a_handle_is_never_used_twice(client: RawClient, new_topic: NewTopic) -> None:
+async def test_a_handle_is_never_used_twice(raw: RawClient, new_topic: NewTopic) -> None:
     """Bytes under way for the old position would be taken for those of the new one."""
     topic = await new_topic()
-    stream = client.fetch()
+    stream = raw.fetch()
     await stream.write(fetch_pb2.FetchRequest(start=[start(3, topic, 0)]))
     await stream.write(fetch_pb2.FetchRequest(stop=[3], start=[start(3, topic, 0)]))
     with pytest.raises(grpc.aio.AioRpcError) as refused:
@@ -172,11 +172,11 @@ async def test_a_handle_is_never_used_twice(client: RawClient, new_topic: NewTop
 
 
 async def test_an_invalid_subscription_ends_without_ending_the_others(
-    client: RawClient, new_topic: NewTopic
+    raw: RawClient, new_topic: NewTopic
 ) -> None:
     topic = await new_topic()
-    await client.send(topic, batch([b"a"]))
-    async with fetching(client) as stream:
+    await raw.send(topic, batch([b"a"]))
+    async with fetching(raw) as stream:
         starts = [
             start(1, topic, 7),
             start(2, b"\2" * 16, 0),
@@ -201,28 +201,28 @@ async def test_an_invalid_subscription_ends_without_ending_the_others(
     assert (range_error.facts["log_start"], range_error.facts["log_end"]) == ("0", "1")
 
 
-async def test_a_consumer_of_a_deleted_topic_gets_an_error(client: RawClient, new_topic: NewTopic) -> None:
-    topic = await client.create_topic("to-be-deleted")
-    async with fetching(client) as stream:
+async def test_a_consumer_of_a_deleted_topic_gets_an_error(raw: RawClient, new_topic: NewTopic) -> None:
+    topic = await raw.create_topic("to-be-deleted")
+    async with fetching(raw) as stream:
         await stream.write(fetch_pb2.FetchRequest(credit_bytes=MIB, start=[start(1, topic, 0)]))
         await answers(stream, bool)
-        await client.call("AdminService", "DeleteTopic", admin_pb2.DeleteTopicRequest(name="to-be-deleted"))
+        await raw.call("AdminService", "DeleteTopic", admin_pb2.DeleteTopicRequest(name="to-be-deleted"))
         (end,) = await answers(stream, bool)
     assert code_of(end.error) == "UNKNOWN_TOPIC"
     assert end.error.facts["topic"] == "to-be-deleted"
 
 
 async def test_nothing_above_the_high_watermark_is_pushed(
-    served: Served, client: RawClient, new_topic: NewTopic
+    served: Served, raw: RawClient, new_topic: NewTopic
 ) -> None:
     """A consumer never sees an offset at or past it."""
     topic = await new_topic()
-    async with fetching(client) as stream:
+    async with fetching(raw) as stream:
         await stream.write(fetch_pb2.FetchRequest(credit_bytes=MIB, start=[start(1, topic, 0)]))
         await answers(stream, bool)
         served.syncs.hold()
         try:
-            sending = asyncio.ensure_future(client.send(topic, batch([b"a"])))
+            sending = asyncio.ensure_future(raw.send(topic, batch([b"a"])))
             while served.broker.offsets(topic, 0, None)[0].log_end < 1:
                 await asyncio.sleep(0)
             assert await ping(stream, 1) == []

@@ -63,13 +63,13 @@ def lies(draw: st.DrawFn) -> bytes:
 @settings(max_examples=100, suppress_health_check=list(HealthCheck))
 @given(data=st.data())
 async def test_a_batch_that_lies_is_refused_or_read_as_one_bad_record(
-    served: Served, client: RawClient, data: st.DataObject
+    served: Served, raw: RawClient, data: st.DataObject
 ) -> None:
     name = f"lied-to-{next(_names)}"
-    topic = await client.create_topic(name)
+    topic = await raw.create_topic(name)
     before, after = (bytes(encode_batch([word], now_ms()).data) for word in (b"before", b"after"))
     batches = data.draw(st.lists(lies(), min_size=1, max_size=5))
-    results = await client.send(topic, before, *batches, after)
+    results = await raw.send(topic, before, *batches, after)
     stored = 0
     for result in results:
         if result.HasField("error"):
@@ -87,25 +87,25 @@ async def test_a_batch_that_lies_is_refused_or_read_as_one_bad_record(
     bad = [record for record in records if getattr(record, "error", None) is not None]
     assert len(bad) <= stored - 2, "one for each bad batch"
     assert [record.offset for record in records] == sorted({record.offset for record in records})
-    await client.delete_topic(name)
+    await raw.delete_topic(name)
 
 
 @settings(max_examples=100, suppress_health_check=list(HealthCheck))
 @given(data=st.data())
 async def test_a_time_among_batches_that_lie_is_found_or_refused_by_name(
-    client: RawClient, data: st.DataObject
+    raw: RawClient, data: st.DataObject
 ) -> None:
     name = f"timed-{next(_names)}"
-    topic = await client.create_topic(name)
-    await client.send(topic, *data.draw(st.lists(lies(), min_size=1, max_size=5)))
-    ends = await offset_at(client, topic, None)
+    topic = await raw.create_topic(name)
+    await raw.send(topic, *data.draw(st.lists(lies(), min_size=1, max_size=5)))
+    ends = await offset_at(raw, topic, None)
     for at in (0, now_ms() - 60_000, data.draw(st.integers(0, 1 << 62)), now_ms() + 3_600_000):
-        found = await offset_at(client, topic, at)
+        found = await offset_at(raw, topic, at)
         if found.HasField("error"):
             assert code_of(found.error) == "CORRUPT_BATCH"
         elif found.HasField("offset"):
             assert ends.log_start <= found.offset < ends.high_watermark
-    await client.delete_topic(name)
+    await raw.delete_topic(name)
 
 
 async def offset_at(client: RawClient, topic: bytes, timestamp: int | None) -> offsets_pb2.PartitionOffsets:
@@ -118,45 +118,45 @@ async def offset_at(client: RawClient, topic: bytes, timestamp: int | None) -> o
 
 
 async def test_a_header_that_claims_a_later_time_than_its_records_is_told_at_the_first(
-    client: RawClient, new_topic: NewTopic
+    raw: RawClient, new_topic: NewTopic
 ) -> None:
     """Looking on would unpack one batch after another, as many as somebody made, in one turn of the loop."""
     topic = await new_topic()
     at = now_ms() - 1000
     liar = bytearray(encode_batch([b"x"] * 3, [at, at, at + 1]).data)
     liar[35:43] = struct.pack(">q", at + 500)  # its greatest timestamp
-    await client.send(topic, resealed(liar), resealed(liar))
-    assert (await offset_at(client, topic, at + 1)).offset == 2
-    found = await offset_at(client, topic, at + 2)
+    await raw.send(topic, resealed(liar), resealed(liar))
+    assert (await offset_at(raw, topic, at + 1)).offset == 2
+    found = await offset_at(raw, topic, at + 2)
     assert code_of(found.error) == "CORRUPT_BATCH"
     assert found.error.facts["offset"] == "0"
 
 
 async def test_a_time_in_a_large_compressed_batch_is_found_without_unpacking_records(
-    client: RawClient, new_topic: NewTopic
+    raw: RawClient, new_topic: NewTopic
 ) -> None:
     count, at = 1 << 20, now_ms() - 1000
     topic = await new_topic()
     times = [at] * (count - 1) + [at + 1]
     uniform = encode_batch([b"x" * 40] * count, at, codec=Codec.ZSTD)
     mixed = encode_batch([b"x" * 40] * count, times, keys=[b"k"] * count, codec=Codec.ZSTD)
-    results = await client.send(topic, bytes(uniform.data), bytes(mixed.data))
+    results = await raw.send(topic, bytes(uniform.data), bytes(mixed.data))
     assert not any(result.HasField("error") for result in results)
-    assert (await offset_at(client, topic, at)).offset == 0
+    assert (await offset_at(raw, topic, at)).offset == 0
 
     async def ask() -> None:
-        assert (await offset_at(client, topic, at + 1)).offset == 2 * count - 1
+        assert (await offset_at(raw, topic, at + 1)).offset == 2 * count - 1
 
     batch = parse_batch(bytes(mixed.data))
     assert await longest_turn(ask) < 0.75 * cost(lambda: decode_batch(batch)), "about 0.3 of it"
 
 
-async def test_a_bad_batch_is_raised_once_and_passed(served: Served, client: RawClient) -> None:
-    topic = await client.create_topic("raises")
+async def test_a_bad_batch_is_raised_once_and_passed(served: Served, raw: RawClient) -> None:
+    topic = await raw.create_topic("raises")
     bad = bytearray(GOOD[3].data)
     bad[-3] ^= 0xFF
     good = bytes(encode_batch([b"good"], now_ms()).data)
-    results = await client.send(topic, good, resealed(bad), good)
+    results = await raw.send(topic, good, resealed(bad), good)
     assert not any(result.HasField("error") for result in results)
     async with millpond.connect(served.address) as sdk, sdk.consumer("raises", stop="end") as consumer:
         values: list[bytes | None] = []

@@ -15,22 +15,22 @@ from tests.support.waiting import until
 
 
 async def test_a_stuck_member_is_described_exported_and_logged_once(
-    served, client, new_topic, monkeypatch, caplog
+    served, raw, new_topic, monkeypatch, caplog
 ):
     """Until it commits."""
     monkeypatch.setattr(stuck, "STUCK_MS", 200)
     monkeypatch.setattr(lag, "POLL_SECONDS_MIN", 0.02)
     topic_id = await new_topic()
     name = served.broker.metadata().topics[topic_id].name
-    member = await joined(client, "billing", "a", name)
+    member = await joined(raw, "billing", "a", name)
     await member.until(lambda: len(member.held) == 1)
 
     async def is_stuck() -> bool:
         """After one more record and heartbeat."""
-        await client.send(topic_id, batch([b"x"]))
+        await raw.send(topic_id, batch([b"x"]))
         await member.ask(heartbeat=groups_pb2.MemberHeartbeat())
         await asyncio.sleep(0.02)
-        (described,) = (await admin(client, "DescribeGroup", group="billing")).members
+        (described,) = (await admin(raw, "DescribeGroup", group="billing")).members
         return described.is_stuck
 
     def exported() -> float:

@@ -27,7 +27,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
 
 
 @pytest_asyncio.fixture(loop_scope="session")
-async def client(served: Served) -> AsyncIterator[RawClient]:
+async def raw(served: Served) -> AsyncIterator[RawClient]:
     async with RawClient(served.address) as made:
         yield made
 
@@ -70,63 +70,63 @@ async def side_by_side(served: Served, client: RawClient, *calls: Any) -> list[s
     return await asyncio.gather(*began)
 
 
-async def test_creations_side_by_side_keep_to_the_bound_together(served: Served, client: RawClient) -> None:
+async def test_creations_side_by_side_keep_to_the_bound_together(served: Served, raw: RawClient) -> None:
     codes = await side_by_side(
-        served, client, *(client.create_topic(f"topic-{number}", 150) for number in range(4))
+        served, raw, *(raw.create_topic(f"topic-{number}", 150) for number in range(4))
     )
     assert sorted(codes) == ["INVALID_CONFIG"] * 3 + ["ok"]
-    assert await partitions_held(client) == 150
+    assert await partitions_held(raw) == 150
 
 
 async def test_topics_that_grow_side_by_side_keep_to_the_bound_together(
-    served: Served, client: RawClient
+    served: Served, raw: RawClient
 ) -> None:
-    await client.create_topic("a", 20)
-    await client.create_topic("b", 20)
-    codes = await side_by_side(served, client, alter(client, "a", 150), alter(client, "b", 150))
+    await raw.create_topic("a", 20)
+    await raw.create_topic("b", 20)
+    codes = await side_by_side(served, raw, alter(raw, "a", 150), alter(raw, "b", 150))
     assert sorted(codes) == ["INVALID_CONFIG", "ok"]
-    assert await partitions_held(client) == 170
+    assert await partitions_held(raw) == 170
 
 
 async def test_two_concurrent_requests_for_the_same_number_of_partitions_succeed(
-    served: Served, client: RawClient
+    served: Served, raw: RawClient
 ) -> None:
-    await client.create_topic("a", 2)
-    assert await side_by_side(served, client, alter(client, "a", 4), alter(client, "a", 4)) == ["ok", "ok"]
-    assert await partitions_held(client) == 4
+    await raw.create_topic("a", 2)
+    assert await side_by_side(served, raw, alter(raw, "a", 4), alter(raw, "a", 4)) == ["ok", "ok"]
+    assert await partitions_held(raw) == 4
 
 
 @pytest.mark.parametrize("first", ["alter", "delete"])
 async def test_a_topic_that_is_deleted_while_it_is_altered_is_unknown_by_its_name(
-    served: Served, client: RawClient, first: str
+    served: Served, raw: RawClient, first: str
 ) -> None:
     """Both changes may be in one entry of the journal: the answer to the first finds the topic gone."""
-    await client.create_topic("going")
+    await raw.create_topic("going")
     request = admin_pb2.AlterTopicRequest(name="going", set={"retention_ms": "1000"})
     told: list[str] = []
 
     async def altered() -> None:
         with pytest.raises(grpc.aio.AioRpcError) as refused:
-            await client.call("AdminService", "AlterTopic", request)
+            await raw.call("AdminService", "AlterTopic", request)
         detail = detail_of(refused.value)
         assert detail is not None
         told.extend((code_of(detail), detail.facts["topic"]))
 
-    changes = [altered(), client.delete_topic("going")]
+    changes = [altered(), raw.delete_topic("going")]
     if first == "delete":
         changes.reverse()
-    codes = await side_by_side(served, client, client.create_topic("before"), *changes)
+    codes = await side_by_side(served, raw, raw.create_topic("before"), *changes)
     assert codes == ["ok"] * 3
     assert told == ["UNKNOWN_TOPIC", "going"]
 
 
 async def test_a_creation_that_is_repeated_is_told_of_the_topic(
-    client: RawClient,
+    raw: RawClient,
 ) -> None:
     """A client whose first attempt had no answer in time takes it as done."""
-    assert await outcome(client.create_topic("twice", 150)) == "ok"
-    assert await outcome(client.create_topic("twice", 150)) == "TOPIC_EXISTS"
-    assert await outcome(client.create_topic("another", 150)) == "INVALID_CONFIG"
+    assert await outcome(raw.create_topic("twice", 150)) == "ok"
+    assert await outcome(raw.create_topic("twice", 150)) == "TOPIC_EXISTS"
+    assert await outcome(raw.create_topic("another", 150)) == "INVALID_CONFIG"
 
 
 async def test_a_broker_with_small_batches_has_topics_whose_default_limit_is_above_them(

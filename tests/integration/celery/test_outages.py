@@ -13,7 +13,6 @@ from millpond.celery import _outages, disconnect, queues
 from millpond.celery._outages import OUTAGE_SECONDS, retry_seconds
 from millpond.celery.address import Address
 from millpond.tasks.app import TIMEOUT_SECONDS
-from millpond.testing import LocalCluster
 from tests.integration.celery.project import make_app, run_as_worker, seven
 from tests.integration.celery.test_workers import result, task
 from tests.support.awake import awake
@@ -25,11 +24,10 @@ KINDS = ("chain", "callback", "chord", "retry")
 LIMIT_SECONDS = 6
 
 
-@pytest.fixture(scope="module")
-def cluster():
-    with LocalCluster() as made:
-        yield made
-        disconnect()
+@pytest.fixture(scope="module", autouse=True)
+def _disconnected_first(cluster):
+    yield
+    disconnect()
 
 
 @pytest.fixture

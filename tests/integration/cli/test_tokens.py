@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -11,20 +10,12 @@ from millpond.testing import LocalCluster
 from tests.support.cli import Cli
 
 
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(config={"security.required": True}) as made:
-        with made.sync_client() as admin:
-            admin.admin.add_rule("*", "administer", "cluster")
-        yield made
-
-
 @pytest.fixture
-def cli(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> Cli:
+def cli(guarded: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> Cli:
     """The command of an administrator."""
-    assert cluster.admin_token is not None
-    monkeypatch.setenv("MILLPOND_TOKEN", cluster.admin_token)
-    return Cli(cluster.bootstrap)
+    assert guarded.admin_token is not None
+    monkeypatch.setenv("MILLPOND_TOKEN", guarded.admin_token)
+    return Cli(guarded.bootstrap)
 
 
 def test_a_token_is_shown_once_and_works_until_it_is_revoked(

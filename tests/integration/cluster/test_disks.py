@@ -62,7 +62,7 @@ def mended(three: FaultyCluster, all_run: None) -> Iterator[None]:
 
 
 @pytest_asyncio.fixture
-async def topic(client: Client) -> AsyncIterator[str]:
+async def segmented(client: Client) -> AsyncIterator[str]:
     """As the package's, with small segments."""
     name = f"t-{uuid.uuid4().hex[:8]}"
     await client.admin.create_topic(name, partitions=3, config={"segment_bytes": SEGMENT_BYTES})
@@ -90,20 +90,20 @@ async def cold(load: Load) -> None:
 
 @pytest.mark.parametrize("controls", [False, True], ids=["leader", "leader-and-controller"])
 async def test_a_leader_without_room_refuses_a_write_and_hands_over(
-    three: FaultyCluster, client: Client, topic: str, *, controls: bool
+    three: FaultyCluster, client: Client, segmented: str, *, controls: bool
 ) -> None:
     """Rule 40: retriable, and nothing of it is written. Then all partitions go on without it."""
     needs_a_small_disk(three)
-    load = Load(topic, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_SECONDS)
-    async with Reading(client, topic) as reading:
+    load = Load(segmented, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_SECONDS)
+    async with Reading(client, segmented) as reading:
         async with load.running(client):
             await load.progress()
         # The load rests: the leader hands over at the first write that fails, and that has to be this one.
         controller = await controller_of(client)
         leader = controller if controls else 1 + controller % 3
-        partition = await led_by(client, topic, leader)
+        partition = await led_by(client, segmented, leader)
         ballast = fill(data_of(three, leader))
-        async with RawProducer(client, topic, partition, acks="all") as raw:
+        async with RawProducer(client, segmented, partition, acks="all") as raw:
             await raw.send(b"x" * 100_000)
             answer = await raw.answer()
         assert isinstance(answer, StorageFull), str(answer)
@@ -112,7 +112,7 @@ async def test_a_leader_without_room_refuses_a_write_and_hands_over(
         assert f"on broker {leader}" in str(answer)
         async with load.running(client):
             await load.progress(timeout=LAG_SECONDS + AGAIN_SECONDS)
-            assert (await client.admin.describe_topic(topic)).partitions
+            assert (await client.admin.describe_topic(segmented)).partitions
             ballast.unlink()
             await load.progress(timeout=LAG_SECONDS + AGAIN_SECONDS)
             await healed(client)
@@ -123,12 +123,12 @@ async def test_a_leader_without_room_refuses_a_write_and_hands_over(
 
 
 async def test_a_follower_without_room_is_done_without_until_there_is_some(
-    three: FaultyCluster, client: Client, topic: str
+    three: FaultyCluster, client: Client, segmented: str
 ) -> None:
     """It leaves the ISRs for its lag (rule 9), and comes back by itself."""
     needs_a_small_disk(three)
-    load = Load(topic, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_SECONDS)
-    async with Reading(client, topic) as reading, load.running(client):
+    load = Load(segmented, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_SECONDS)
+    async with Reading(client, segmented) as reading, load.running(client):
         await load.progress()
         follower = 1 + await controller_of(client) % 3
         await client.admin.drain(follower)
@@ -148,21 +148,21 @@ async def test_a_follower_without_room_is_done_without_until_there_is_some(
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
 @pytest.mark.parametrize("runs", [True, False], ids=["runs", "down"])
 async def test_a_flipped_bit_is_mended_from_the_others(
-    three: FaultyCluster, client: Client, topic: str, *, leads: bool, runs: bool
+    three: FaultyCluster, client: Client, segmented: str, *, leads: bool, runs: bool
 ) -> None:
     """Rule 15, in a segment that nobody writes to any more: the replica gives up its seat once somebody reads
     there, and gets everything from the others. A reader from the beginning sees all of it, at most later.
     """
-    load = Load(topic, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_SECONDS)
+    load = Load(segmented, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_SECONDS)
     async with load.running(client):
         await cold(load)
         victim = 1 + await controller_of(client) % 3
-        partition = await led_by(client, topic, victim)
+        partition = await led_by(client, segmented, victim)
         if not leads:
             await client.admin.drain(victim)
         if not runs:
             three.kill(victim - 1)
-        topic_id = (await client.admin.describe_topic(topic)).id
+        topic_id = (await client.admin.describe_topic(segmented)).id
         damaged = three.segments(victim, topic_id, partition)[1]
         position = flip_a_bit(damaged)
         if not runs:
@@ -171,9 +171,9 @@ async def test_a_flipped_bit_is_mended_from_the_others(
             await healed(client)
         if not leads:
             # What a follower has in its cold segments is read by nobody before it leads.
-            await client.admin.reassign(topic, {partition: _first(victim)}, wait=True)
+            await client.admin.reassign(segmented, {partition: _first(victim)}, wait=True)
         await client.admin.elect_leaders()
-        async with Reading(client, topic) as reading:
+        async with Reading(client, segmented) as reading:
             await reading.reaches(load, timeout=AGAIN_SECONDS)
         await load.progress(timeout=AGAIN_SECONDS)
         await healed(client)
@@ -184,22 +184,22 @@ async def test_a_flipped_bit_is_mended_from_the_others(
 
 
 async def test_a_replica_that_catches_up_is_sent_nothing_that_is_damaged(
-    three: FaultyCluster, client: Client, topic: str
+    three: FaultyCluster, client: Client, segmented: str
 ) -> None:
     """The leader finds the flipped bit when it reads for a replica that starts from nothing, and gives its
     place to one that has what it has not (rule 15).
     """
-    load = Load(topic, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_SECONDS)
+    load = Load(segmented, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_SECONDS)
     async with load.running(client):
         await cold(load)
         leader = 1 + await controller_of(client) % 3
-        partition = await led_by(client, topic, leader)
+        partition = await led_by(client, segmented, leader)
         others = [broker for broker in (1, 2, 3) if broker != leader]
-        await client.admin.reassign(topic, {partition: [leader, others[0]]}, wait=True)
-        topic_id = (await client.admin.describe_topic(topic)).id
+        await client.admin.reassign(segmented, {partition: [leader, others[0]]}, wait=True)
+        topic_id = (await client.admin.describe_topic(segmented)).id
         damaged = three.segments(leader, topic_id, partition)[1]
         position = flip_a_bit(damaged)
-        await client.admin.reassign(topic, {partition: [leader, *others]}, wait=True)
+        await client.admin.reassign(segmented, {partition: [leader, *others]}, wait=True)
         await load.progress(timeout=AGAIN_SECONDS)
         await healed(client)
         assert not is_flipped(damaged, position)
@@ -210,11 +210,11 @@ async def test_a_replica_that_catches_up_is_sent_nothing_that_is_damaged(
 
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
 async def test_a_disk_that_fails_to_sync_is_led_elsewhere_and_followed_again(
-    three: FaultyCluster, client: Client, topic: str, *, leads: bool
+    three: FaultyCluster, client: Client, segmented: str, *, leads: bool
 ) -> None:
     """Rule 40: what was not confirmed counts as lost there, however the next sync turns out."""
-    load = Load(topic, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_SECONDS)
-    async with Reading(client, topic) as reading, load.running(client):
+    load = Load(segmented, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_SECONDS)
+    async with Reading(client, segmented) as reading, load.running(client):
         await load.progress()
         victim = 1 + await controller_of(client) % 3
         if not leads:
@@ -232,16 +232,18 @@ async def test_a_disk_that_fails_to_sync_is_led_elsewhere_and_followed_again(
 
 @pytest.mark.parametrize("controls", [False, True], ids=["voter", "controller"])
 async def test_a_voter_whose_journal_fails_to_sync_ends_and_starts_again(
-    three: FaultyCluster, client: Client, topic: str, *, controls: bool
+    three: FaultyCluster, client: Client, segmented: str, *, controls: bool
 ) -> None:
     """Rule 40: a process that goes on would count what may be lost."""
-    load = Load(topic, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_SECONDS)
-    async with Reading(client, topic) as reading, load.running(client):
+    load = Load(segmented, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_SECONDS)
+    async with Reading(client, segmented) as reading, load.running(client):
         await load.progress()
         controller = await controller_of(client)
         victim = controller if controls else 1 + controller % 3
         with three.failing(victim, "sync", "/metadata/"):
-            await client.admin.alter_topic(topic, config={"retention_ms": 10**9})  # an entry for the journal
+            await client.admin.alter_topic(
+                segmented, config={"retention_ms": 10**9}
+            )  # an entry for the journal
             await until(lambda: three._broker(victim - 1).pid is None, seconds=AGAIN_SECONDS)
             with pytest.raises(InternalError, match="status 1"):
                 await three.aio.stop(victim - 1)

@@ -22,7 +22,7 @@ AWKWARD_ID = f"{MARKUP}/{FOREIGN}?#"
 
 
 @pytest.fixture
-def topic(gateway):
+def with_schedules(gateway):
     name = gateway.topic()
     messages = [
         {
@@ -38,9 +38,9 @@ def topic(gateway):
     return name
 
 
-def test_messages_and_crons_show_their_next_time_and_one_is_cancelled(console, client, topic):
+def test_messages_and_crons_show_their_next_time_and_one_is_cancelled(console, client, with_schedules):
     page = console.open("/scheduled")
-    search(page, topic)
+    search(page, with_schedules)
     expect(rows(page)).to_have_count(3)
     expect(rows(page, "reminder")).to_contain_text("in 12 h")
     expect(rows(page, "yearly-report")).to_contain_text("0 3 1 1 * Europe/Berlin")
@@ -52,7 +52,7 @@ def test_messages_and_crons_show_their_next_time_and_one_is_cancelled(console, c
     expect(elements_from_markup(page)).to_have_count(0)
     button(dialog(page), "Cancel 1 message").click()
     expect(rows(page, MARKUP)).to_have_count(0)
-    assert {each.id for each in client.admin.list_scheduled(topic)} == {"yearly-report", "reminder"}
+    assert {each.id for each in client.admin.list_scheduled(with_schedules)} == {"yearly-report", "reminder"}
     page.get_by_label("Kind").select_option("Repeating")
     expect(rows(page)).to_have_count(1)
     expect(rows(page)).to_contain_text("yearly-report")
@@ -69,7 +69,7 @@ def test_an_id_of_two_dots_does_not_delete_its_topic(console, gateway, client):
     assert [each.id for each in client.admin.list_scheduled(topic)] == [".."]
 
 
-def test_a_reader_cannot_cancel(console, topic):
-    page = console.open(f"/scheduled?scheduled.q={topic}", token=console.token(*READER))
+def test_a_reader_cannot_cancel(console, with_schedules):
+    page = console.open(f"/scheduled?scheduled.q={with_schedules}", token=console.token(*READER))
     expect(rows(page)).to_have_count(3)
     expect(changing_buttons(page)).to_have_count(0)

@@ -43,7 +43,7 @@ async def broker() -> AsyncIterator[ScriptedBroker]:
 
 
 @pytest_asyncio.fixture
-async def client(broker: ScriptedBroker) -> AsyncIterator[Client]:
+async def scripted(broker: ScriptedBroker) -> AsyncIterator[Client]:
     before = asyncio.all_tasks()
     async with millpond.connect(broker.address, client_id="tests", timeout=10.0) as made:
         yield made
@@ -61,9 +61,9 @@ async def values(consumer: millpond.Consumer[bytes | None, bytes | None], count:
     return found
 
 
-async def test_records_come_as_they_are_appended(broker: ScriptedBroker, client: Client) -> None:
+async def test_records_come_as_they_are_appended(broker: ScriptedBroker, scripted: Client) -> None:
     broker.append(0, b"a", b"b")
-    async with client.consumer("t") as consumer:
+    async with scripted.consumer("t") as consumer:
         assert await values(consumer, 2) == [b"a", b"b"]
         assert consumer.position("t", 0) == 2
         broker.append(1, b"c")
@@ -73,9 +73,9 @@ async def test_records_come_as_they_are_appended(broker: ScriptedBroker, client:
 
 
 async def test_a_broken_stream_is_opened_anew_without_loss_or_repeat(
-    broker: ScriptedBroker, client: Client
+    broker: ScriptedBroker, scripted: Client
 ) -> None:
-    async with client.consumer("t") as consumer:
+    async with scripted.consumer("t") as consumer:
         for number in range(20):
             broker.append(0, b"%d" % number)
             if number % 5 == 4:
@@ -86,8 +86,8 @@ async def test_a_broken_stream_is_opened_anew_without_loss_or_repeat(
     assert broker.streams_ever > 1
 
 
-async def test_a_broker_that_comes_back_is_read_on(broker: ScriptedBroker, client: Client) -> None:
-    async with client.consumer("t") as consumer:
+async def test_a_broker_that_comes_back_is_read_on(broker: ScriptedBroker, scripted: Client) -> None:
+    async with scripted.consumer("t") as consumer:
         broker.append(0, b"a")
         assert await values(consumer, 1) == [b"a"]
         await broker.stop()
@@ -100,11 +100,11 @@ async def test_a_broker_that_comes_back_is_read_on(broker: ScriptedBroker, clien
 
 
 async def test_a_stalled_stream_is_given_up_and_opened_anew(
-    broker: ScriptedBroker, client: Client, monkeypatch: pytest.MonkeyPatch
+    broker: ScriptedBroker, scripted: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("millpond._core.consumer.cursor.PING_AFTER_SECONDS", 0.1)
     monkeypatch.setattr("millpond._core.consumer.cursor.PONG_WITHIN_SECONDS", 0.3)
-    async with client.consumer("t") as consumer:
+    async with scripted.consumer("t") as consumer:
         broker.append(0, b"a")
         assert await values(consumer, 1) == [b"a"]
         broker.stalled = True
@@ -166,33 +166,33 @@ async def test_a_consumer_outlasts_what_its_client_would_not_wait_for(
 
 
 @pytest.mark.parametrize("seconds", [0, -1.0, float("nan")])
-async def test_a_trouble_timeout_that_is_no_time_is_refused(client: Client, seconds: float) -> None:
+async def test_a_trouble_timeout_that_is_no_time_is_refused(scripted: Client, seconds: float) -> None:
     with pytest.raises(InvalidConfig, match="trouble_timeout"):
-        client.consumer("t", trouble_timeout=seconds)
+        scripted.consumer("t", trouble_timeout=seconds)
 
 
-async def test_stop_at_the_end_reads_what_there_was(broker: ScriptedBroker, client: Client) -> None:
+async def test_stop_at_the_end_reads_what_there_was(broker: ScriptedBroker, scripted: Client) -> None:
     broker.append(0, b"a", b"b")
-    async with client.consumer("t", stop="end") as consumer:
+    async with scripted.consumer("t", stop="end") as consumer:
         broker.append(0, b"c")
         assert [record.value async for record in consumer] == [b"a", b"b"]
         assert consumer.finished
         assert await consumer.poll(timeout=5.0) == []
         assert [record.value async for record in consumer] == []
-    async with client.consumer("t", stop="end", partitions=[1]) as consumer:
+    async with scripted.consumer("t", stop="end", partitions=[1]) as consumer:
         assert [record async for record in consumer] == []
 
 
-async def test_new_partitions_are_taken_up(broker: ScriptedBroker, client: Client) -> None:
-    async with client.consumer("t", start="end") as consumer:
+async def test_new_partitions_are_taken_up(broker: ScriptedBroker, scripted: Client) -> None:
+    async with scripted.consumer("t", start="end") as consumer:
         broker.add_partition()
         broker.append(2, b"new")
         assert await values(consumer, 1) == [b"new"]
         assert [key.partition for key in consumer.assignment] == [0, 1, 2]
 
 
-async def test_a_topic_that_is_deleted_is_reported(broker: ScriptedBroker, client: Client) -> None:
-    async with client.consumer("t") as consumer, client.consumer(pattern="t.*") as matching:
+async def test_a_topic_that_is_deleted_is_reported(broker: ScriptedBroker, scripted: Client) -> None:
+    async with scripted.consumer("t") as consumer, scripted.consumer(pattern="t.*") as matching:
         broker.delete_topic()
         with pytest.raises(UnknownTopic):
             await anext(consumer)
@@ -200,15 +200,15 @@ async def test_a_topic_that_is_deleted_is_reported(broker: ScriptedBroker, clien
         assert await matching.poll(timeout=0.05) == [], "to a pattern it just does not belong any more"
 
 
-async def test_a_topic_that_does_not_exist_is_told_when_opening(client: Client) -> None:
+async def test_a_topic_that_does_not_exist_is_told_when_opening(scripted: Client) -> None:
     with pytest.raises(UnknownTopic):
-        await client.consumer("nothing")
+        await scripted.consumer("nothing")
     with pytest.raises(UnknownPartition):
-        await client.consumer("t", partitions=[7])
+        await scripted.consumer("t", partitions=[7])
 
 
-async def test_poll_gives_what_is_there_or_nothing_in_time(broker: ScriptedBroker, client: Client) -> None:
-    async with client.consumer("t") as consumer:
+async def test_poll_gives_what_is_there_or_nothing_in_time(broker: ScriptedBroker, scripted: Client) -> None:
+    async with scripted.consumer("t") as consumer:
         started, awake_at = time.monotonic(), awake()
         assert await consumer.poll(timeout=0.2) == []
         assert time.monotonic() - started > 0.15
@@ -223,8 +223,8 @@ async def test_poll_gives_what_is_there_or_nothing_in_time(broker: ScriptedBroke
         assert (list(batch.values), list(batch.offsets)) == ([b"9"], [9])
 
 
-async def test_a_cancelled_wait_loses_nothing(broker: ScriptedBroker, client: Client) -> None:
-    async with client.consumer("t") as consumer:
+async def test_a_cancelled_wait_loses_nothing(broker: ScriptedBroker, scripted: Client) -> None:
+    async with scripted.consumer("t") as consumer:
         got: list[bytes | None] = []
         for number in range(200):
             if number % 3 == 0:
@@ -241,9 +241,9 @@ async def test_a_cancelled_wait_loses_nothing(broker: ScriptedBroker, client: Cl
     assert got == [b"%d" % number for number in range(0, 200, 3)]
 
 
-async def test_seek_goes_back_and_forth(broker: ScriptedBroker, client: Client) -> None:
+async def test_seek_goes_back_and_forth(broker: ScriptedBroker, scripted: Client) -> None:
     broker.append(0, b"a", b"b", b"c")
-    async with client.consumer("t") as consumer:
+    async with scripted.consumer("t") as consumer:
         assert await values(consumer, 2) == [b"a", b"b"]
         await consumer.seek("t", 0, offset=1)
         assert consumer.position("t", 0) == 1
@@ -264,11 +264,11 @@ async def test_seek_goes_back_and_forth(broker: ScriptedBroker, client: Client) 
 
 
 async def test_seeking_with_a_full_buffer_makes_room_for_what_is_wanted(
-    broker: ScriptedBroker, client: Client
+    broker: ScriptedBroker, scripted: Client
 ) -> None:
     for _ in range(20):
         broker.append(0, b"x" * 1000)
-    async with client.consumer("t", buffer_bytes=3000) as consumer:
+    async with scripted.consumer("t", buffer_bytes=3000) as consumer:
         assert len(await values(consumer, 1)) == 1
         for _ in range(5):
             await asyncio.sleep(0.01)
@@ -279,25 +279,25 @@ async def test_seeking_with_a_full_buffer_makes_room_for_what_is_wanted(
 
 
 async def test_retention_that_was_faster_is_counted_or_raised(
-    broker: ScriptedBroker, client: Client, caplog: pytest.LogCaptureFixture
+    broker: ScriptedBroker, scripted: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     broker.append(0, b"a")
     broker.append(0, b"b")
     broker.logs[0].trim(1)
-    async with client.consumer("t", start=0) as consumer:
+    async with scripted.consumer("t", start=0) as consumer:
         assert await values(consumer, 1) == [b"b"]
         assert consumer.records_skipped == 1
         assert "1 records were deleted or lost before they were read" in caplog.text
-    async with client.consumer("t", start=0, on_gap="raise", partitions=[0]) as consumer:
+    async with scripted.consumer("t", start=0, on_gap="raise", partitions=[0]) as consumer:
         with pytest.raises(OffsetOutOfRange):
             await anext(consumer)
         await consumer.seek("t", 0, offset=1)
         assert await values(consumer, 1) == [b"b"]
 
 
-async def test_a_bad_record_is_raised_once_and_passed(broker: ScriptedBroker, client: Client) -> None:
+async def test_a_bad_record_is_raised_once_and_passed(broker: ScriptedBroker, scripted: Client) -> None:
     broker.append(0, b"1", b"x", b"3")
-    async with client.consumer("t", value_deserializer=int) as consumer:
+    async with scripted.consumer("t", value_deserializer=int) as consumer:
         assert (await anext(consumer)).value == 1
         with pytest.raises(DeserializationError) as caught:
             await anext(consumer)
@@ -309,29 +309,29 @@ async def test_a_bad_record_is_raised_once_and_passed(broker: ScriptedBroker, cl
         with pytest.raises(DeserializationError):
             await consumer.poll(timeout=60)
         assert [record.value for record in await consumer.poll(timeout=60)] == [3]
-    async with client.consumer("t", value_deserializer=int, on_bad_record="deliver") as consumer:
+    async with scripted.consumer("t", value_deserializer=int, on_bad_record="deliver") as consumer:
         records = await consumer.poll(timeout=60)
         assert [record.value for record in records] == [1, b"x", 3]
         assert [record.error is not None for record in records] == [False, True, False]
 
 
-async def test_options_that_mean_nothing_are_refused(client: Client) -> None:
+async def test_options_that_mean_nothing_are_refused(scripted: Client) -> None:
     with pytest.raises(InvalidConfig) as caught:
-        client.consumer("t", group="billing", partitions=[0])
+        scripted.consumer("t", group="billing", partitions=[0])
     assert caught.value.key == "partitions"
     with pytest.raises(TypeError, match="topics"):
-        client.consumer()
+        scripted.consumer()
     with pytest.raises(ValueError, match="stop="):
-        client.consumer("t", stop="soon")  # type: ignore[call-overload]  # what is refused
+        scripted.consumer("t", stop="soon")  # type: ignore[call-overload]  # what is refused
     with pytest.raises(InvalidConfig):
-        client.consumer("t", buffer_bytes=0)
-    async with client.consumer("t") as consumer:
+        scripted.consumer("t", buffer_bytes=0)
+    async with scripted.consumer("t") as consumer:
         with pytest.raises(InvalidConfig):
             await consumer.commit()
 
 
-async def test_closing_a_consumer_ends_a_waiting_read_with_an_error(client: Client) -> None:
-    consumer = await client.consumer("t")
+async def test_closing_a_consumer_ends_a_waiting_read_with_an_error(scripted: Client) -> None:
+    consumer = await scripted.consumer("t")
     waiting = asyncio.ensure_future(anext(consumer))
     await asyncio.sleep(0.02)
     await consumer.close()
@@ -386,22 +386,22 @@ async def test_the_next_address_is_asked_when_one_does_not_answer(broker: Script
         assert [each.id for each in await client.admin.brokers()] == [1]
 
 
-async def test_a_call_ends_by_its_timeout(broker: ScriptedBroker, client: Client) -> None:
+async def test_a_call_ends_by_its_timeout(broker: ScriptedBroker, scripted: Client) -> None:
     broker.stalled = True
     started = awake()
     with pytest.raises(OperationTimeout):
-        await client.admin.describe_topic("t", timeout=0.3)
+        await scripted.admin.describe_topic("t", timeout=0.3)
     assert awake() - started < 1.4, "before it is known for silent"
 
 
 async def test_a_topic_whose_creation_was_not_answered_was_created(
-    broker: ScriptedBroker, client: Client
+    broker: ScriptedBroker, scripted: Client
 ) -> None:
     with pytest.raises(TopicExists):
-        await client.admin.create_topic("t", partitions=2)
+        await scripted.admin.create_topic("t", partitions=2)
     broker.delete_topic()
-    await until(lambda: "t" not in client.connection.view.topics)
-    made = await client.admin.create_topic("t", partitions=2)
+    await until(lambda: "t" not in scripted.connection.view.topics)
+    made = await scripted.admin.create_topic("t", partitions=2)
     assert (made.name, len(made.partitions)) == ("t", 2)
 
 
@@ -419,17 +419,17 @@ async def test_the_environment_names_the_cluster(
     ids=["partition", "topic"],
 )
 async def test_a_leader_that_has_not_heard_of_what_the_client_knows_is_asked_again(
-    broker: ScriptedBroker, client: Client, refusal: MillpondError
+    broker: ScriptedBroker, scripted: Client, refusal: MillpondError
 ) -> None:
     """Until it has; or until the client hears that the topic is gone, whose name it then tells."""
     broker.refuses_offsets = refusal
-    asking = asyncio.ensure_future(client.admin.list_offsets("t", at="end"))
+    asking = asyncio.ensure_future(scripted.admin.list_offsets("t", at="end"))
     done, _ = await asyncio.wait((asking,), timeout=0.3)
     assert not done
     broker.refuses_offsets = None
     assert await asking == {("t", 0): 0, ("t", 1): 0}
     broker.refuses_offsets = refusal
-    asking = asyncio.ensure_future(client.admin.list_offsets("t", at="end"))
+    asking = asyncio.ensure_future(scripted.admin.list_offsets("t", at="end"))
     await asyncio.sleep(0)
     broker.delete_topic()
     with pytest.raises(UnknownTopic) as gone:
@@ -437,21 +437,21 @@ async def test_a_leader_that_has_not_heard_of_what_the_client_knows_is_asked_aga
     assert gone.value.topic == "t"
 
 
-async def test_use_after_a_fork_is_refused(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_use_after_a_fork_is_refused(scripted: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """As the hook in a forked child leaves it; a real fork under gRPC is no test of ours."""
     with monkeypatch.context() as forked:
         forked.setattr(process, "forks", process.forks + 1)
         with pytest.raises(ForkedClient):
-            await client.admin.brokers()
+            await scripted.admin.brokers()
         with pytest.raises(ForkedClient):
-            await client.consumer("t")
-    assert await client.admin.brokers()
+            await scripted.consumer("t")
+    assert await scripted.admin.brokers()
 
 
 async def test_manual_commits_without_a_group_are_warned_of(
-    client: Client, caplog: pytest.LogCaptureFixture
+    scripted: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
-    client.consumer("t", commit="manual")
+    scripted.consumer("t", commit="manual")
     assert "commit='manual' has no effect without group=" in caplog.text
 
 
@@ -460,27 +460,27 @@ async def test_a_client_not_opened_says_what_to_do() -> None:
         _ = millpond.connect("127.0.0.1:1").admin
 
 
-async def test_types_follow_the_deserializers(broker: ScriptedBroker, client: Client) -> None:
+async def test_types_follow_the_deserializers(broker: ScriptedBroker, scripted: Client) -> None:
     """Held by mypy; what runs is only that the types tell the truth."""
     broker.append(0, b"1")
-    plain = client.consumer("t")
+    plain = scripted.consumer("t")
     assert_type(plain, millpond.Consumer[bytes | None, bytes | None])
     assert_type(
-        client.consumer("t", key_deserializer=bytes.decode), millpond.Consumer[str | None, bytes | None]
+        scripted.consumer("t", key_deserializer=bytes.decode), millpond.Consumer[str | None, bytes | None]
     )
-    async with client.consumer("t", value_deserializer=int, start="beginning") as numbers:
+    async with scripted.consumer("t", value_deserializer=int, start="beginning") as numbers:
         assert_type(numbers, millpond.Consumer[bytes | None, int | None])
         record = await anext(numbers)
         assert_type(record, millpond.Record[bytes | None, int | None])
         assert record.value == 1
         with pytest.raises(TypeError):
-            client.consumer("t", bufer_bytes=1)  # type: ignore[call-overload]  # what is refused
+            scripted.consumer("t", bufer_bytes=1)  # type: ignore[call-overload]  # what is refused
 
 
 async def test_the_end_includes_a_partition_that_the_client_has_not_heard_of(
-    broker: ScriptedBroker, client: Client
+    broker: ScriptedBroker, scripted: Client
 ) -> None:
     broker.add_partition()
     broker.append(2, b"in the new one")
-    async with client.consumer("t", stop="end") as consumer:
+    async with scripted.consumer("t", stop="end") as consumer:
         assert [record.value async for record in consumer] == [b"in the new one"]

@@ -17,7 +17,7 @@ def second(number):
 
 
 @pytest.fixture
-async def topic(client, name):
+async def timed_topic(client, name):
     """Partition 0 has a record in each of five seconds, and partition 1 in the first two."""
     await client.admin.create_topic(name, partitions=2)
     async with client.producer() as producer:
@@ -46,15 +46,18 @@ async def read(client, topic, **options):
     ],
     ids=["offset", "zero", "before the start", "times", "future"],
 )
-async def test_a_consumer_ends_before_its_stop(client, topic, *, in_group, start, stop, expected):
-    assert await read(client, topic, start=start, stop=stop, group=topic if in_group else None) == expected
+async def test_a_consumer_ends_before_its_stop(client, timed_topic, *, in_group, start, stop, expected):
+    assert (
+        await read(client, timed_topic, start=start, stop=stop, group=timed_topic if in_group else None)
+        == expected
+    )
 
 
-async def test_a_group_continues_where_it_has_stopped_within_a_batch(client, topic):
-    assert await read(client, topic, group=topic, stop=1) == [[0], [0]]
-    assert await read(client, topic, group=topic, stop=second(3)) == [[1, 2], [1]]
-    assert await read(client, topic, group=topic, stop=2) == [[], []]
-    assert await read(client, topic, group=topic, stop="end") == [[3, 4], []]
+async def test_a_group_continues_where_it_has_stopped_within_a_batch(client, timed_topic):
+    assert await read(client, timed_topic, group=timed_topic, stop=1) == [[0], [0]]
+    assert await read(client, timed_topic, group=timed_topic, stop=second(3)) == [[1, 2], [1]]
+    assert await read(client, timed_topic, group=timed_topic, stop=2) == [[], []]
+    assert await read(client, timed_topic, group=timed_topic, stop="end") == [[3, 4], []]
 
 
 async def test_a_stop_that_is_no_position_is_refused(client):

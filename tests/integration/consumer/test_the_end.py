@@ -3,29 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
 import pytest
-import pytest_asyncio
 
 from millpond._transport.admin import ends
 from millpond.client import Client
 from millpond.errors import OffsetOutOfRange, OperationTimeout
 from millpond.producer import Producer
 from millpond.testing import LocalCluster
-
-
-@pytest_asyncio.fixture
-async def client(millpond_cluster: LocalCluster) -> AsyncIterator[Client]:
-    async with asyncio.timeout(100), millpond_cluster.client(timeout=60.0) as made:
-        yield made
-
-
-@pytest.fixture
-def topic(millpond_topic: str) -> str:
-    return millpond_topic
 
 
 @pytest.fixture
@@ -76,106 +64,112 @@ async def by_table(client: Client, topic: str) -> set[Any]:
 
 @pytest.mark.parametrize("read", [by_consumer, by_group, by_worker, by_table])
 async def test_a_committed_transaction_is_read_whole_although_an_older_one_is_open(
-    client: Client, topic: str, waiting: asyncio.Event, read: Callable[[Client, str], Awaitable[set[Any]]]
+    patient_client: Client,
+    name: str,
+    waiting: asyncio.Event,
+    read: Callable[[Client, str], Awaitable[set[Any]]],
 ) -> None:
     policy = "compact" if read is by_table else "delete"
-    await client.admin.create_topic(topic, partitions=2, config={"cleanup_policy": policy})
+    await patient_client.admin.create_topic(name, partitions=2, config={"cleanup_policy": policy})
     async with (
-        client.producer(transactional_id=f"{topic}-slow") as slow,
-        client.producer(transactional_id=topic) as bank,
+        patient_client.producer(transactional_id=f"{name}-slow") as slow,
+        patient_client.producer(transactional_id=name) as bank,
     ):
         async with slow.transaction():
-            await slow.send(topic, b"first", key=b"first", partition=0)
-            await write(bank, topic, b"debit", b"credit")
-            reading = asyncio.ensure_future(read(client, topic))
+            await slow.send(name, b"first", key=b"first", partition=0)
+            await write(bank, name, b"debit", b"credit")
+            reading = asyncio.ensure_future(read(patient_client, name))
             await waiting.wait()
-            await slow.send(topic, b"second", key=b"second", partition=1)
+            await slow.send(name, b"second", key=b"second", partition=1)
         assert await reading == {b"first", b"second", b"debit", b"credit"}
 
 
 async def test_a_transaction_that_stays_open_is_an_error_only_if_it_holds_up_other_records(
-    millpond_cluster: LocalCluster, client: Client, topic: str, monkeypatch: pytest.MonkeyPatch
+    millpond_cluster: LocalCluster, patient_client: Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ends, "OPEN_SECONDS", 0.0)
-    await client.admin.create_topic(topic, partitions=2)
+    await patient_client.admin.create_topic(name, partitions=2)
     async with (
-        client.producer(transactional_id=f"{topic}-slow", transaction_timeout=300) as slow,
-        client.producer(transactional_id=topic) as bank,
+        patient_client.producer(transactional_id=f"{name}-slow", transaction_timeout=300) as slow,
+        patient_client.producer(transactional_id=name) as bank,
     ):
-        await write(bank, topic, b"before")
+        await write(bank, name, b"before")
         async with slow.transaction():
-            await slow.send(topic, b"open", partition=0)
-            await write(bank, topic, b"aborted", aborts=True)
-            assert await by_consumer(client, topic) == {b"before"}
-            await write(bank, topic, b"debit", b"credit")
-            assert b"open" in await by_consumer(client, topic, isolation="uncommitted")
+            await slow.send(name, b"open", partition=0)
+            await write(bank, name, b"aborted", aborts=True)
+            assert await by_consumer(patient_client, name) == {b"before"}
+            await write(bank, name, b"debit", b"credit")
+            assert b"open" in await by_consumer(patient_client, name, isolation="uncommitted")
             async with millpond_cluster.client(timeout=2.0) as hasty:
-                with pytest.raises(OperationTimeout, match=f"open in {topic}-0 at offset 2"):
-                    await by_consumer(hasty, topic)
+                with pytest.raises(OperationTimeout, match=f"open in {name}-0 at offset 2"):
+                    await by_consumer(hasty, name)
 
 
-async def test_a_reader_goes_on_if_compaction_has_passed_its_end(client: Client, topic: str) -> None:
-    await client.admin.create_topic(topic, partitions=1, config={"cleanup_policy": "compact"})
+async def test_a_reader_goes_on_if_compaction_has_passed_its_end(patient_client: Client, name: str) -> None:
+    await patient_client.admin.create_topic(name, partitions=1, config={"cleanup_policy": "compact"})
     keys = [b"%d" % number for number in range(100)]
-    async with client.producer() as producer:
-        await producer.send_many(topic, [b"old"] * 100, keys=keys)
-        async with client.consumer(topic, stop="end") as consumer:
+    async with patient_client.producer() as producer:
+        await producer.send_many(name, [b"old"] * 100, keys=keys)
+        async with patient_client.consumer(name, stop="end") as consumer:
             consumer.pause()
-            await producer.send_many(topic, [b"new"] * 30, keys=keys[:30])
-            await client.admin.compact_topic(topic)
+            await producer.send_many(name, [b"new"] * 30, keys=keys[:30])
+            await patient_client.admin.compact_topic(name)
             consumer.resume()
             assert {record.key async for record in consumer} == set(keys)
 
 
 @pytest.mark.parametrize("unread", [0, 1])
 async def test_of_what_was_trimmed_only_records_count_as_skipped(
-    client: Client, topic: str, unread: int
+    patient_client: Client, name: str, unread: int
 ) -> None:
-    await client.admin.create_topic(topic, partitions=1)
-    async with client.producer(transactional_id=topic) as producer:
-        await write(producer, topic, b"read")
-        await write(producer, topic, b"aborted", aborts=True)
+    await patient_client.admin.create_topic(name, partitions=1)
+    async with patient_client.producer(transactional_id=name) as producer:
+        await write(producer, name, b"read")
+        await write(producer, name, b"aborted", aborts=True)
         for _ in range(unread):
-            await write(producer, topic, b"missed")
-        await client.admin.trim_topic(topic, before="end")
-        await write(producer, topic, b"new")
-    async with client.consumer(topic, start=1, stop="end") as consumer:
+            await write(producer, name, b"missed")
+        await patient_client.admin.trim_topic(name, before="end")
+        await write(producer, name, b"new")
+    async with patient_client.consumer(name, start=1, stop="end") as consumer:
         assert [record.value async for record in consumer] == [b"new"]
         assert consumer.records_skipped == unread
     if unread:
         with pytest.raises(OffsetOutOfRange):
-            await by_consumer(client, topic, start=1, on_gap="raise")
+            await by_consumer(patient_client, name, start=1, on_gap="raise")
     else:
-        assert await by_consumer(client, topic, start=1, on_gap="raise") == {b"new"}
+        assert await by_consumer(patient_client, name, start=1, on_gap="raise") == {b"new"}
 
 
-async def test_a_shift_counts_records(client: Client, topic: str) -> None:
-    await client.admin.create_topic(topic, partitions=1)
-    async with client.producer(transactional_id=topic) as producer:
+async def test_a_shift_counts_records(patient_client: Client, name: str) -> None:
+    await patient_client.admin.create_topic(name, partitions=1)
+    async with patient_client.producer(transactional_id=name) as producer:
         for value in (b"a", b"b", b"aborted", b"c", b"d"):
-            await write(producer, topic, value, aborts=value == b"aborted")
-    await by_group(client, topic)
-    await client.admin.reset_offsets(topic, topic, shift=-3)
-    assert await by_group(client, topic) == {b"b", b"c", b"d"}
-    await client.admin.reset_offsets(topic, topic, shift=-(10**30))
-    await client.admin.reset_offsets(topic, topic, shift=3)
-    assert await by_group(client, topic) == {b"d"}
+            await write(producer, name, value, aborts=value == b"aborted")
+    await by_group(patient_client, name)
+    await patient_client.admin.reset_offsets(name, name, shift=-3)
+    assert await by_group(patient_client, name) == {b"b", b"c", b"d"}
+    await patient_client.admin.reset_offsets(name, name, shift=-(10**30))
+    await patient_client.admin.reset_offsets(name, name, shift=3)
+    assert await by_group(patient_client, name) == {b"d"}
 
 
 async def test_members_that_commit_each_record_reach_the_end_although_markers_follow(
-    client: Client, topic: str
+    patient_client: Client, name: str
 ) -> None:
-    await client.admin.create_topic(topic, partitions=2)
-    async with client.producer(transactional_id=topic) as producer, client.producer() as plain:
-        await write(producer, topic, b"a", b"b")
+    await patient_client.admin.create_topic(name, partitions=2)
+    async with patient_client.producer(transactional_id=name) as producer, patient_client.producer() as plain:
+        await write(producer, name, b"a", b"b")
         for _ in range(30):  # more than a leader passes over for one question
-            await write(producer, topic, b"aborted", b"aborted", aborts=True)
-        options: Any = {"group": topic, "stop": "end", "commit": "manual"}
-        async with client.consumer(topic, **options) as one, client.consumer(topic, **options) as other:
+            await write(producer, name, b"aborted", b"aborted", aborts=True)
+        options: Any = {"group": name, "stop": "end", "commit": "manual"}
+        async with (
+            patient_client.consumer(name, **options) as one,
+            patient_client.consumer(name, **options) as other,
+        ):
             for number in range(2):
-                await plain.send(topic, b"behind the end", partition=number)
+                await plain.send(name, b"behind the end", partition=number)
             while (len(one.assignment), len(other.assignment)) != (1, 1):
-                await client.admin.describe_group(topic)
+                await patient_client.admin.describe_group(name)
 
             async def work(consumer: Any) -> bytes:
                 done = b""
@@ -188,18 +182,18 @@ async def test_members_that_commit_each_record_reach_the_end_although_markers_fo
 
 
 async def test_a_table_catches_up_behind_an_open_transaction_and_over_markers(
-    millpond_cluster: LocalCluster, client: Client, topic: str, waiting: asyncio.Event
+    millpond_cluster: LocalCluster, patient_client: Client, name: str, waiting: asyncio.Event
 ) -> None:
-    await client.admin.create_topic(topic, partitions=2, config={"cleanup_policy": "compact"})
+    await patient_client.admin.create_topic(name, partitions=2, config={"cleanup_policy": "compact"})
     async with (
         millpond_cluster.client(timeout=60.0) as another,
-        another.table(topic) as table,
-        client.producer(transactional_id=f"{topic}-slow") as slow,
-        client.producer(transactional_id=topic) as bank,
+        another.table(name) as table,
+        patient_client.producer(transactional_id=f"{name}-slow") as slow,
+        patient_client.producer(transactional_id=name) as bank,
     ):
         async with slow.transaction() as transaction:
-            await slow.send(topic, b"aborted", key=b"aborted", partition=0)
-            await write(bank, topic, b"debit", b"credit")
+            await slow.send(name, b"aborted", key=b"aborted", partition=0)
+            await write(bank, name, b"debit", b"credit")
             catching_up = asyncio.ensure_future(table.catch_up())
             await waiting.wait()
             await transaction.abort()

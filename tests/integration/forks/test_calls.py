@@ -14,7 +14,6 @@ from millpond._transport.http2 import session
 from millpond._transport.tls import NEEDS_NO_TLS
 from millpond.client import connect
 from millpond.errors import ClusterUnavailable, OperationTimeout
-from millpond.testing import LocalCluster
 from millpond.v1 import metadata_pb2
 from tests.support.waiting import WAIT_SECONDS as WAIT
 
@@ -25,12 +24,6 @@ pytestmark = pytest.mark.interpreter
 def _as_after_a_fork(monkeypatch):
     monkeypatch.setattr(process, "is_grpc_usable", False)
     monkeypatch.setattr(session, "CONNECT_SECONDS", WAIT)
-
-
-@pytest.fixture(scope="module")
-def cluster():
-    with LocalCluster() as made:
-        yield made
 
 
 @asynccontextmanager

@@ -16,20 +16,20 @@ PROGRAM = Path(__file__).with_name("program.py")
 
 
 @pytest.fixture(scope="module")
-def cluster():
+def encrypted():
     with LocalCluster(secure=True, config={"security.required": True}) as made:
         yield made
 
 
 @pytest.fixture
-def run(cluster, name):
+def run(encrypted, name):
     """Runs a program with a topic of its own, and returns its exit status, its output and its errors."""
-    with cluster.sync_client() as client:
+    with encrypted.sync_client() as client:
         client.admin.create_topic(name, partitions=1)
     where = {
-        "MILLPOND_BOOTSTRAP": cluster.bootstrap,
-        "MILLPOND_CA": cluster.ca,
-        "MILLPOND_TOKEN": cluster.admin_token,
+        "MILLPOND_BOOTSTRAP": encrypted.bootstrap,
+        "MILLPOND_CA": encrypted.ca,
+        "MILLPOND_TOKEN": encrypted.admin_token,
     }
 
     def run(program):

@@ -20,3 +20,8 @@ def cluster() -> Iterator[LocalCluster]:
 def gateway(cluster: LocalCluster) -> Iterator[Gateway]:
     with running(cluster.bootstrap) as found:
         yield found
+
+
+@pytest.fixture
+def topic(gateway: Gateway) -> str:
+    return gateway.topic()

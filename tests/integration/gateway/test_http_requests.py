@@ -22,11 +22,6 @@ NOON_MS = 1_738_324_800_000
 
 
 @pytest.fixture
-def topic(gateway: Gateway) -> str:
-    return gateway.topic()
-
-
-@pytest.fixture
 def to(topic: str) -> str:
     return f"/v1/topics/{topic}/messages"
 

@@ -24,16 +24,16 @@ message Order { int32 order_id = 1; google.protobuf.Timestamp at = 2; } message 
 
 
 @pytest.fixture
-def client(cluster):
+def sync_client(cluster):
     with millpond.sync.connect(cluster.bootstrap) as found:
         yield found
 
 
 @pytest.fixture
-def topic_with(gateway, client, request):
+def topic_with(gateway, sync_client, request):
     def make(kind, text, schema="required"):
         name = request.node.name[:60].removeprefix("test_")
-        client.admin.register_schema(f"{name}-value", Schema(text=text, kind=kind))
+        sync_client.admin.register_schema(f"{name}-value", Schema(text=text, kind=kind))
         gateway.ok("POST", "/v1/topics", {"name": name, "partitions": 1, "config": {"schema": schema}})
         return name
 
@@ -44,7 +44,7 @@ def read(gateway, topic):
     return gateway.ok("GET", f"/consume?topic={topic}&partition=0&offset=0")["messages"]
 
 
-def test_avro_is_taken_and_shown_as_json(gateway, client, topic_with):
+def test_avro_is_taken_and_shown_as_json(gateway, sync_client, topic_with):
     topic = topic_with("AVRO", json.dumps(ORDER))
     gateway.ok("POST", "/produce", {"topic": topic, "value": {"id": 1, "price": 19.99}})
     values = [{"id": 2, "price": "0.50"}, {"id": "three", "price": 1}, None]
@@ -56,16 +56,20 @@ def test_avro_is_taken_and_shown_as_json(gateway, client, topic_with):
     first, second, tombstone = read(gateway, topic)
     assert [first["decoded"], second["decoded"]] == orders
     assert (first["headers"], second["headers"], "decoded" in tombstone) == ({}, {}, False)
-    stored = Avro(client).decode(b64decode(first["value"]["base64"]), millpond.SerdeContext(topic, "value"))
+    stored = Avro(sync_client).decode(
+        b64decode(first["value"]["base64"]), millpond.SerdeContext(topic, "value")
+    )
     assert stored == {"id": 1, "price": Decimal("19.99")}
     jobs = gateway.ok("POST", f"/v1/queues/{topic}/receive", {"group": "g", "max": 2, "wait": 10})["messages"]
     assert jobs[0]["decoded"] == orders[0]
 
 
-def test_a_new_version_counts_before_a_value_is_refused(gateway, client, topic_with):
+def test_a_new_version_counts_before_a_value_is_refused(gateway, sync_client, topic_with):
     topic = topic_with("AVRO", json.dumps(record(a="int")))
     gateway.ok("POST", "/produce", {"topic": topic, "value": {"a": 1}})
-    client.admin.register_schema(f"{topic}-value", Schema(text=json.dumps(record(a="long")), kind="AVRO"))
+    sync_client.admin.register_schema(
+        f"{topic}-value", Schema(text=json.dumps(record(a="long")), kind="AVRO")
+    )
     gateway.ok("POST", "/produce", {"topic": topic, "value": {"a": 2**40}})
     assert [each["decoded"] for each in read(gateway, topic)] == [{"a": 1}, {"a": 2**40}]
 
@@ -80,23 +84,25 @@ def test_protobuf_is_taken_and_shown_as_json(gateway, topic_with):
         assert (answer.status, words in answer.error["message"]) == (400, True)
 
 
-def test_other_values_stay_as_they_are(gateway, client, topic_with):
+def test_other_values_stay_as_they_are(gateway, sync_client, topic_with):
     topic = topic_with("AVRO", json.dumps({"type": "array", "items": "null"}), schema="none")
-    known = client.admin.get_schema(f"{topic}-value").id
+    known = sync_client.admin.get_schema(f"{topic}-value").id
     gateway.ok("POST", "/produce", {"topic": topic, "value": [None]})
-    with client.producer() as producer:
+    with sync_client.producer() as producer:
         producer.send_many(topic, [framed(999_999, b"\0"), framed(known, b"\x80" * 5 + b"\x40\0"), bytes(8)])
     found = read(gateway, topic)
     assert found[0]["value"] == [None]
     assert ["decoded" in each for each in found] == [False] * 4
 
 
-def test_a_repeat_writes_nothing_twice_when_a_refused_value_fits_by_now(gateway, client):
+def test_a_repeat_writes_nothing_twice_when_a_refused_value_fits_by_now(gateway, sync_client):
     topic, to = "repeated-json", "/v1/topics/repeated-json/messages"
     gateway.ok("POST", "/v1/topics", {"name": topic, "partitions": 2, "config": {"schema": "required"}})
     messages = [{"value": {"a": 2**40}, "partition": 1}, {"value": {"a": 1}, "partition": 0}]
     for kind in ("int", "long"):
-        client.admin.register_schema(f"{topic}-value", Schema(text=json.dumps(record(a=kind)), kind="AVRO"))
+        sync_client.admin.register_schema(
+            f"{topic}-value", Schema(text=json.dumps(record(a=kind)), kind="AVRO")
+        )
         answer = gateway.call("POST", to, messages, Idempotency_Key="once")
     assert answer.json["results"][0]["offset"] == 0
     assert [each["decoded"] for each in read(gateway, topic)] == [{"a": 1}]

@@ -20,7 +20,7 @@ from tests.support.waiting import WAIT_SECONDS, block_until
 
 
 @pytest.fixture(scope="module")
-def cluster():
+def encrypted():
     with LocalCluster(secure=True) as made, pytest.MonkeyPatch.context() as patch:
         patch.setenv("MILLPOND_BOOTSTRAP", made.bootstrap.replace("127.0.0.1", "localhost"))
         patch.setenv("MILLPOND_CA", str(made.ca))
@@ -28,7 +28,7 @@ def cluster():
 
 
 @pytest.fixture(params=["", "--preload", "--preload --env=PATCH_FIRST=1"])
-def ask(request, cluster, name, tmp_path):
+def ask(request, encrypted, name, tmp_path):
     """Calls a function of the site, which has one process."""
     log = tmp_path / "log"
     with socket.create_server(("127.0.0.1", 0)) as listener, log.open("w") as output:
@@ -59,10 +59,10 @@ def ask(request, cluster, name, tmp_path):
     assert "Traceback" not in log.read_text()
 
 
-def test_requests_send_and_query_while_others_wait_for_results(ask, cluster, name):
+def test_requests_send_and_query_while_others_wait_for_results(ask, encrypted, name):
     app = App(name, timeout=WAIT_SECONDS)
     app.task(name="double")(lambda number: 2 * number)
-    with closing(app), cluster.sync_client() as client, ThreadPoolExecutor(12) as threads:
+    with closing(app), encrypted.sync_client() as client, ThreadPoolExecutor(12) as threads:
         client.admin.create_topic(name, partitions=1)
         results = threads.map(ask, ["wait"] * 8)
         try:

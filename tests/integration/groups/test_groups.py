@@ -44,7 +44,7 @@ async def broker() -> AsyncIterator[ScriptedCoordinator]:
 
 
 @pytest_asyncio.fixture
-async def client(broker: ScriptedCoordinator) -> AsyncIterator[Client]:
+async def scripted(broker: ScriptedCoordinator) -> AsyncIterator[Client]:
     before = asyncio.all_tasks()
     async with millpond.connect(broker.address, timeout=10.0) as made:
         yield made
@@ -67,12 +67,14 @@ async def take(consumer: GroupConsumer[Any, Any], count: int) -> list[Any]:
         return [await anext(consumer) for _ in range(count)]
 
 
-async def test_a_group_goes_on_behind_what_was_finished(broker: ScriptedCoordinator, client: Client) -> None:
+async def test_a_group_goes_on_behind_what_was_finished(
+    broker: ScriptedCoordinator, scripted: Client
+) -> None:
     """On a clean exit that includes the record in hand."""
     fill(broker)
-    async with member(client) as consumer:
+    async with member(scripted) as consumer:
         first = await take(consumer, 7)
-    async with member(client) as consumer:
+    async with member(scripted) as consumer:
         rest = await take(consumer, 13)
     assert len({record.value for record in first + rest}) == 20
     assert broker.committed() == dict.fromkeys(range(4), 5)
@@ -80,12 +82,12 @@ async def test_a_group_goes_on_behind_what_was_finished(broker: ScriptedCoordina
 
 
 async def test_a_record_whose_processing_failed_is_read_again(
-    broker: ScriptedCoordinator, client: Client
+    broker: ScriptedCoordinator, scripted: Client
 ) -> None:
     broker.append(0, b"a", b"b", b"c")
 
     async def fail() -> None:
-        async with member(client) as consumer:
+        async with member(scripted) as consumer:
             async for record in consumer:
                 if record.value == b"b":
                     raise ZeroDivisionError
@@ -93,17 +95,17 @@ async def test_a_record_whose_processing_failed_is_read_again(
     with pytest.raises(ZeroDivisionError):
         await fail()
     assert broker.committed()[0] == 1
-    async with member(client) as consumer:
+    async with member(scripted) as consumer:
         assert [record.value for record in await take(consumer, 2)] == [b"b", b"c"]
 
 
 async def test_a_record_that_cannot_be_read_is_not_skipped_by_the_program_that_it_ends(
-    broker: ScriptedCoordinator, client: Client
+    broker: ScriptedCoordinator, scripted: Client
 ) -> None:
     broker.append(0, b"1", b"x", b"3")
 
     async def read(way: str) -> None:
-        async with member(client, value_deserializer=int) as consumer, asyncio.timeout(20):
+        async with member(scripted, value_deserializer=int) as consumer, asyncio.timeout(20):
             if way == "records":
                 async for _ in consumer:
                     pass
@@ -120,19 +122,21 @@ async def test_a_record_that_cannot_be_read_is_not_skipped_by_the_program_that_i
 
 
 async def test_finished_records_are_committed_while_the_next_one_is_in_hand(
-    broker: ScriptedCoordinator, client: Client
+    broker: ScriptedCoordinator, scripted: Client
 ) -> None:
     broker.append(0, b"a", b"b", b"c")
-    async with member(client, commit_interval=0.05) as consumer:
+    async with member(scripted, commit_interval=0.05) as consumer:
         await take(consumer, 2)
         await until(lambda: broker.committed().get(0) == 1)
         await take(consumer, 1)
         await until(lambda: broker.committed().get(0) == 2)
 
 
-async def test_a_batch_counts_once_the_next_is_asked_for(broker: ScriptedCoordinator, client: Client) -> None:
+async def test_a_batch_counts_once_the_next_is_asked_for(
+    broker: ScriptedCoordinator, scripted: Client
+) -> None:
     broker.append(0, b"a", b"b")
-    async with member(client, commit_interval=0.05) as consumer:
+    async with member(scripted, commit_interval=0.05) as consumer:
         batches = consumer.batches()
         async with asyncio.timeout(20):
             assert list((await anext(batches)).values) == [b"a", b"b"]
@@ -144,12 +148,12 @@ async def test_a_batch_counts_once_the_next_is_asked_for(broker: ScriptedCoordin
 
 
 async def test_polled_records_count_once_the_next_are_asked_for(
-    broker: ScriptedCoordinator, client: Client
+    broker: ScriptedCoordinator, scripted: Client
 ) -> None:
     broker.append(0, b"a", b"b", b"c")
 
     async def fail() -> None:
-        async with member(client) as consumer:
+        async with member(scripted) as consumer:
             assert len(await consumer.poll(2, timeout=20)) == 2
             assert len(await consumer.poll(2, timeout=20)) == 1
             raise ZeroDivisionError
@@ -160,10 +164,10 @@ async def test_polled_records_count_once_the_next_are_asked_for(
 
 
 async def test_manual_commits_cover_what_the_program_says(
-    broker: ScriptedCoordinator, client: Client
+    broker: ScriptedCoordinator, scripted: Client
 ) -> None:
     broker.append(0, b"a", b"b", b"c", b"d")
-    async with member(client, commit="manual") as consumer:
+    async with member(scripted, commit="manual") as consumer:
         records = await take(consumer, 3)
         await consumer.commit(records[0])
         assert broker.committed() == BEGUN | {0: 1}
@@ -178,10 +182,10 @@ async def test_manual_commits_cover_what_the_program_says(
 
 
 async def test_a_program_can_choose_where_to_begin_as_soon_as_the_consumer_is_open(
-    broker: ScriptedCoordinator, client: Client
+    broker: ScriptedCoordinator, scripted: Client
 ) -> None:
     fill(broker)
-    async with member(client) as consumer:
+    async with member(scripted) as consumer:
         assert len(consumer.assignment) == 4
         for topic, partition in consumer.assignment:
             await consumer.seek(topic, partition, offset=4)
@@ -189,14 +193,14 @@ async def test_a_program_can_choose_where_to_begin_as_soon_as_the_consumer_is_op
 
 
 async def test_a_partition_moves_when_the_record_in_hand_is_finished(
-    broker: ScriptedCoordinator, client: Client
+    broker: ScriptedCoordinator, scripted: Client
 ) -> None:
     """Rule G4. No record is read by both."""
     fill(broker)
     revoked: list[list[TopicPartition]] = []
-    async with member(client, on_revoke=revoked.append) as first:
+    async with member(scripted, on_revoke=revoked.append) as first:
         seen = await take(first, 1)
-        async with member(client) as second:
+        async with member(scripted) as second:
             await until(lambda: len(second.assignment) >= 1)
             in_hand = TopicPartition("t", seen[0].partition)
             assert in_hand not in second.assignment
@@ -211,10 +215,10 @@ async def test_a_partition_moves_when_the_record_in_hand_is_finished(
 
 
 async def test_a_broken_stream_to_the_coordinator_interrupts_nothing(
-    broker: ScriptedCoordinator, client: Client
+    broker: ScriptedCoordinator, scripted: Client
 ) -> None:
     fill(broker)
-    async with member(client) as consumer:
+    async with member(scripted) as consumer:
         seen = await take(consumer, 3)
         members = set(broker.coordinator.groups["g"].members)
         broker.break_members()
@@ -225,11 +229,11 @@ async def test_a_broken_stream_to_the_coordinator_interrupts_nothing(
 
 
 async def test_a_member_hands_out_nothing_once_its_session_may_be_over(
-    broker: ScriptedCoordinator, client: Client, caplog: pytest.LogCaptureFixture
+    broker: ScriptedCoordinator, scripted: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Rule G7: also where records lie ready, and the program has blocked the event loop."""
     broker.append(0, *(b"%d" % number for number in range(50)))
-    async with member(client, session_timeout=1.0, commit="manual") as consumer:
+    async with member(scripted, session_timeout=1.0, commit="manual") as consumer:
         await take(consumer, 5)
         broker.is_deaf = True
         time.sleep(1.1)  # noqa: ASYNC251 - as a careless program does
@@ -239,12 +243,12 @@ async def test_a_member_hands_out_nothing_once_its_session_may_be_over(
 
 
 async def test_a_record_that_takes_longer_than_the_session_is_not_read_for_ever(
-    broker: ScriptedCoordinator, client: Client
+    broker: ScriptedCoordinator, scripted: Client
 ) -> None:
     """The group drops this member during every record, as it does while one blocks the event loop."""
     broker.append(0, b"a", b"b", b"c")
     seen = []
-    async with member(client, session_timeout=1.0) as consumer:
+    async with member(scripted, session_timeout=1.0) as consumer:
         for _ in range(3):
             seen += await take(consumer, 1)
             broker.drop_members()
@@ -254,10 +258,10 @@ async def test_a_record_that_takes_longer_than_the_session_is_not_read_for_ever(
 
 
 async def test_a_member_that_joins_again_goes_on_where_others_have_got_to(
-    broker: ScriptedCoordinator, client: Client
+    broker: ScriptedCoordinator, scripted: Client
 ) -> None:
     broker.append(0, *(b"%d" % number for number in range(9)))
-    async with member(client, session_timeout=1.0, commit_interval=60) as consumer:
+    async with member(scripted, session_timeout=1.0, commit_interval=60) as consumer:
         await take(consumer, 3)
         broker.drop_members()
         broker.coordinator.groups["g"].positions[TOPIC_ID.hex()] = {0: Position(6)}
@@ -266,11 +270,11 @@ async def test_a_member_that_joins_again_goes_on_where_others_have_got_to(
 
 
 async def test_a_commit_of_records_that_the_group_took_away_fails(
-    broker: ScriptedCoordinator, client: Client
+    broker: ScriptedCoordinator, scripted: Client
 ) -> None:
     """Also if the member has joined again by then."""
     broker.append(0, b"a", b"b", b"c")
-    async with member(client, commit="manual", session_timeout=1.0) as consumer:
+    async with member(scripted, commit="manual", session_timeout=1.0) as consumer:
         assert len(await consumer.poll(timeout=20)) == 3
         before = set(broker.coordinator.groups["g"].members)
         broker.drop_members()
@@ -284,11 +288,11 @@ async def test_a_commit_of_records_that_the_group_took_away_fails(
 
 
 async def test_a_record_from_before_a_partition_was_lost_does_not_take_the_group_back(
-    broker: ScriptedCoordinator, client: Client
+    broker: ScriptedCoordinator, scripted: Client
 ) -> None:
     """Another member has read on before the partition came back."""
     broker.append(0, *(b"%d" % number for number in range(9)))
-    async with member(client, commit="manual", session_timeout=1.0) as consumer:
+    async with member(scripted, commit="manual", session_timeout=1.0) as consumer:
         (early,) = await take(consumer, 1)
         broker.drop_members()
         broker.coordinator.groups["g"].positions[TOPIC_ID.hex()] = {0: Position(6)}
@@ -302,23 +306,25 @@ async def test_a_record_from_before_a_partition_was_lost_does_not_take_the_group
 
 
 async def test_patterns_that_differ_in_their_flags_stand_for_different_topics(
-    broker: ScriptedCoordinator, client: Client
+    broker: ScriptedCoordinator, scripted: Client
 ) -> None:
     """Members with one pattern share the topics that it matches."""
-    async with GroupConsumer(client.connection, group="g", pattern=re.compile("T", re.IGNORECASE)) as reader:
-        async with GroupConsumer(client.connection, group="g", pattern="T"):
+    async with GroupConsumer(
+        scripted.connection, group="g", pattern=re.compile("T", re.IGNORECASE)
+    ) as reader:
+        async with GroupConsumer(scripted.connection, group="g", pattern="T"):
             await until(lambda: broker.coordinator.groups["g"].is_balanced)
             assert len({holding.member for holding in broker.coordinator.groups["g"].held.values()}) == 1
         assert len(reader.assignment) == 4
 
 
 async def test_a_partition_is_read_although_its_leader_did_not_say_where_it_ends_at_first(
-    broker: ScriptedCoordinator, client: Client, caplog: pytest.LogCaptureFixture
+    broker: ScriptedCoordinator, scripted: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     """`start="end"` needs that answer."""
     broker.append(0, b"old")
     broker.refuses_offsets = InvalidRequest(reason="not now")
-    async with member(client, start="end") as consumer:
+    async with member(scripted, start="end") as consumer:
         await until(lambda: "reading waits" in caplog.text)
         broker.refuses_offsets = None
         await until(lambda: len(consumer.assignment) == 4)
@@ -330,7 +336,7 @@ async def test_a_partition_is_read_although_its_leader_did_not_say_where_it_ends
 async def test_the_group_does_not_wait_for_an_on_revoke_that_fails(
     way: str,
     broker: ScriptedCoordinator,
-    client: Client,
+    scripted: Client,
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -341,9 +347,9 @@ async def test_the_group_does_not_wait_for_an_on_revoke_that_fails(
             await asyncio.Event().wait()
         raise ZeroDivisionError if way == "raises" else asyncio.CancelledError
 
-    async with member(client, on_revoke=on_revoke) as first:
+    async with member(scripted, on_revoke=on_revoke) as first:
         await until(lambda: len(first.assignment) == 4)
-        async with member(client) as second:
+        async with member(scripted) as second:
             await until(lambda: len(second.assignment) == 2)
         await until(lambda: len(first.assignment) == 4)
     assert (
@@ -351,9 +357,9 @@ async def test_the_group_does_not_wait_for_an_on_revoke_that_fails(
     )
 
 
-async def test_two_tasks_cannot_read_from_one_member(broker: ScriptedCoordinator, client: Client) -> None:
+async def test_two_tasks_cannot_read_from_one_member(broker: ScriptedCoordinator, scripted: Client) -> None:
     """The record of one would count as finished when the other asks for more."""
-    async with member(client) as consumer:
+    async with member(scripted) as consumer:
         waiting = asyncio.create_task(take(consumer, 1))
         await asyncio.sleep(0)
         for ask in (consumer.poll, consumer.__anext__, consumer.batches().__anext__):
@@ -363,16 +369,16 @@ async def test_two_tasks_cannot_read_from_one_member(broker: ScriptedCoordinator
         assert (await waiting)[0].value == b"a"
 
 
-async def test_an_async_on_revoke_may_commit(broker: ScriptedCoordinator, client: Client) -> None:
+async def test_an_async_on_revoke_may_commit(broker: ScriptedCoordinator, scripted: Client) -> None:
     fill(broker)
 
     async def on_revoke(_: list[TopicPartition]) -> None:
         await first.commit()
 
-    first = member(client, commit="manual", on_revoke=on_revoke)
+    first = member(scripted, commit="manual", on_revoke=on_revoke)
     async with first:
         seen = await take(first, 20)
-        async with member(client) as second:
+        async with member(scripted) as second:
             async with asyncio.TaskGroup() as tasks:
                 asking = tasks.create_task(anext(first))
                 await until(lambda: len(second.assignment) == 2)
@@ -381,12 +387,12 @@ async def test_an_async_on_revoke_may_commit(broker: ScriptedCoordinator, client
 
 
 async def test_a_bounded_group_ends_when_all_of_it_has_read_everything(
-    broker: ScriptedCoordinator, client: Client
+    broker: ScriptedCoordinator, scripted: Client
 ) -> None:
     fill(broker)
 
     async def read(seen: list[Any]) -> None:
-        async with member(client, stop="end", commit_interval=0.1) as consumer:
+        async with member(scripted, stop="end", commit_interval=0.1) as consumer:
             async for record in consumer:
                 seen.append(record.value)
                 await asyncio.sleep(0)
@@ -397,30 +403,30 @@ async def test_a_bounded_group_ends_when_all_of_it_has_read_everything(
             tasks.create_task(read(each))
     values = [value for each in seen for value in each]
     assert len(values) == len(set(values)) == 20
-    async with member(client, stop="end") as consumer, asyncio.timeout(30):
+    async with member(scripted, stop="end") as consumer, asyncio.timeout(30):
         assert [record async for record in consumer] == []
 
 
 async def test_a_group_that_starts_at_the_end_skips_nothing_later(
-    broker: ScriptedCoordinator, client: Client
+    broker: ScriptedCoordinator, scripted: Client
 ) -> None:
     fill(broker)
-    async with member(client, start="end", commit="manual") as consumer:
+    async with member(scripted, start="end", commit="manual") as consumer:
         await until(lambda: len(consumer.assignment) == 4)
     broker.append(2, b"new")
-    async with member(client, start="end") as consumer:
+    async with member(scripted, start="end") as consumer:
         assert (await take(consumer, 1))[0].value == b"new"
 
 
 async def test_a_committed_offset_that_the_log_has_not_reached_resumes_at_its_end(
-    broker: ScriptedCoordinator, client: Client, caplog: pytest.LogCaptureFixture
+    broker: ScriptedCoordinator, scripted: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     """As an unclean election may leave it."""
     broker.append(0, b"a", b"b")
-    async with member(client, commit="manual") as consumer:
+    async with member(scripted, commit="manual") as consumer:
         await take(consumer, 1)
     broker.coordinator.groups["g"].positions[TOPIC_ID.hex()] = {0: Position(90)}
-    async with member(client) as consumer:
+    async with member(scripted) as consumer:
         reading = asyncio.create_task(take(consumer, 1))
         await until(lambda: "continues at 2" in caplog.text)
         broker.append(0, b"c")
@@ -428,29 +434,29 @@ async def test_a_committed_offset_that_the_log_has_not_reached_resumes_at_its_en
 
 
 async def test_a_group_reads_what_replaced_records_that_it_had_committed(
-    broker: ScriptedCoordinator, client: Client, caplog: pytest.LogCaptureFixture
+    broker: ScriptedCoordinator, scripted: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     """After an unclean election the log may have grown past the committed offset again."""
     for value in (b"a", b"b", b"c"):
         broker.append(0, value)
-    async with member(client) as consumer:
+    async with member(scripted) as consumer:
         assert [record.value for record in await take(consumer, 3)] == [b"a", b"b", b"c"]
     assert broker.coordinator.groups["g"].positions[TOPIC_ID.hex()][0] == (3, 0, "")
     broker.logs[0].lose(1)
     for value in (b"x", b"y", b"z"):
         broker.append(0, value)
-    async with member(client) as consumer:
+    async with member(scripted) as consumer:
         assert [record.value for record in await take(consumer, 3)] == [b"x", b"y", b"z"]
     assert "t-0: offsets 1 to 2 were read and then lost" in caplog.text
     assert broker.coordinator.groups["g"].positions[TOPIC_ID.hex()][0] == (4, 1, "")
 
 
 async def test_a_running_member_commits_back_to_where_the_log_diverged(
-    broker: ScriptedCoordinator, client: Client
+    broker: ScriptedCoordinator, scripted: Client
 ) -> None:
     for value in (b"a", b"b", b"c"):
         broker.append(0, value)
-    async with member(client, commit="manual") as consumer:
+    async with member(scripted, commit="manual") as consumer:
         await take(consumer, 3)
         await consumer.commit()
         broker.logs[0].lose(1)
@@ -461,25 +467,25 @@ async def test_a_running_member_commits_back_to_where_the_log_diverged(
         assert broker.committed() == BEGUN | {0: 2}
 
 
-async def test_options_that_make_no_sense_are_refused(client: Client) -> None:
+async def test_options_that_make_no_sense_are_refused(scripted: Client) -> None:
     for options in ({"session_timeout": 0.1}, {"commit_interval": 0}, {"partitions": [1]}):
         with pytest.raises(InvalidConfig):
-            member(client, **options)
+            member(scripted, **options)
     for wrong in ({"commit": "never"}, {"assignor": "sticky"}):
         with pytest.raises(ValueError, match="must be"):
-            member(client, **wrong)
+            member(scripted, **wrong)
     with pytest.raises(InvalidGroupName):
-        GroupConsumer(client.connection, "t", group="")
+        GroupConsumer(scripted.connection, "t", group="")
     for mistyped in ({"session_timeout": "10"}, {"commit_interval": None}, {"on_revoke": "print"}):
         with pytest.raises(TypeError, match=f"{next(iter(mistyped))} must be"):
-            member(client, **mistyped)
+            member(scripted, **mistyped)
     with pytest.raises(TypeError, match="group must be a str"):
-        GroupConsumer(client.connection, "t", group=7)  # type: ignore[arg-type]  # on purpose
+        GroupConsumer(scripted.connection, "t", group=7)  # type: ignore[arg-type]  # on purpose
 
 
-async def test_a_commit_names_what_it_takes(broker: ScriptedCoordinator, client: Client) -> None:
+async def test_a_commit_names_what_it_takes(broker: ScriptedCoordinator, scripted: Client) -> None:
     broker.append(0, b"a")
-    async with member(client, commit="manual") as consumer:
+    async with member(scripted, commit="manual") as consumer:
         records = await consumer.poll(timeout=20)
         for wrong in (records, "t", records[0].offset):
             with pytest.raises(TypeError, match="takes a record"):
@@ -489,9 +495,9 @@ async def test_a_commit_names_what_it_takes(broker: ScriptedCoordinator, client:
 
 
 async def test_closing_does_not_wait_long_for_a_cluster_that_is_away(
-    broker: ScriptedCoordinator, client: Client
+    broker: ScriptedCoordinator, scripted: Client
 ) -> None:
-    consumer = await member(client)
+    consumer = await member(scripted)
     await until(lambda: len(consumer.assignment) == 4)
     await consumer.commit()  # of where it begins, for which closing would wait
     await broker.stop()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import grpc
@@ -21,14 +21,6 @@ from tests.support.awake import awake
 REVOKED_SECONDS_MAX = 3.0
 
 
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(config={"security.required": True}) as made:
-        with made.sync_client() as admin:
-            admin.admin.add_rule("*", "administer", "cluster")
-        yield made
-
-
 async def repeated(call: Callable[[], Awaitable[object]]) -> None:
     """Until it fails."""
     async with asyncio.timeout(30):
@@ -42,23 +34,23 @@ async def twice(message: millpond.Message[bytes, bytes]) -> bytes:
     return message.value * 2
 
 
-async def test_nobody_comes_in_without_a_credential_and_learns_it_at_once(cluster: LocalCluster) -> None:
+async def test_nobody_comes_in_without_a_credential_and_learns_it_at_once(guarded: LocalCluster) -> None:
     begun = awake()
     with pytest.raises(Unauthenticated, match="requires a token"):
-        async with millpond.connect(cluster.bootstrap):
+        async with millpond.connect(guarded.bootstrap):
             pass
     assert awake() - begun < 10, "it does not wait for the end of its time"
     with pytest.raises(Unauthenticated, match="unknown or was revoked"):
-        async with millpond.connect(cluster.bootstrap, token=f"mpt_0_{'0' * 48}"):
+        async with millpond.connect(guarded.bootstrap, token=f"mpt_0_{'0' * 48}"):
             pass
     with pytest.raises(InvalidConfig, match="give all of it") as caught:
-        millpond.connect(cluster.bootstrap, token="mpt_secret")
+        millpond.connect(guarded.bootstrap, token="mpt_secret")
     assert "mpt_secret" not in str(caught.value)
 
 
-async def test_health_is_told_to_everybody(cluster: LocalCluster) -> None:
+async def test_health_is_told_to_everybody(guarded: LocalCluster) -> None:
     """Load balancers and orchestrators ask for it, and it tells nothing else."""
-    async with grpc.aio.insecure_channel(cluster.bootstrap) as channel:
+    async with grpc.aio.insecure_channel(guarded.bootstrap) as channel:
         check = channel.unary_unary(
             "/grpc.health.v1.Health/Check",
             request_serializer=health_pb2.HealthCheckRequest.SerializeToString,
@@ -68,12 +60,12 @@ async def test_health_is_told_to_everybody(cluster: LocalCluster) -> None:
 
 
 async def test_everything_that_the_client_does_by_itself_shows_its_token(
-    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+    guarded: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with cluster.client() as admin:
+    async with guarded.client() as admin:
         assert (await admin.admin.identify()).name == "admin"
         monkeypatch.setenv("MILLPOND_TOKEN", await admin.admin.create_token("billing", expires_in=600))
-    async with millpond.connect(cluster.bootstrap) as client:
+    async with millpond.connect(guarded.bootstrap) as client:
         assert (await client.admin.identify()).as_dict() == {
             "name": "billing",
             "kind": "token",
@@ -101,11 +93,11 @@ async def test_everything_that_the_client_does_by_itself_shows_its_token(
         assert (await client.admin.status()).current
 
 
-async def test_what_a_revoked_token_had_opened_ends_within_three_seconds(cluster: LocalCluster) -> None:
-    async with cluster.client() as admin:
+async def test_what_a_revoked_token_had_opened_ends_within_three_seconds(guarded: LocalCluster) -> None:
+    async with guarded.client() as admin:
         await admin.admin.create_topic("watched")
         token = await admin.admin.create_token("leaver")
-        async with millpond.connect(cluster.bootstrap, token=token) as client:
+        async with millpond.connect(guarded.bootstrap, token=token) as client:
             producer = await client.producer()
             await producer.send("watched", b"one")
             consumer = await client.consumer("watched")
@@ -133,18 +125,18 @@ async def test_what_a_revoked_token_had_opened_ends_within_three_seconds(cluster
             await admin.admin.revoke_token(token)
 
 
-async def test_somebody_with_a_password_comes_in_until_it_is_changed(cluster: LocalCluster) -> None:
-    async with cluster.client() as admin:
+async def test_somebody_with_a_password_comes_in_until_it_is_changed(guarded: LocalCluster) -> None:
+    async with guarded.client() as admin:
         await admin.admin.create_user("anna", "correct horse")
         with pytest.raises(InvalidRequest, match="already exists"):
             await admin.admin.create_user("anna", "another")
-        async with millpond.connect(cluster.bootstrap, user=("anna", "correct horse")) as client:
+        async with millpond.connect(guarded.bootstrap, user=("anna", "correct horse")) as client:
             assert (await client.admin.identify()).kind == "password"
             await admin.admin.set_password("anna", "battery")
             with pytest.raises(Unauthenticated):
                 await repeated(client.admin.identify)
         with pytest.raises(Unauthenticated, match="name or the password"):
-            async with millpond.connect(cluster.bootstrap, user=("anna", "correct horse")):
+            async with millpond.connect(guarded.bootstrap, user=("anna", "correct horse")):
                 pass
         assert await admin.admin.list_users() == ["anna"]
         await admin.admin.delete_user("anna")
@@ -178,29 +170,29 @@ def secrets_in(directory: Path, secrets: list[str]) -> list[str]:
     )
 
 
-async def test_no_secret_is_in_any_log_or_file_but_that_of_the_administrator(cluster: LocalCluster) -> None:
-    assert cluster.admin_token is not None
-    async with cluster.client() as admin:
+async def test_no_secret_is_in_any_log_or_file_but_that_of_the_administrator(guarded: LocalCluster) -> None:
+    assert guarded.admin_token is not None
+    async with guarded.client() as admin:
         token = await admin.admin.create_token("careless")
         await admin.admin.create_user("berta", "battery staple")
-    async with millpond.connect(cluster.bootstrap, token=token, client_id=token) as client:
+    async with millpond.connect(guarded.bootstrap, token=token, client_id=token) as client:
         await client.admin.identify()
     wrong = token[:-4] + "0000"
     with pytest.raises(Unauthenticated):
-        async with millpond.connect(cluster.bootstrap, token=wrong):
+        async with millpond.connect(guarded.bootstrap, token=wrong):
             pass
-    secrets = [each.rpartition("_")[2] for each in (token, wrong, cluster.admin_token)]
-    assert secrets_in(cluster.data_dir, [*secrets, "battery staple"]) == ["admin-token"]
-    assert (cluster.data_dir / "broker-1" / "data" / "admin-token").stat().st_mode & 0o777 == 0o600
+    secrets = [each.rpartition("_")[2] for each in (token, wrong, guarded.admin_token)]
+    assert secrets_in(guarded.data_dir, [*secrets, "battery staple"]) == ["admin-token"]
+    assert (guarded.data_dir / "broker-1" / "data" / "admin-token").stat().st_mode & 0o777 == 0o600
 
 
-def test_the_administrators_token_outlives_a_restart_until_it_is_revoked(cluster: LocalCluster) -> None:
-    before = cluster.admin_token
-    cluster.restart(0)
-    with cluster.sync_client(token=before) as client:
+def test_the_administrators_token_outlives_a_restart_until_it_is_revoked(guarded: LocalCluster) -> None:
+    before = guarded.admin_token
+    guarded.restart(0)
+    with guarded.sync_client(token=before) as client:
         assert client.admin.identify().name == "admin"
         client.admin.revoke_token("admin-1")
-    cluster.restart(0)
-    assert cluster.admin_token != before
-    with cluster.sync_client() as client:
+    guarded.restart(0)
+    assert guarded.admin_token != before
+    with guarded.sync_client() as client:
         assert client.admin.identify().name == "admin"

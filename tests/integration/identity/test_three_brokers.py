@@ -27,7 +27,7 @@ MESSAGES = 60
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def cluster() -> AsyncIterator[LocalCluster]:
+async def three() -> AsyncIterator[LocalCluster]:
     async with LocalCluster(3, config={"security.required": True}) as made:
         async with made.client() as admin:
             await admin.admin.add_rule("*", "administer", "cluster")
@@ -44,9 +44,9 @@ async def ended(call: Any) -> grpc.StatusCode:
     return grpc.StatusCode.OK
 
 
-async def test_a_new_token_is_known_to_every_broker_and_a_revoked_one_to_none(cluster: LocalCluster) -> None:
-    addresses = cluster.bootstrap.split(",")
-    async with cluster.client() as admin:
+async def test_a_new_token_is_known_to_every_broker_and_a_revoked_one_to_none(three: LocalCluster) -> None:
+    addresses = three.bootstrap.split(",")
+    async with three.client() as admin:
         for _ in range(5):
             token = await admin.admin.create_token("briefly")
             links = [Link(address, "tests", lambda: None, None, f"Bearer {token}") for address in addresses]
@@ -64,13 +64,13 @@ async def test_a_new_token_is_known_to_every_broker_and_a_revoked_one_to_none(cl
                 await link.close()
 
 
-async def test_a_change_of_rights_counts_everywhere_when_the_call_returns(cluster: LocalCluster) -> None:
-    async with cluster.client() as admin:
+async def test_a_change_of_rights_counts_everywhere_when_the_call_returns(three: LocalCluster) -> None:
+    async with three.client() as admin:
         for number in range(5):
             token = await admin.admin.create_token(f"member{number}")
             links = [
                 Link(address, "tests", lambda: None, None, f"Bearer {token}")
-                for address in cluster.bootstrap.split(",")
+                for address in three.bootstrap.split(",")
             ]
             for tenant in ("", f"t{number}"):
                 if tenant:
@@ -81,13 +81,13 @@ async def test_a_change_of_rights_counts_everywhere_when_the_call_returns(cluste
                 await link.close()
 
 
-async def test_groups_workers_and_fail_over_go_on_with_a_token(cluster: LocalCluster) -> None:
-    async with cluster.client() as admin:
+async def test_groups_workers_and_fail_over_go_on_with_a_token(three: LocalCluster) -> None:
+    async with three.client() as admin:
         token = await admin.admin.create_token("steady")
         # Which broker coordinates a group depends on its full name, which the client does not see.
         await admin.admin.add_members("tenant:acme", "steady")
         await admin.admin.create_topic("acme.jobs", partitions=3, replicas=3)
-    async with millpond.connect(cluster.bootstrap, token=token) as client:
+    async with millpond.connect(three.bootstrap, token=token) as client:
         done: set[bytes] = set()
 
         async def handle(message: millpond.Message[bytes, bytes]) -> None:
@@ -102,25 +102,25 @@ async def test_groups_workers_and_fail_over_go_on_with_a_token(cluster: LocalClu
             working = tasks.create_task(worker.run(handle))
             for number in range(MESSAGES):
                 if number == MESSAGES // 2:
-                    await cluster.aio.restart(0)
+                    await three.aio.restart(0)
                 await producer.send("jobs", b"%d" % number)
             read = {(await anext(consumer)).value for _ in range(MESSAGES)}
             await until(lambda: len(done) >= MESSAGES)
             working.cancel()
         assert read == done == {b"%d" % number for number in range(MESSAGES)}
         with pytest.raises(Unauthenticated):
-            async with millpond.connect(cluster.bootstrap):
+            async with millpond.connect(three.bootstrap):
                 pass
 
 
-async def test_a_broker_replaces_an_administrators_token_that_was_revoked_while_it_was_down(cluster):
-    file = cluster.data_dir / "broker-3" / "data" / "admin-token"
+async def test_a_broker_replaces_an_administrators_token_that_was_revoked_while_it_was_down(three):
+    file = three.data_dir / "broker-3" / "data" / "admin-token"
     before = file.read_text()
-    await cluster.aio.stop(2)
-    async with cluster.client() as admin:
+    await three.aio.stop(2)
+    async with three.client() as admin:
         await admin.admin.revoke_token("admin-3")
-    await cluster.aio.restart(2)
+    await three.aio.restart(2)
     token = file.read_text()
     assert token != before
-    async with cluster.client(token=token.strip()) as admin:
+    async with three.client(token=token.strip()) as admin:
         assert (await admin.admin.identify()).name == "admin"

@@ -91,6 +91,6 @@ def topic(kafka_cluster: LocalCluster, name: str) -> str:
 
 
 @pytest.fixture
-def client(kafka_cluster):
+def sync_client(kafka_cluster):
     with millpond.sync.connect(kafka_cluster.bootstrap) as made:
         yield made

@@ -21,16 +21,16 @@ from tests.integration.kafka.raw import RawClient, part
 
 
 @pytest.fixture
-def client(gateways, name):
+def raw(gateways, name):
     with RawClient(coordinator_of(gateways, name)) as made:
         yield made
 
 
 @pytest.mark.parametrize("age", range(10))
-def test_a_member_lives_in_every_version(client, topic, age):
-    member = Member(client, topic, age)
+def test_a_member_lives_in_every_version(raw, topic, age):
+    member = Member(raw, topic, age)
     version = member.version(FIND)
-    found = client.ask(FIND, version, "FindCoordinator", key=topic, key_type=0, coordinator_keys=(topic,))
+    found = raw.ask(FIND, version, "FindCoordinator", key=topic, key_type=0, coordinator_keys=(topic,))
     assert (found.coordinators[0] if version >= 4 else found).error_code is OK
     metadata = SUBSCRIPTION.replace(b"\0\6orders", struct.pack(">h", len(topic)) + topic.encode())
     joined = member.join(metadata=metadata)
@@ -45,15 +45,15 @@ def test_a_member_lives_in_every_version(client, topic, age):
     assert (described.group_state, described.members[0].member_id) == ("Stable", member.id)
     assert described.members[0].member_assignment == b"mine"
     assert member.leave() is OK
-    listed = client.ask(LIST, member.version(LIST), "ListGroups", states_filter=(), types_filter=())
+    listed = raw.ask(LIST, member.version(LIST), "ListGroups", states_filter=(), types_filter=())
     assert topic in {group.group_id for group in listed.groups}
-    deleted = client.ask(DELETE, member.version(DELETE), "DeleteGroups", groups_names=(topic,))
+    deleted = raw.ask(DELETE, member.version(DELETE), "DeleteGroups", groups_names=(topic,))
     assert deleted.results[0].error_code is OK
     assert member.described().group_state == "Dead"
 
 
-def test_who_is_no_member_is_told_so(client, topic):
-    member, stranger = Member(client, topic), Member(client, topic)
+def test_who_is_no_member_is_told_so(raw, topic):
+    member, stranger = Member(raw, topic), Member(raw, topic)
     member.join()
     stranger.id, stranger.generation = "somebody", member.generation
     unknown = ErrorCode.unknown_member_id
@@ -64,8 +64,8 @@ def test_who_is_no_member_is_told_so(client, topic):
     assert stranger.join().error_code is unknown
 
 
-def test_a_wrong_generation_is_refused(client, topic):
-    member = Member(client, topic)
+def test_a_wrong_generation_is_refused(raw, topic):
+    member = Member(raw, topic)
     member.join()
     member.sync()
     member.generation += 1
@@ -89,8 +89,8 @@ def test_a_group_is_not_joined_like_this(gateways, name, fields, code):
         assert Member(client, name).join(**fields).error_code is code
 
 
-def test_offsets_that_cannot_be_committed_have_a_code_each(client, topic):
-    member = Member(client, topic)
+def test_offsets_that_cannot_be_committed_have_a_code_each(raw, topic):
+    member = Member(raw, topic)
     member.join(metadata=SUBSCRIPTION.replace(b"\0\6orders", struct.pack(">h", len(topic)) + topic.encode()))
     member.sync()
     assert member.commit(topic, note="x" * 4097) is ErrorCode.offset_metadata_too_large
@@ -99,14 +99,14 @@ def test_offsets_that_cannot_be_committed_have_a_code_each(client, topic):
     assert member.commit(topic, offset=-5) is ErrorCode.invalid_request
 
 
-def test_a_commit_of_the_beginning_is_one_of_the_first_offset(kafka_cluster, client, topic):
+def test_a_commit_of_the_beginning_is_one_of_the_first_offset(kafka_cluster, raw, topic):
     """KafkaJS resets groups like this, and waits for ever if it is refused."""
     with millpond.sync.connect(kafka_cluster.bootstrap) as made:
         with made.producer() as producer:
             for _ in range(3):
                 producer.send(topic, b"x")
         made.admin.trim_topic(topic, before=2)
-    member = Member(client, topic)
+    member = Member(raw, topic)
     member.join(metadata=SUBSCRIPTION.replace(b"\0\6orders", struct.pack(">h", len(topic)) + topic.encode()))
     member.sync()
     assert member.commit(topic, 3) is OK
@@ -115,9 +115,9 @@ def test_a_commit_of_the_beginning_is_one_of_the_first_offset(kafka_cluster, cli
     assert member.commit("no-such-topic", -2) is ErrorCode.unknown_topic_or_partition
 
 
-def test_a_commit_of_no_offset_hides_the_one_that_was(kafka_cluster, client, topic):
+def test_a_commit_of_no_offset_hides_the_one_that_was(kafka_cluster, raw, topic):
     """KafkaJS resets groups to the end like this, and waits for ever if it is refused."""
-    alone = Member(client, topic)
+    alone = Member(raw, topic)
     assert alone.commit(topic, -1) is OK
     assert alone.committed(topic) == (-1, "")
     with millpond.sync.connect(kafka_cluster.bootstrap) as made, made.producer() as producer:
@@ -125,36 +125,36 @@ def test_a_commit_of_no_offset_hides_the_one_that_was(kafka_cluster, client, top
         assert alone.commit(topic, 1) is OK
         assert alone.commit(topic, -1) is OK
         assert alone.committed(topic) == (-1, "")
-        listed = client.ask(FETCH, 7, "OffsetFetch", group_id=topic, topics=None, require_stable=False)
+        listed = raw.ask(FETCH, 7, "OffsetFetch", group_id=topic, topics=None, require_stable=False)
         assert (listed.error_code, listed.topics) == (OK, ()), "nor is it among all that the group has"
         assert made.admin.describe_group(topic).offsets[0].committed == 1, "our own clients go on there"
     assert alone.commit(topic, 0, note="again") is OK
     assert alone.committed(topic) == (0, "again")
 
 
-def test_offsets_of_what_does_not_exist_are_not_said_to_be_deleted(client, topic):
-    assert Member(client, topic).commit(topic, 0) is OK
+def test_offsets_of_what_does_not_exist_are_not_said_to_be_deleted(raw, topic):
+    assert Member(raw, topic).commit(topic, 0) is OK
     key = 47
     rows = (part(key, 0, "OffsetDeleteRequestPartition", partition_index=0),)
     topics = (part(key, 0, "OffsetDeleteRequestTopic", name=f"{topic}-misspelt", partitions=rows),)
-    answer = client.ask(key, 0, "OffsetDelete", group_id=topic, topics=topics)
+    answer = raw.ask(key, 0, "OffsetDelete", group_id=topic, topics=topics)
     assert answer.topics[0].partitions[0].error_code is ErrorCode.unknown_topic_or_partition
 
 
 @pytest.mark.parametrize("member_id", ["", "Zk3QfL+wSzK2aB/cD4eF5g"])
-def test_a_consumer_without_a_group_commits_where_nobody_is_a_member(client, topic, member_id):
+def test_a_consumer_without_a_group_commits_where_nobody_is_a_member(raw, topic, member_id):
     """With `group.protocol=consumer`, librdkafka has an id from the start."""
-    alone = Member(client, topic)
+    alone = Member(raw, topic)
     alone.id = member_id
     assert alone.commit(topic, 0) is OK
     assert alone.committed(topic) == (0, "")
-    member = Member(client, topic)
+    member = Member(raw, topic)
     member.join()
     assert alone.commit(topic, 0) is ErrorCode.unknown_member_id
 
 
-def test_only_groups_and_transactions_have_coordinators(client):
-    found = client.ask(FIND, 4, "FindCoordinator", key_type=7, coordinator_keys=("a", "b"))
+def test_only_groups_and_transactions_have_coordinators(raw):
+    found = raw.ask(FIND, 4, "FindCoordinator", key_type=7, coordinator_keys=("a", "b"))
     assert [each.error_code for each in found.coordinators] == [ErrorCode.invalid_request] * 2
 
 

@@ -70,8 +70,8 @@ class Setting:
 
 
 @pytest.fixture
-def setting(client, name):
-    made = Setting(client, name)
+def setting(sync_client, name):
+    made = Setting(sync_client, name)
     yield made
     made.end()
 

@@ -85,11 +85,11 @@ def test_a_batch_may_be_compressed_in_several_pieces(gateways, topic, codec, pac
         assert write(client, topic, sealed(too_many, 1, codec)).error_code is ErrorCode.message_too_large
 
 
-def test_a_record_without_a_time_gets_the_time_of_its_arrival(gateways, topic, client):
+def test_a_record_without_a_time_gets_the_time_of_its_arrival(gateways, topic, sync_client):
     rest = b"\0" + varint(-1 - NOW_MS) + b"\0\x01\x01\0"
     with RawClient(gateways[0]) as raw:
         assert write(raw, topic, sealed(varint(len(rest)) + rest, 1)).error_code is OK
-    with client.consumer(topic) as consumer:
+    with sync_client.consumer(topic) as consumer:
         assert next(iter(consumer)).timestamp > NOW_MS
 
 
@@ -187,10 +187,10 @@ def test_a_batch_has_the_same_records_whether_it_is_decoded_whole_or_in_parts():
 
 
 def test_a_fetch_tells_the_ends_of_all_partitions_although_one_fills_what_is_read_ahead(
-    gateways, client, name
+    gateways, sync_client, name
 ):
-    client.admin.create_topic(name, partitions=3)
-    with client.producer() as producer:
+    sync_client.admin.create_topic(name, partitions=3)
+    with sync_client.producer() as producer:
         for number in range(3):
             for _ in range(12):
                 producer.send(name, random.Random(1).randbytes(500_000), partition=number)

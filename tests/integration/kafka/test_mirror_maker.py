@@ -70,7 +70,9 @@ def has_finished(client, group, topics):
     return sum(ends) == 4 * RECORDS and committed == ends
 
 
-def test_mirror_maker_copies_topics_their_settings_and_offsets(real_kafka, gateways, client, name, tmp_path):
+def test_mirror_maker_copies_topics_their_settings_and_offsets(
+    real_kafka, gateways, sync_client, name, tmp_path
+):
     topics = fill(real_kafka, name)
     original = read(real_kafka, name, topics, 4 * RECORDS)
     text = textwrap.dedent(re.search(r"```properties\n(.*?) *```", PAGE, re.DOTALL)[1])
@@ -80,12 +82,14 @@ def test_mirror_maker_copies_topics_their_settings_and_offsets(real_kafka, gatew
     with subprocess.Popen(command, cwd=tmp_path) as mirror:
         try:
             block_until(
-                lambda: name in {each.group for each in client.admin.list_groups()}, "a group", seconds=90
+                lambda: name in {each.group for each in sync_client.admin.list_groups()},
+                "a group",
+                seconds=90,
             )
-            block_until(lambda: has_finished(client, name, topics), "the group has no lag", seconds=30)
+            block_until(lambda: has_finished(sync_client, name, topics), "the group has no lag", seconds=30)
         finally:
             mirror.terminate()
     assert read(gateways[0], f"{name}-anew", topics, 4 * RECORDS) == original
     assert [own_settings(gateways[0], topic) for topic in topics] == list(SETTINGS.values())
-    config = client.admin.describe_topic(topics[0]).config
+    config = sync_client.admin.describe_topic(topics[0]).config
     assert (config["cleanup_policy"], config["key_hash"]) == ("compact", "murmur2")

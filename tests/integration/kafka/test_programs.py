@@ -266,11 +266,11 @@ def test_a_program_does_its_job_through_faults(run: Run, program: Program):
 
 
 @pytest.mark.parametrize("codec", ["gzip", "snappy", "lz4", "zstd"])
-def test_kafka_go_reads_each_codec_with_the_libraries_that_it_names(gateways, client, topic, codec):
+def test_kafka_go_reads_each_codec_with_the_libraries_that_it_names(gateways, sync_client, topic, codec):
     if not (BUILT / "go/.installed").exists():
         pytest.skip("the programs in Go are not built")
     values, output = [b"%d " % number * 50_000 for number in range(3)], f"{topic}-copy"
-    client.admin.create_topic(output, partitions=1)
+    sync_client.admin.create_topic(output, partitions=1)
     write(gateways[0], topic, [{"value": value} for value in values], **{"compression.type": codec})
     with subprocess.Popen((BUILT / "go/kafka-go", gateways[0], topic, topic, output)) as copier:
         try:

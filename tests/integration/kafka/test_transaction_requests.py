@@ -51,7 +51,7 @@ def test_a_new_id_has_epoch_0_and_each_later_producer_the_next(writer, connectio
     assert later.write(0, b"new") == 2
 
 
-def test_a_batch_is_written_once_whenever_it_is_repeated(writer, client):
+def test_a_batch_is_written_once_whenever_it_is_repeated(writer, sync_client):
     assert writer.write(0, b"not added") is ErrorCode.invalid_txn_state
     assert writer.add() is OK
     assert [writer.write(0, b"a"), writer.write(0, b"a"), writer.write(1, b"b")] == [0, 0, 1]
@@ -61,11 +61,11 @@ def test_a_batch_is_written_once_whenever_it_is_repeated(writer, client):
     assert writer.write(1, b"b") is writer.write(3, b"gap") is ErrorCode.out_of_order_sequence_number
     assert writer.write(2, b"c") == 3
     assert writer.end(commit=True) is OK
-    assert committed(client, writer.topic) == [b"a", b"b", b"c"]
+    assert committed(sync_client, writer.topic) == [b"a", b"b", b"c"]
 
 
 @pytest.mark.parametrize("commit", [True, False])
-def test_the_identity_alone_ends_a_transaction_and_may_repeat_that(writer, connections, client, commit):
+def test_the_identity_alone_ends_a_transaction_and_may_repeat_that(writer, connections, sync_client, commit):
     """Flink does so after a restart."""
     assert writer.end(commit=commit) is ErrorCode.invalid_txn_state
     assert (writer.add(), writer.write(0, b"a")) == (OK, 0)
@@ -73,12 +73,12 @@ def test_the_identity_alone_ends_a_transaction_and_may_repeat_that(writer, conne
     resumed.identity = writer.identity
     assert resumed.end(commit=commit) is resumed.end(commit=commit) is OK
     assert resumed.end(commit=not commit) is ErrorCode.invalid_txn_state
-    assert committed(client, writer.topic) == [b"a"] * commit
+    assert committed(sync_client, writer.topic) == [b"a"] * commit
     resumed.identity = (5, 0)
     assert resumed.end(commit=commit) is ErrorCode.invalid_producer_id_mapping
 
 
-def test_a_transaction_that_has_timed_out_cannot_go_on(writer, client):
+def test_a_transaction_that_has_timed_out_cannot_go_on(writer, sync_client):
     assert writer.init(timeout_s=1) is OK
     assert (writer.add(), writer.write(0, b"slow")) == (OK, 0)
     block_until(lambda: writer.describe().transaction_state == "CompleteAbort", "it has timed out")
@@ -87,7 +87,7 @@ def test_a_transaction_that_has_timed_out_cannot_go_on(writer, client):
     assert writer.init() is writer.add() is OK
     assert writer.write(0, b"again") == 2
     assert writer.end(commit=True) is OK
-    assert committed(client, writer.topic) == [b"again"]
+    assert committed(sync_client, writer.topic) == [b"again"]
 
 
 def test_a_fetch_has_markers_aborted_records_and_both_ends(writer):
@@ -140,17 +140,19 @@ def test_a_transaction_without_records_times_out_too(writer):
     assert writer.end(commit=True) is ErrorCode.producer_fenced
 
 
-def test_a_transaction_cannot_grow_too_large_to_end(writer, client):
+def test_a_transaction_cannot_grow_too_large_to_end(writer, sync_client):
     assert (writer.add(), writer.write(0, b"a")) == (OK, 0)
     groups = [f"{number}" + "\1" * 32_000 for number in range(25)]  # JSON has six bytes for each character
     codes = [writer.ask(25, 3, "AddOffsetsToTxn", group_id=group).error_code for group in groups]
     assert writer.end(commit=True) is OK
     assert (codes[0], codes[-1]) == (OK, ErrorCode.invalid_txn_state)
-    assert committed(client, writer.topic) == [b"a"]
+    assert committed(sync_client, writer.topic) == [b"a"]
 
 
-def test_pipelined_batches_are_each_checked_for_their_partition_and_transaction(connections, client, name):
-    client.admin.create_topic(name, partitions=2)
+def test_pipelined_batches_are_each_checked_for_their_partition_and_transaction(
+    connections, sync_client, name
+):
+    sync_client.admin.create_topic(name, partitions=2)
     raw = connections[0]
     writer = Transactor([raw], name)
     wanted = (part(3, 1, "MetadataRequestTopic", name=name),)
@@ -181,11 +183,13 @@ def test_pipelined_batches_are_each_checked_for_their_partition_and_transaction(
     assert elsewhere.add() is OK
     assert all(pipelined((0, 5, b"h"), (0, 6, b"i")))
     assert elsewhere.end(commit=True) is OK
-    block_until(lambda: b"".join(sorted(committed(client, name))) == b"abcdefghi")
+    block_until(lambda: b"".join(sorted(committed(sync_client, name))) == b"abcdefghi")
 
 
 @pytest.mark.parametrize("has_marker", [False, True])
-def test_a_transaction_goes_on_after_its_first_batch_was_refused(writer, connections, client, has_marker):
+def test_a_transaction_goes_on_after_its_first_batch_was_refused(
+    writer, connections, sync_client, has_marker
+):
     here, there = (Transactor([each], writer.topic, writer.identity) for each in connections)
     if has_marker:
         assert here.add() is here.end(commit=False) is OK
@@ -200,4 +204,4 @@ def test_a_transaction_goes_on_after_its_first_batch_was_refused(writer, connect
     there.write(0, b"first")
     here.write(1, b"second")
     assert here.end(commit=True) is OK
-    assert committed(client, writer.topic) == [b"first", b"second"]
+    assert committed(sync_client, writer.topic) == [b"first", b"second"]

@@ -30,8 +30,8 @@ def producer(address, transactional_id, **options):
     return made
 
 
-def test_records_count_when_they_are_committed(gateways, client, name):
-    client.admin.create_topic(name, partitions=2)
+def test_records_count_when_they_are_committed(gateways, sync_client, name):
+    sync_client.admin.create_topic(name, partitions=2)
     writer = producer(gateways[0], name)
     for value, end in (
         (b"aborted", writer.abort_transaction),
@@ -42,17 +42,17 @@ def test_records_count_when_they_are_committed(gateways, client, name):
         for partition in (0, 1):
             writer.produce(name, value, partition=partition)
         writer.flush(CALL_SECONDS)
-        assert value in values(client, name, isolation="uncommitted")
-        assert value not in values(client, name)
+        assert value in values(sync_client, name, isolation="uncommitted")
+        assert value not in values(sync_client, name)
         end(CALL_SECONDS)
-    assert values(client, name) == [b"first", b"second"] * 2 or Counter(values(client, name)) == {
+    assert values(sync_client, name) == [b"first", b"second"] * 2 or Counter(values(sync_client, name)) == {
         b"first": 2,
         b"second": 2,
     }
 
 
-def test_a_producer_fences_the_one_before(gateways, client, name):
-    client.admin.create_topic(name, partitions=1)
+def test_a_producer_fences_the_one_before(gateways, sync_client, name):
+    sync_client.admin.create_topic(name, partitions=1)
     old = producer(gateways[0], name)
     old.begin_transaction()
     old.produce(name, b"old")
@@ -64,7 +64,7 @@ def test_a_producer_fences_the_one_before(gateways, client, name):
     new.begin_transaction()
     new.produce(name, b"new")
     new.commit_transaction(CALL_SECONDS)
-    assert values(client, name) == [b"new"]
+    assert values(sync_client, name) == [b"new"]
 
 
 def test_a_transaction_outlives_its_gateway_and_a_broker(name):
@@ -85,15 +85,15 @@ def test_a_transaction_outlives_its_gateway_and_a_broker(name):
             assert values(client, name) == [b"before a restart", b"before a fail-over", b"before a kill"]
 
 
-def test_a_copy_is_exact_whoever_is_killed(kafka_cluster, client, name):
+def test_a_copy_is_exact_whoever_is_killed(kafka_cluster, sync_client, name):
     copy = f"{name}-copy"
-    client.admin.create_topic(name, partitions=3)
-    client.admin.create_topic(copy, partitions=2)
+    sync_client.admin.create_topic(name, partitions=3)
+    sync_client.admin.create_topic(copy, partitions=2)
     count = 0
 
     def write():
         nonlocal count
-        with client.producer() as writer:
+        with sync_client.producer() as writer:
             for number in range(count, count + 200):
                 writer.enqueue(name, b"%d" % number, partition=number % 3)
         count += 200
@@ -108,7 +108,7 @@ def test_a_copy_is_exact_whoever_is_killed(kafka_cluster, client, name):
             return made
 
         def is_copied():
-            return len(set(values(client, copy))) == count
+            return len(set(values(sync_client, copy))) == count
 
         one, two = copier(1), copier(2)
         write()
@@ -117,21 +117,21 @@ def test_a_copy_is_exact_whoever_is_killed(kafka_cluster, client, name):
         copier(1 if one.process.returncode is not None else 2)
         block_until(is_copied, "another one goes on")
         write()
-        block_until(lambda: len(set(values(client, copy))) > 200, "more is copied")
+        block_until(lambda: len(set(values(sync_client, copy))) > 200, "more is copied")
         gateway.process.kill()
         gateway.process.wait()
         stack.enter_context(running(kafka_cluster.bootstrap, "--kafka", address))
         block_until(is_copied, "all is copied through another gateway")
-        assert Counter(values(client, copy)) == {b"%d" % number: 1 for number in range(count)}
+        assert Counter(values(sync_client, copy)) == {b"%d" % number: 1 for number in range(count)}
 
 
-def test_later_transactions_pass_the_schema_of_their_topic(gateways, client, name):
-    client.admin.create_topic(name, partitions=1, config={"schema": "required"})
-    schema = client.admin.register_schema(f"{name}-value", {"type": "integer"})
+def test_later_transactions_pass_the_schema_of_their_topic(gateways, sync_client, name):
+    sync_client.admin.create_topic(name, partitions=1, config={"schema": "required"})
+    schema = sync_client.admin.register_schema(f"{name}-value", {"type": "integer"})
     sent = [b"\0%b%d" % (schema.id.to_bytes(4), number) for number in range(3)]
     writer = producer(gateways[0], name)
     for value in sent:
         writer.begin_transaction()
         writer.produce(name, value)
         writer.commit_transaction(CALL_SECONDS)
-    assert values(client, name) == sent
+    assert values(sync_client, name) == sent

@@ -16,7 +16,6 @@ from pathlib import Path
 
 import pytest
 
-import millpond.sync
 from millpond._local.ports import free_ports
 from millpond.testing import LocalCluster
 
@@ -69,12 +68,6 @@ def example(request: pytest.FixtureRequest, tmp_path: Path, millpond_cluster: Lo
     return Example(request.param, tmp_path, millpond_cluster)
 
 
-@pytest.fixture
-def client(millpond_cluster: LocalCluster) -> Iterator[millpond.sync.Client]:
-    with millpond_cluster.sync_client() as made:
-        yield made
-
-
 def until(holds: Callable[[], bool]) -> None:
     deadline = time.monotonic() + WAIT_SECONDS
     while not holds():
@@ -83,7 +76,7 @@ def until(holds: Callable[[], bool]) -> None:
 
 
 @pytest.mark.parametrize("example", ["image-workers"], indirect=True)
-def test_pictures_become_thumbnails_and_a_damaged_one_a_dead_letter(example: Example, client) -> None:
+def test_pictures_become_thumbnails_and_a_damaged_one_a_dead_letter(example: Example, sync_client) -> None:
     example.run("paint.py", "3")
     pictures = example.directory / "pictures"
     (pictures / "damaged.ppm").write_bytes(b"P6 2 2 255\n123")
@@ -92,8 +85,8 @@ def test_pictures_become_thumbnails_and_a_damaged_one_a_dead_letter(example: Exa
     found = {path.name: path.read_bytes() for path in pictures.glob("*.thumb.ppm")}
     assert found.keys() == {f"{number}.thumb.ppm" for number in range(3)}
     assert found["2.thumb.ppm"].startswith(b"P6 64 64 255\n\0\0\2\4\0\2")
-    until(lambda: client.admin.peek("images", "thumbnails", state="dead") != [])
-    (dead,) = client.admin.peek("images", "thumbnails", state="dead")
+    until(lambda: sync_client.admin.peek("images", "thumbnails", state="dead") != [])
+    (dead,) = sync_client.admin.peek("images", "thumbnails", state="dead")
     assert dead.reason == "damaged.ppm: a part of the picture is missing"
 
 
@@ -107,67 +100,67 @@ def test_events_of_each_user_are_applied_in_order(example: Example) -> None:
 
 
 @pytest.mark.parametrize("example", ["sign-in"], indirect=True)
-def test_a_website_learns_who_its_visitors_are(example: Example, client) -> None:
+def test_a_website_learns_who_its_visitors_are(example: Example, sync_client) -> None:
     example.run("-c", "import accounts; accounts.add('s3cret', 'Ann')")
-    client.admin.create_topic("who-is")
+    sync_client.admin.create_topic("who-is")
     with example.running("-m", "millpond", "work", "who-is", "accounts:who_is", "--group", "accounts"):
-        until(lambda: client.admin.list_queues("who-is") != [])
+        until(lambda: sync_client.admin.list_queues("who-is") != [])
         printed = example.run("website.py", "s3cret", "wrong")
     assert printed.splitlines() == ["200 Hello Ann", "401 PermissionError: nobody has this token"]
 
 
 @pytest.mark.parametrize("example", ["emails"], indirect=True)
-def test_emails_that_failed_are_sent_once_the_program_is_mended(example: Example, client) -> None:
+def test_emails_that_failed_are_sent_once_the_program_is_mended(example: Example, sync_client) -> None:
     example.environment["SMTP"] = f"127.0.0.1:{free_ports(1)[0]}"
     inbox, program = example.directory / "inbox.txt", example.directory / "mailer.py"
-    client.admin.create_topic("signups")
-    with client.producer() as producer:
+    sync_client.admin.create_topic("signups")
+    with sync_client.producer() as producer:
         producer.send("signups", b'{"email": "ann@example.com", "name": "Ann"}')
         producer.send("signups", b'{"email": "bob@example.com"}')
     worker = ("-m", "millpond", "work", "signups", "mailer:welcome", "--group", "mailer", "--json")
     with example.running("inbox.py"):
         with example.running(*worker, "--retries", "0.1"):
-            until(lambda: inbox.exists() and client.admin.peek("signups", "mailer", state="dead") != [])
+            until(lambda: inbox.exists() and sync_client.admin.peek("signups", "mailer", state="dead") != [])
         assert [line for line in inbox.read_text().splitlines() if "Dear" in line] == ["Dear Ann,"]
         page, text = (EXAMPLES / "emails" / "README.md").read_text(), program.read_text()
         wrong, mended = "customer['name']", "customer.get('name', 'customer')"
         assert f"replace `{wrong}` by `{mended}`" in page
         program.write_text(text.replace(wrong, mended))
         with example.running(*worker):
-            assert client.admin.redrive("signups", "mailer", reason="KeyError: 'name'") == 1
+            assert sync_client.admin.redrive("signups", "mailer", reason="KeyError: 'name'") == 1
             until(lambda: "Dear customer," in inbox.read_text())
     assert inbox.read_text().count("Dear") == 2
 
 
 @pytest.mark.parametrize("example", ["unpaid-orders"], indirect=True)
-def test_an_order_is_cancelled_unless_it_is_paid(example: Example, client) -> None:
+def test_an_order_is_cancelled_unless_it_is_paid(example: Example, sync_client) -> None:
     example.run("shop.py", "order", "17")
-    assert [each.id for each in client.admin.list_scheduled("unpaid")] == ["order-17"]
+    assert [each.id for each in sync_client.admin.list_scheduled("unpaid")] == ["order-17"]
     assert example.run("shop.py", "pay", "17") == "order 17 is paid\n"
-    assert client.admin.list_scheduled("unpaid") == []
+    assert sync_client.admin.list_scheduled("unpaid") == []
     example.run("shop.py", "order", "18", PAY_WITHIN="0.1")
-    until(lambda: sum(client.admin.list_offsets("unpaid", at="end").values()) == 1)
+    until(lambda: sum(sync_client.admin.list_offsets("unpaid", at="end").values()) == 1)
     assert "order 18 is cancelled" in example.work("unpaid", "shop:cancel_unpaid", "--group", "shop")
     assert example.run("shop.py", "pay", "18") == "order 18 is not open any more\n"
     assert sorted(example.query("shop.db", "SELECT * FROM orders")) == [("17", "paid"), ("18", "cancelled")]
 
 
 @pytest.mark.parametrize("example", ["mqtt-readings"], indirect=True)
-def test_readings_of_sensors_wait_until_they_are_stored(example: Example, client) -> None:
+def test_readings_of_sensors_wait_until_they_are_stored(example: Example, sync_client) -> None:
     command = (sys.executable, "-m", "millpond", "gateway", "--mqtt", "127.0.0.1:0", "-o", "json")
     with subprocess.Popen(command, env=example.environment, stdout=subprocess.PIPE, text=True) as gateway:
         try:
             example.environment["MQTT"] = json.loads(gateway.stdout.readline())["mqtt"]
             readings = example.directory / "readings.txt"
             with example.running("worker.py", "storage-1"):
-                until(lambda: "storage" in [each.group for each in client.admin.list_queues()])
+                until(lambda: "storage" in [each.group for each in sync_client.admin.list_queues()])
                 example.run("sensor.py", "kitchen", '{"celsius": 21.5}', "broken")
-                until(lambda: client.admin.peek("readings", "storage", state="dead") != [])
+                until(lambda: sync_client.admin.peek("readings", "storage", state="dead") != [])
             example.run("sensor.py", "attic", '{"celsius": 7}', '{"celsius": 8}')  # nobody is there
             with example.running("worker.py", "storage-2"):
                 until(lambda: readings.read_text().count("\n") == 3)
             assert readings.read_text().splitlines() == ["21.5", "7.0", "8.0"]
-            (dead,) = client.admin.peek("readings", "storage", state="dead")
+            (dead,) = sync_client.admin.peek("readings", "storage", state="dead")
             assert dead.reason.startswith("sensors/kitchen/temperature: Expecting value")
         finally:
             gateway.terminate()

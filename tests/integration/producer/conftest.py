@@ -15,10 +15,3 @@ async def client(served: Served) -> AsyncIterator[millpond.Client]:
     async with millpond.connect(served.address, timeout=10.0) as made:
         yield made
     served.syncs.release()
-
-
-@pytest_asyncio.fixture
-async def topic(client: millpond.Client, millpond_topic: str) -> str:
-    """Three partitions."""
-    await client.admin.create_topic(millpond_topic, partitions=3)
-    return millpond_topic

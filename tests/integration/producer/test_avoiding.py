@@ -20,13 +20,13 @@ from tests.support.cluster import led_by
 
 
 @pytest.fixture(scope="module")
-def cluster():
+def two():
     with LocalCluster(2, voters=1) as made:
         yield made
 
 
 @pytest.fixture
-def address(cluster, monkeypatch):
+def address(two, monkeypatch):
     """That of broker 1. Produce streams to broker 2 go to a port that never answers."""
     with socket.create_server(("127.0.0.1", 0)) as mute:
         pump, nowhere = ProduceStreams._pump_stream, f"127.0.0.1:{mute.getsockname()[1]}"
@@ -35,7 +35,7 @@ def address(cluster, monkeypatch):
             return pump(self, self._connection.link(nowhere) if stream.session.broker == 2 else link, stream)
 
         monkeypatch.setattr(ProduceStreams, "_pump_stream", misled)
-        yield cluster.bootstrap.split(",")[0]
+        yield two.bootstrap.split(",")[0]
 
 
 async def test_records_without_a_key_go_to_the_other_unless_the_call_may_be_repeated(address, monkeypatch):

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-import pytest_asyncio
 
 from millpond.client import Client
 from millpond.receipts import Outcome
@@ -13,10 +12,9 @@ from millpond.receipts import Outcome
 WAIT_SECONDS = 60
 
 
-@pytest_asyncio.fixture
-async def client(client, millpond_topic):
+@pytest.fixture(autouse=True)
+async def _one_partition(client, millpond_topic):
     await client.admin.create_topic(millpond_topic, partitions=1)
-    return client
 
 
 @pytest.mark.parametrize(("own", "expected"), [(None, [False, False, True]), ([0], [False, True])])

@@ -37,20 +37,20 @@ GOOD, BAD = b'{"id":7}', b'{"id":"seven"}'
 
 
 @pytest.fixture(scope="module")
-def cluster():
+def three():
     with LocalCluster(3) as found:
         yield found
 
 
 @pytest.fixture
-async def client(cluster):
-    async with millpond.connect(cluster.bootstrap) as found:
+async def client_of_three(three):
+    async with millpond.connect(three.bootstrap) as found:
         yield found
 
 
 @pytest.fixture
-def admin(client):
-    return client.admin
+def admin(client_of_three):
+    return client_of_three.admin
 
 
 @pytest.fixture
@@ -131,11 +131,11 @@ async def topic(client, **config):
     return name
 
 
-async def test_one_bad_record_fails_by_itself(client):
-    name = await topic(client, schema="required")
-    version = await client.admin.register_schema(f"{name}-value", ORDER)
+async def test_one_bad_record_fails_by_itself(client_of_three):
+    name = await topic(client_of_three, schema="required")
+    version = await client_of_three.admin.register_schema(f"{name}-value", ORDER)
     values = [framed(version.id, GOOD), GOOD] * 50
-    async with client.producer() as producer:
+    async with client_of_three.producer() as producer:
         await producer.send_many(name, values)
         with pytest.raises(PartialDelivery) as refused:
             await producer.send_many(name, [*values, BAD, *values, framed(version.id, BAD), None, *values])
@@ -143,28 +143,28 @@ async def test_one_bad_record_fails_by_itself(client):
         for error in refused.value.failed.values():
             assert isinstance(error, InvalidRecord)
             assert "id: " in error.reason
-    described = await client.admin.describe_topic(name)
+    described = await client_of_three.admin.describe_topic(name)
     assert sum(partition.log_end for partition in described.partitions) == 401
 
 
-async def test_a_value_that_takes_for_ever_is_refused(client):
+async def test_a_value_that_takes_for_ever_is_refused(client_of_three):
     levels = {f"d{at}": {"anyOf": [{"$ref": f"#/$defs/d{at + 1}"}] * 2} for at in range(60)}
-    name = await topic(client, schema="required")
+    name = await topic(client_of_three, schema="required")
     endless = {"$ref": "#/$defs/d0", "$defs": levels | {"d60": {"type": "integer"}}}
-    await client.admin.register_schema(f"{name}-value", endless)
-    async with client.producer() as producer:
+    await client_of_three.admin.register_schema(f"{name}-value", endless)
+    async with client_of_three.producer() as producer:
         with pytest.raises(InvalidRecord, match="takes too long"):
             await producer.send(name, b'"text"')
         await producer.send(name, b"7")
 
 
-async def test_other_schemas_do_not_count(client):
-    name, other = await topic(client, schema="required"), f"other-{uuid4().hex[:8]}"
-    foreign = await client.admin.register_schema(other, {})
-    async with client.producer() as producer:
+async def test_other_schemas_do_not_count(client_of_three):
+    name, other = await topic(client_of_three, schema="required"), f"other-{uuid4().hex[:8]}"
+    foreign = await client_of_three.admin.register_schema(other, {})
+    async with client_of_three.producer() as producer:
         with pytest.raises(InvalidRecord, match="names no schema"):
             await producer.send(name, GOOD)
-        await client.admin.register_schema(f"{name}-value", ORDER)
+        await client_of_three.admin.register_schema(f"{name}-value", ORDER)
         await producer.send(name, GOOD)  # the new schema counts at once
         with pytest.raises(InvalidRecord, match=f"schema {foreign.id} is not registered"):
             await producer.send(name, framed(foreign.id, GOOD))
@@ -172,77 +172,86 @@ async def test_other_schemas_do_not_count(client):
             await producer.schedule(name, BAD, delay=3600)
 
 
-async def test_with_id_only_the_id_is_looked_at(client):
-    name = await topic(client, schema="id")
-    known = await client.admin.register_schema(f"any-{uuid4().hex[:8]}", ORDER)
-    async with client.producer() as producer:
+async def test_with_id_only_the_id_is_looked_at(client_of_three):
+    name = await topic(client_of_three, schema="id")
+    known = await client_of_three.admin.register_schema(f"any-{uuid4().hex[:8]}", ORDER)
+    async with client_of_three.producer() as producer:
         await producer.send(name, framed(known.id, BAD))
         for value in (framed(999_999, GOOD), GOOD):
             with pytest.raises(InvalidRecord):
                 await producer.send(name, value)
 
 
-async def test_avro_and_protobuf(client):
+async def test_avro_and_protobuf(client_of_three):
     order = {"type": "record", "name": "Order", "fields": [{"name": "id", "type": "long"}]}
     message = errors_pb2.ErrorDetail(message="m", facts={"a": "b"})
     for serde, value in (
-        (Avro(client, order, register=True), {"id": 7}),
-        (Protobuf(client, errors_pb2.ErrorDetail, register=True), message),
+        (Avro(client_of_three, order, register=True), {"id": 7}),
+        (Protobuf(client_of_three, errors_pb2.ErrorDetail, register=True), message),
     ):
-        name = await topic(client, schema="required")
-        async with client.producer(value_serializer=serde) as producer:
+        name = await topic(client_of_three, schema="required")
+        async with client_of_three.producer(value_serializer=serde) as producer:
             await producer.send(name, value)
-        version = await client.admin.get_schema(f"{name}-value")
-        async with client.producer() as producer:
+        version = await client_of_three.admin.get_schema(f"{name}-value")
+        async with client_of_three.producer() as producer:
             with pytest.raises(InvalidRecord, match="does not accept the value"):
                 await producer.send(name, framed(version.id, b"\0\xff\xff"))
     assert isinstance(version.schema, Schema)
     assert json.loads(json.dumps(version.as_dict()))["kind"] == "PROTOBUF"
 
 
-async def test_serializers_refuse_values_that_would_be_read_as_others(client, subject):
+async def test_serializers_refuse_values_that_would_be_read_as_others(client_of_three, subject):
     fields = [{"name": "count", "type": "int"}, {"name": "paid", "type": "boolean"}]
     schema = {"type": "record", "name": "Order", "fields": fields}
-    avro, context = Avro(client, schema, register=True), millpond.SerdeContext(subject, "value")
+    avro, context = Avro(client_of_three, schema, register=True), millpond.SerdeContext(subject, "value")
     for name, value in (("count", 1.5), ("count", 1 << 40), ("paid", "no")):
         with pytest.raises(InvalidRecord, match=name):
             avro.encode({"count": 1, "paid": True, name: value}, context)
-    anything = JsonSchema(client, {}, register=True, subject=subject)
+    anything = JsonSchema(client_of_three, {}, register=True, subject=subject)
     for value in (float("nan"), object()):
         with pytest.raises(InvalidRecord):
             anything.encode({"price": value}, context)
 
 
-async def test_a_serializer_reads_times_that_python_cannot_hold_as_numbers(client, subject):
+async def test_a_serializer_reads_times_that_python_cannot_hold_as_numbers(client_of_three, subject):
     schema = record(until={"type": "long", "logicalType": "timestamp-millis"})
-    avro, context = Avro(client, schema, register=True), millpond.SerdeContext(subject, "value")
+    avro, context = Avro(client_of_three, schema, register=True), millpond.SerdeContext(subject, "value")
     for until in (2**63 - 1, datetime(2026, 12, 27, tzinfo=UTC)):
         assert avro.decode(avro.encode({"until": until}, context), context) == {"until": until}
 
 
-async def test_a_registered_schema_with_a_default_that_does_not_fit_stays_usable(client, admin, subject):
+async def test_a_registered_schema_with_a_default_that_does_not_fit_stays_usable(
+    client_of_three, admin, subject
+):
     document = record("Old") | {"fields": [{"name": "a", "type": "int", "default": 2**40}]}
-    schema, name = Schema(text=json.dumps(document), kind="AVRO"), await topic(client, schema="required")
+    schema, name = (
+        Schema(text=json.dumps(document), kind="AVRO"),
+        await topic(client_of_three, schema="required"),
+    )
     with pytest.raises(InvalidSchema, match="the default does not fit"):
         await admin.register_schema(subject, schema)
     await admin.set_schema_settings(subject, mode="IMPORT")
     await admin.register_schema(subject, schema, id=70_000)
     assert (await admin.find_schema(subject, schema)).id == 70_000
-    async with client.producer(value_serializer=Avro(client, document, register=True)) as producer:
+    async with client_of_three.producer(
+        value_serializer=Avro(client_of_three, document, register=True)
+    ) as producer:
         await producer.send(name, {"a": 1})
     mended = Schema(text=json.dumps(record("Old", a="int")), kind="AVRO")
     assert (await admin.register_schema(f"{name}-value", mended)).version == 2
 
 
-async def test_a_serializer_finds_what_a_schema_names_relative_to_its_id(client, subject, monkeypatch):
+async def test_a_serializer_finds_what_a_schema_names_relative_to_its_id(
+    client_of_three, subject, monkeypatch
+):
     """Also if the registry did not answer at the first attempt."""
-    await client.admin.register_schema(f"{subject}-money", {"type": "number"})
+    await client_of_three.admin.register_schema(f"{subject}-money", {"type": "number"})
     order = {"$id": "https://shop.example/order.json", "properties": {"price": {"$ref": "money.json"}}}
     money = SchemaReference(name="money.json", subject=f"{subject}-money", version=1)
-    await client.admin.register_schema(
+    await client_of_three.admin.register_schema(
         subject, Schema(text=json.dumps(order), kind="JSON", references=(money,))
     )
-    orders, context = JsonSchema(client, subject=subject), millpond.SerdeContext("orders", "value")
+    orders, context = JsonSchema(client_of_three, subject=subject), millpond.SerdeContext("orders", "value")
     with monkeypatch.context() as patch:
         patch.setattr(
             "millpond.serde.referenced_schemas", AsyncMock(side_effect=BrokerNotReady(reason="no leader"))
@@ -254,9 +263,9 @@ async def test_a_serializer_finds_what_a_schema_names_relative_to_its_id(client,
         orders.encode({"price": "high"}, context)
 
 
-async def test_a_reference_is_resolved_against_the_schema_in_which_it_stands(client, admin):
+async def test_a_reference_is_resolved_against_the_schema_in_which_it_stands(client_of_three, admin):
     """Two folders have a `money.json` each."""
-    name = await topic(client, schema="required")
+    name = await topic(client_of_three, schema="required")
 
     async def register(subject, document=None, **used):
         document = document or {"properties": {key: {"$ref": path} for key, (path, _) in used.items()}}
@@ -269,8 +278,8 @@ async def test_a_reference_is_resolved_against_the_schema_in_which_it_stands(cli
     line = await register("line", price=("money.json", await register("text", {"type": "string"})))
     cents = await register("cents", {"type": "integer"})
     await register("value", line=("common/line.json", line), total=("money.json", cents))
-    serde, context = JsonSchema(client), millpond.SerdeContext(name, "value")
-    async with client.producer() as producer:
+    serde, context = JsonSchema(client_of_three), millpond.SerdeContext(name, "value")
+    async with client_of_three.producer() as producer:
         await producer.send(name, serde.encode({"line": {"price": "1.50"}, "total": 150}, context))
         for value, place in (({"line": {"price": 150}}, "line/price: "), ({"total": "1.50"}, "total: ")):
             with pytest.raises(InvalidRecord, match=place):
@@ -279,22 +288,24 @@ async def test_a_reference_is_resolved_against_the_schema_in_which_it_stands(cli
                 await producer.send(name, json.dumps(value).encode())
 
 
-async def test_a_serializer_writes_priorities_with_the_subject_of_their_topic(client):
-    name = await topic(client, schema="required")
-    async with client.producer(value_serializer=JsonSchema(client, ORDER, register=True)) as producer:
+async def test_a_serializer_writes_priorities_with_the_subject_of_their_topic(client_of_three):
+    name = await topic(client_of_three, schema="required")
+    async with client_of_three.producer(
+        value_serializer=JsonSchema(client_of_three, ORDER, register=True)
+    ) as producer:
         await producer.send(name, {"id": 7}, priority="high")
-    assert await client.admin.list_schemas(f"{name}.high-value") == []
+    assert await client_of_three.admin.list_schemas(f"{name}.high-value") == []
 
 
-async def test_what_was_answered_survives_the_loss_of_the_registry(cluster, admin, subject):
+async def test_what_was_answered_survives_the_loss_of_the_registry(three, admin, subject):
     await admin.set_schema_settings(subject, compatibility="NONE")
     found = [await admin.register_schema(subject, {"title": str(number)}) for number in range(20)]
-    leader = await asyncio.to_thread(cluster.leader, "__schemas")
-    cluster.kill(leader)
+    leader = await asyncio.to_thread(three.leader, "__schemas")
+    three.kill(leader)
     try:
         assert [each.id for each in await admin.list_schemas(subject)] == [each.id for each in found]
         more = await admin.register_schema(subject, {"title": "after"})
         assert (more.version, more.id) == (21, found[-1].id + 1)
         assert (await admin.schema_settings(subject)).compatibility == "NONE"
     finally:
-        await cluster.aio.restart(leader)
+        await three.aio.restart(leader)

@@ -21,7 +21,7 @@ SIZE = 300_000
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[Secured]:
+async def with_alice(tmp_path: Path) -> AsyncIterator[Secured]:
     async with secured(tmp_path) as made:
         await made.admin.admin.create_topic("orders", partitions=1)
         for operation in ("read", "write"):
@@ -29,28 +29,30 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Secured]:
         yield made
 
 
-async def test_who_writes_or_reads_too_fast_is_held_back_and_told(cluster: Secured) -> None:
+async def test_who_writes_or_reads_too_fast_is_held_back_and_told(with_alice: Secured) -> None:
     """One second's worth can be used at once."""
-    await cluster.admin.admin.set_quota("alice", write_rate=SIZE // 3, read_rate=SIZE // 4)
-    alice = await cluster.client("alice")
+    await with_alice.admin.admin.set_quota("alice", write_rate=SIZE // 3, read_rate=SIZE // 4)
+    alice = await with_alice.client("alice")
     async with alice.producer(compression=None) as producer:
         await producer.send("orders", bytes(SIZE))
         assert producer.throttled_ms >= 1000
-    async with alice.consumer("orders") as consumer, cluster.admin.producer() as producer:
+    async with alice.consumer("orders") as consumer, with_alice.admin.producer() as producer:
         assert len(await consumer.poll(max_records=1, timeout=30)) == 1
         began = time.monotonic()
         await producer.send("orders", b"more")
         assert len(await consumer.poll(max_records=1, timeout=30)) == 1
         assert time.monotonic() - began >= 1
-    used = {each.limit: each for each in await cluster.admin.admin.describe_quotas()}
+    used = {each.limit: each for each in await with_alice.admin.admin.describe_quotas()}
     assert used["write_rate"].throttled_seconds >= 1
     assert used["read_rate"].throttled_seconds >= 1
 
 
-async def test_a_send_that_would_wait_too_long_is_told_why_and_writes_nothing(cluster, monkeypatch) -> None:
+async def test_a_send_that_would_wait_too_long_is_told_why_and_writes_nothing(
+    with_alice, monkeypatch
+) -> None:
     """So the caller can send the record again without duplicating it."""
-    await cluster.admin.admin.set_quota("alice", write_rate=SIZE // 100)
-    alice = await cluster.client("alice")
+    await with_alice.admin.admin.set_quota("alice", write_rate=SIZE // 100)
+    alice = await with_alice.client("alice")
     async with alice.producer(compression=None) as producer:
         await producer.send("orders", bytes(SIZE))
     # One attempt, and time for its answer: one that is unanswered at the time-out has an unknown outcome.
@@ -60,7 +62,7 @@ async def test_a_send_that_would_wait_too_long_is_told_why_and_writes_nothing(cl
         with pytest.raises(DeliveryTimeout, match="quota write_rate of 'alice'") as late:
             await producer.send("orders", b"more")
     assert late.value.outcome == "not_written"
-    assert sum((await cluster.admin.admin.list_offsets("orders", at="end")).values()) == 1
+    assert sum((await with_alice.admin.admin.list_offsets("orders", at="end")).values()) == 1
 
 
 async def fill(producer: millpond.Producer[bytes, bytes]) -> None:
@@ -70,14 +72,14 @@ async def fill(producer: millpond.Producer[bytes, bytes]) -> None:
         await asyncio.sleep(0.01)
 
 
-async def test_what_a_tenant_may_not_have_is_refused(cluster: Secured) -> None:
-    admin = cluster.admin.admin
+async def test_what_a_tenant_may_not_have_is_refused(with_alice: Secured) -> None:
+    admin = with_alice.admin.admin
     await admin.add_members("tenant:acme", "shop")
     for resource in ("topic:*", "group:*"):
         await admin.add_rule("tenant:acme", "administer", resource)
     await admin.set_quota("tenant:acme", topics=2, partitions=3, groups=1, stored_bytes=1000)
     await admin.set_quota("alice", connections=9)
-    shop = await cluster.client("shop")
+    shop = await with_alice.client("shop")
     assert {each.subject for each in await shop.admin.describe_quotas()} == {"tenant:acme"}, "its own"
     await shop.admin.create_topic("a", partitions=2)
     with pytest.raises(QuotaExceeded, match="partitions"):
@@ -98,55 +100,57 @@ async def test_what_a_tenant_may_not_have_is_refused(cluster: Secured) -> None:
             await consumer.poll(timeout=60)
 
 
-async def test_with_too_many_connections_a_client_cannot_connect(cluster: Secured) -> None:
-    await cluster.admin.admin.set_quota("alice", connections=1)
-    await cluster.client("alice")
+async def test_with_too_many_connections_a_client_cannot_connect(with_alice: Secured) -> None:
+    await with_alice.admin.admin.set_quota("alice", connections=1)
+    await with_alice.client("alice")
     with pytest.raises(ClusterUnavailable, match="quota"):
-        await millpond.connect(cluster.served.address, token=cluster.tokens["alice"], timeout=1)
-    await cluster.admin.admin.set_quota("alice", connections=2)
-    await cluster.client("alice")
+        await millpond.connect(with_alice.served.address, token=with_alice.tokens["alice"], timeout=1)
+    await with_alice.admin.admin.set_quota("alice", connections=2)
+    await with_alice.client("alice")
 
 
-async def test_closing_waits_until_the_broker_has_read_what_was_sent_without_acks(cluster: Secured) -> None:
-    await cluster.admin.admin.set_quota("alice", write_rate=SIZE // 4)
-    alice = await cluster.client("alice")
+async def test_closing_waits_until_the_broker_has_read_what_was_sent_without_acks(
+    with_alice: Secured,
+) -> None:
+    await with_alice.admin.admin.set_quota("alice", write_rate=SIZE // 4)
+    alice = await with_alice.client("alice")
     async with alice.producer(acks="none", compression=None) as producer:
         for _ in range(100):
             await producer.send("orders", bytes(SIZE // 100))
-    assert sum((await cluster.admin.admin.list_offsets("orders", at="end")).values()) == 100
+    assert sum((await with_alice.admin.admin.list_offsets("orders", at="end")).values()) == 100
 
 
-async def test_the_end_of_a_program_waits_for_what_was_sent_without_acks(cluster: Secured) -> None:
-    await cluster.admin.admin.set_quota("alice", write_rate=SIZE // 2)
-    alice = await cluster.client("alice")
+async def test_the_end_of_a_program_waits_for_what_was_sent_without_acks(with_alice: Secured) -> None:
+    await with_alice.admin.admin.set_quota("alice", write_rate=SIZE // 2)
+    alice = await with_alice.client("alice")
     async with alice.producer(acks="none", compression=None) as producer:
         for _ in range(100):
             await producer.send("orders", bytes(SIZE // 100))
         await alice.connection.deliver(30)
-        assert sum((await cluster.admin.admin.list_offsets("orders", at="end")).values()) == 100
+        assert sum((await with_alice.admin.admin.list_offsets("orders", at="end")).values()) == 100
         await producer.send("orders", b"from a later exit handler")
-    assert sum((await cluster.admin.admin.list_offsets("orders", at="end")).values()) == 101
+    assert sum((await with_alice.admin.admin.list_offsets("orders", at="end")).values()) == 101
 
 
-async def test_closing_a_gateways_writer_waits_for_what_was_sent_without_acks(cluster: Secured) -> None:
-    await cluster.admin.admin.set_quota("alice", write_rate=SIZE // 4)
-    alice = await cluster.client("alice")
+async def test_closing_a_gateways_writer_waits_for_what_was_sent_without_acks(with_alice: Secured) -> None:
+    await with_alice.admin.admin.set_quota("alice", write_rate=SIZE // 4)
+    alice = await with_alice.client("alice")
     writer, topic = batch_writer(alice), view_of(alice).topics["orders"]
     for _ in range(100):
         await writer.write(topic, 0, batch([bytes(SIZE // 100)]), "none")
     await alice.close()
-    assert sum((await cluster.admin.admin.list_offsets("orders", at="end")).values()) == 100
+    assert sum((await with_alice.admin.admin.list_offsets("orders", at="end")).values()) == 100
 
 
-async def test_a_slowed_stream_without_acks_does_not_count_as_hung(cluster: Secured) -> None:
-    await cluster.admin.admin.set_quota("alice", write_rate=SIZE)
-    alice = await cluster.client("alice")
+async def test_a_slowed_stream_without_acks_does_not_count_as_hung(with_alice: Secured) -> None:
+    await with_alice.admin.admin.set_quota("alice", write_rate=SIZE)
+    alice = await with_alice.client("alice")
     async with alice.producer(acks="none", compression=None, delivery_timeout=9) as producer:
         for _ in range(40):
             await producer.send("orders", b"x")
-        assert not cluster.served.broker.metrics.direct_streams
+        assert not with_alice.served.broker.metrics.direct_streams
         count, ends_at = 40, time.monotonic() + 1
         while time.monotonic() < ends_at:
             await producer.send("orders", bytes(10_000))
             count += 1
-    assert sum((await cluster.admin.admin.list_offsets("orders", at="end")).values()) == count
+    assert sum((await with_alice.admin.admin.list_offsets("orders", at="end")).values()) == count

@@ -20,7 +20,7 @@ from tests.integration.security.secured import Secured, secured
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[Secured]:
+async def with_anna(tmp_path: Path) -> AsyncIterator[Secured]:
     async with secured(tmp_path) as found:
         await found.admin.admin.create_user("anna", "a long password")
         yield found
@@ -44,32 +44,32 @@ async def sign_in(address: str, name: str, password: str) -> UserKey:
         return user
 
 
-async def test_who_proves_a_password_is_that_user_until_it_changes(cluster: Secured):
-    user = await sign_in(cluster.served.address, "anna", "a long password")
+async def test_who_proves_a_password_is_that_user_until_it_changes(with_anna: Secured):
+    user = await sign_in(with_anna.served.address, "anna", "a long password")
     assert user.key not in repr(user)
-    async with millpond.connect(cluster.served.address, user=user) as client:
+    async with millpond.connect(with_anna.served.address, user=user) as client:
         found = await client.admin.identify()
         assert (found.name, found.kind) == ("anna", "password")
-        await cluster.admin.admin.set_password("anna", "another password")
+        await with_anna.admin.admin.set_password("anna", "another password")
         async with asyncio.timeout(20):
             with suppress(Unauthenticated):
                 while await client.admin.identify():
                     pass
     with pytest.raises(Unauthenticated):
-        await millpond.connect(cluster.served.address, user=user)
+        await millpond.connect(with_anna.served.address, user=user)
 
 
-async def test_strangers_learn_nothing(cluster: Secured):
+async def test_strangers_learn_nothing(with_anna: Secured):
     """Neither a wrong password nor an unknown name says which of the two it was."""
     reasons = set()
     for name, password in (("anna", "wrong"), ("nobody", "a long password")):
         with pytest.raises(Unauthenticated) as refused:
-            await sign_in(cluster.served.address, name, password)
+            await sign_in(with_anna.served.address, name, password)
         reasons.add(str(refused.value))
     assert len(reasons) == 1
-    async with ScramExchange(cluster.served.address, "test", None) as exchange:
+    async with ScramExchange(with_anna.served.address, "test", None) as exchange:
         with pytest.raises(InvalidRequest):
             await exchange.challenge("hello")
     for made_up in (UserKey("anna", "00" * 32), UserKey("anna", "x"), UserKey("nobody", "")):
         with pytest.raises(Unauthenticated):
-            await millpond.connect(cluster.served.address, user=made_up)
+            await millpond.connect(with_anna.served.address, user=made_up)

@@ -17,7 +17,7 @@ from tests.integration.security.secured import Secured, secured
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[Secured]:
+async def with_shop(tmp_path: Path) -> AsyncIterator[Secured]:
     async with secured(tmp_path / "data") as made:
         await made.admin.admin.create_topic("orders", partitions=1)
         await made.allow(("shop", "administer", "topic", "*"), ("shop", "read", "group", "*"))
@@ -25,9 +25,9 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Secured]:
 
 
 @pytest.fixture
-async def file(cluster: Secured, tmp_path: Path) -> Path:
+async def file(with_shop: Secured, tmp_path: Path) -> Path:
     path = tmp_path / "token"
-    path.write_text(await cluster.token("shop") + "\n")
+    path.write_text(await with_shop.token("shop") + "\n")
     return path
 
 
@@ -43,13 +43,13 @@ async def revoke(cluster: Secured) -> None:
 
 @pytest.mark.parametrize("read_s", [0.0, math.inf], ids=["noticed before", "noticed by the refusal"])
 async def test_open_streams_go_on_with_the_new_token(
-    cluster: Secured, file: Path, monkeypatch: pytest.MonkeyPatch, read_s: float
+    with_shop: Secured, file: Path, monkeypatch: pytest.MonkeyPatch, read_s: float
 ) -> None:
     monkeypatch.setattr(authorization, "READ_SECONDS", read_s)
     monkeypatch.setenv("MILLPOND_TOKEN_FILE", str(file))
     async with (
         asyncio.timeout(60),
-        millpond.connect(cluster.served.address) as client,
+        millpond.connect(with_shop.served.address) as client,
         client.producer() as producer,
         client.consumer("orders", group="billing") as consumer,
         client.worker("orders", group="jobs") as worker,
@@ -64,25 +64,25 @@ async def test_open_streams_go_on_with_the_new_token(
             assert message.value == value
 
         await passes(b"before")
-        await asyncio.to_thread(file.write_text, await cluster.admin.admin.create_token("shop"))
+        await asyncio.to_thread(file.write_text, await with_shop.admin.admin.create_token("shop"))
         await client.admin.list_queues()
-        await revoke(cluster)
+        await revoke(with_shop)
         await passes(b"after")
 
 
-async def test_a_revoked_token_without_a_successor_is_refused(cluster: Secured, file: Path) -> None:
-    async with millpond.connect(cluster.served.address, token_file=file) as client:
+async def test_a_revoked_token_without_a_successor_is_refused(with_shop: Secured, file: Path) -> None:
+    async with millpond.connect(with_shop.served.address, token_file=file) as client:
         await asyncio.to_thread(file.write_text, "mpt_half")
-        await revoke(cluster)
+        await revoke(with_shop)
         with pytest.raises(Unauthenticated):
             await client.admin.create_topic("more")
 
 
 async def test_the_last_token_stays_while_the_file_is_missing(
-    cluster: Secured, file: Path, monkeypatch: pytest.MonkeyPatch
+    with_shop: Secured, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(authorization, "READ_SECONDS", 0.0)
-    async with millpond.connect(cluster.served.address, token_file=file) as client:
+    async with millpond.connect(with_shop.served.address, token_file=file) as client:
         await asyncio.to_thread(file.unlink)
         await client.admin.create_topic("more", partitions=1)
 

@@ -45,15 +45,15 @@ def loop_threads() -> list[threading.Thread]:
 
 
 @pytest.fixture
-def client(millpond_cluster: LocalCluster) -> Iterator[millpond.sync.Client]:
+def sync_client(millpond_cluster: LocalCluster) -> Iterator[millpond.sync.Client]:
     with millpond.sync.connect(millpond_cluster.bootstrap) as made:
         yield made
     assert not loop_threads()
 
 
 @pytest.fixture
-def topic(client: millpond.sync.Client, millpond_topic: str) -> str:
-    client.admin.create_topic(millpond_topic, partitions=3)
+def sync_topic(sync_client: millpond.sync.Client, millpond_topic: str) -> str:
+    sync_client.admin.create_topic(millpond_topic, partitions=3)
     return millpond_topic
 
 
@@ -62,81 +62,83 @@ def records_of(client: millpond.sync.Client, topic: str) -> dict[tuple[int, int]
         return {(record.partition, record.offset): record.value for record in consumer}
 
 
-def test_records_go_out_and_come_back(client: millpond.sync.Client, topic: str) -> None:
-    with client.producer() as producer:
-        ack = producer.send(topic, b"v", key=b"k")
-        delivery = producer.enqueue(topic, b"w")
+def test_records_go_out_and_come_back(sync_client: millpond.sync.Client, sync_topic: str) -> None:
+    with sync_client.producer() as producer:
+        ack = producer.send(sync_topic, b"v", key=b"k")
+        delivery = producer.enqueue(sync_topic, b"w")
         assert delivery.result(timeout=5.0) == delivery.result()
         assert delivery.done()
-        last = producer.send_nowait(topic, b"x")
+        last = producer.send_nowait(sync_topic, b"x")
         producer.flush()
         assert last.done()
-        many = producer.send_many(topic, (b"%d" % number for number in range(1000)))
+        many = producer.send_many(sync_topic, (b"%d" % number for number in range(1000)))
         assert producer.unsettled_bytes == 0
-    there = records_of(client, topic)
+    there = records_of(sync_client, sync_topic)
     assert there[ack.partition, ack.offset] == b"v"
     for number, place in enumerate(zip(many.partitions, many.offsets, strict=True)):
         assert there[place] == b"%d" % number
     assert len(there) == 1003
 
 
-def test_a_consumer_reads_in_every_way(client: millpond.sync.Client, topic: str) -> None:
-    with client.producer() as producer:
-        producer.send_many(topic, [b"v"] * 3000, partition=1)
-    with client.consumer(topic, partitions=[1]) as consumer:
+def test_a_consumer_reads_in_every_way(sync_client: millpond.sync.Client, sync_topic: str) -> None:
+    with sync_client.producer() as producer:
+        producer.send_many(sync_topic, [b"v"] * 3000, partition=1)
+    with sync_client.consumer(sync_topic, partitions=[1]) as consumer:
         assert len(consumer.poll(max_records=10, timeout=60)) == 10
-        assert consumer.position(topic, 1) == 10
-        consumer.seek(topic, 1, offset=2990)
+        assert consumer.position(sync_topic, 1) == 10
+        consumer.seek(sync_topic, 1, offset=2990)
         assert [record.offset for record in consumer.poll(timeout=60)] == list(range(2990, 3000))
         assert consumer.poll(timeout=0.01) == []
         with pytest.raises(ValueError, match="seconds are timeout="):
             consumer.poll(1.0)
-        assert consumer.assignment == [(topic, 1)]
+        assert consumer.assignment == [(sync_topic, 1)]
         assert (consumer.finished, consumer.records_skipped) == (False, 0)
         with pytest.raises(InvalidConfig):
             consumer.commit()
-    with client.consumer(topic, stop="end") as consumer:
+    with sync_client.consumer(sync_topic, stop="end") as consumer:
         assert sum(len(batch) for batch in consumer.batches()) == 3000
         assert consumer.finished
 
 
 def test_a_deserializer_that_waits_for_its_client_is_refused_and_writes_nothing(
-    client: millpond.sync.Client, topic: str
+    sync_client: millpond.sync.Client, sync_topic: str
 ) -> None:
-    with client.producer() as producer:
-        producer.send(topic, b"v")
-        sends = client.consumer(topic, value_deserializer=lambda value: producer.send(topic, value))
+    with sync_client.producer() as producer:
+        producer.send(sync_topic, b"v")
+        sends = sync_client.consumer(
+            sync_topic, value_deserializer=lambda value: producer.send(sync_topic, value)
+        )
         with sends, pytest.raises(DeserializationError, match="cannot wait for the client"):
             next(sends)
-    assert list(records_of(client, topic).values()) == [b"v"]
+    assert list(records_of(sync_client, sync_topic).values()) == [b"v"]
 
 
-def test_an_open_client_cannot_be_pickled(client: millpond.sync.Client, topic: str) -> None:
-    with client.producer() as producer, client.consumer(topic) as consumer:
-        for each in (client, client.admin, producer, consumer):
+def test_an_open_client_cannot_be_pickled(sync_client: millpond.sync.Client, sync_topic: str) -> None:
+    with sync_client.producer() as producer, sync_client.consumer(sync_topic) as consumer:
+        for each in (sync_client, sync_client.admin, producer, consumer):
             with pytest.raises(TypeError, match="connect in each process"):
                 pickle.dumps(each)
 
 
 def test_the_sync_client_raises_the_errors_of_the_asyncio_client(
-    client: millpond.sync.Client, topic: str
+    sync_client: millpond.sync.Client, sync_topic: str
 ) -> None:
     with pytest.raises(TopicExists):
-        client.admin.create_topic(topic)
-    with client.producer() as producer:
+        sync_client.admin.create_topic(sync_topic)
+    with sync_client.producer() as producer:
         with pytest.raises(UnknownTopic):
             producer.send("nowhere", b"v")
         with pytest.raises(UnknownTopic):
             producer.send_nowait("nowhere", b"v")
         with pytest.raises(TypeError, match="value_serializer="):
-            producer.send(topic, "text")  # type: ignore[arg-type]  # what is tested
+            producer.send(sync_topic, "text")  # type: ignore[arg-type]  # what is tested
     with pytest.raises(ClusterUnavailable):
         millpond.sync.connect("127.0.0.1:1", timeout=0.3)
 
 
-def test_threads_share_a_producer(client: millpond.sync.Client, topic: str) -> None:
-    with client.producer(batch_bytes=5_000, buffer_bytes=50_000) as producer:
-        bound = producer.topic(topic)
+def test_threads_share_a_producer(sync_client: millpond.sync.Client, sync_topic: str) -> None:
+    with sync_client.producer(batch_bytes=5_000, buffer_bytes=50_000) as producer:
+        bound = producer.topic(sync_topic)
 
         def produce(thread: int) -> list[tuple[bytes, millpond.sync.Delivery]]:
             sent = []
@@ -149,7 +151,7 @@ def test_threads_share_a_producer(client: millpond.sync.Client, topic: str) -> N
             sent = [each for part in pool.map(produce, range(4)) for each in part]
         acks = [(value, delivery.result()) for value, delivery in sent]
         assert producer.unsettled_bytes == 0
-    there = records_of(client, topic)
+    there = records_of(sync_client, sync_topic)
     assert len(there) == 8_000
     assert all(there[ack.partition, ack.offset] == value for value, ack in acks)
 
@@ -204,9 +206,9 @@ def test_unawaited_failures_are_raised_by_close() -> None:
         cluster.resume(0)
 
 
-def test_a_consumer_belongs_to_its_thread(client: millpond.sync.Client, topic: str) -> None:
-    with client.consumer(topic) as consumer, ThreadPoolExecutor(1) as pool:
-        for use in (consumer.poll, lambda: next(consumer), lambda: consumer.position(topic, 0)):
+def test_a_consumer_belongs_to_its_thread(sync_client: millpond.sync.Client, sync_topic: str) -> None:
+    with sync_client.consumer(sync_topic) as consumer, ThreadPoolExecutor(1) as pool:
+        for use in (consumer.poll, lambda: next(consumer), lambda: consumer.position(sync_topic, 0)):
             with pytest.raises(InvalidRequest, match="thread"):
                 pool.submit(use).result()
         pool.submit(consumer.close).result()
@@ -231,22 +233,24 @@ def test_clients_share_a_thread_which_ends_with_the_last(millpond_cluster: Local
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")  # on purpose
-def test_a_synchronous_client_cannot_be_used_after_a_fork(client: millpond.sync.Client, topic: str) -> None:
-    admin = client.admin
-    with client.producer() as producer, client.consumer(topic) as consumer:
-        bound = producer.topic(topic)
+def test_a_synchronous_client_cannot_be_used_after_a_fork(
+    sync_client: millpond.sync.Client, sync_topic: str
+) -> None:
+    admin = sync_client.admin
+    with sync_client.producer() as producer, sync_client.consumer(sync_topic) as consumer:
+        bound = producer.topic(sync_topic)
         delivery = bound.send_nowait(b"v")
         pid = os.fork()
         if pid == 0:
             status = 3
             for use in (
                 lambda: bound.send_nowait(b"v"),
-                lambda: producer.send(topic, b"v"),
+                lambda: producer.send(sync_topic, b"v"),
                 producer.flush,
                 admin.brokers,
-                lambda: client.admin,
+                lambda: sync_client.admin,
                 consumer.poll,
-                client.producer,
+                sync_client.producer,
             ):
                 try:
                     use()
@@ -257,7 +261,7 @@ def test_a_synchronous_client_cannot_be_used_after_a_fork(client: millpond.sync.
                 except BaseException:  # whatever it is, the child must not return into the test
                     status = 2
                     break
-            client.close()
+            sync_client.close()
             os._exit(status)
         assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
         assert delivery.result().offset >= 0
@@ -305,7 +309,7 @@ def interrupting(function: str) -> Iterator[None]:
 
 
 def test_an_interrupt_in_the_instant_of_the_answer_is_raised_at_once(
-    client: millpond.sync.Client, monkeypatch: pytest.MonkeyPatch
+    sync_client: millpond.sync.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The interrupted wait has taken the lock that is released only once."""
 
@@ -319,17 +323,17 @@ def test_an_interrupt_in_the_instant_of_the_answer_is_raised_at_once(
     monkeypatch.setattr(loop_thread, "CANCEL_SECONDS", 1000.0)
     monkeypatch.setattr(loop_thread.LoopThread, "wait", wait)
     with pytest.raises(Interrupt):
-        client.admin.list_topics()
+        sync_client.admin.list_topics()
 
 
-def test_interrupts_at_any_step_break_nothing(client: millpond.sync.Client, topic: str) -> None:
+def test_interrupts_at_any_step_break_nothing(sync_client: millpond.sync.Client, sync_topic: str) -> None:
     """Signal handlers that raise, hundreds of times in the middle of sends: each Ack that was given is
     right, each record is there once, and the buffer's books are in order.
     """
     interrupts = number = 0
     known: list[tuple[bytes, millpond.sync.Delivery]] = []
-    with client.producer(batch_bytes=2_000, buffer_bytes=20_000) as producer:
-        bound = producer.topic(topic)
+    with sync_client.producer(batch_bytes=2_000, buffer_bytes=20_000) as producer:
+        bound = producer.topic(sync_topic)
         with interrupting("enqueue"):
             while interrupts < 500:
                 value = b"%d" % (number := number + 1)
@@ -342,7 +346,7 @@ def test_interrupts_at_any_step_break_nothing(client: millpond.sync.Client, topi
         producer.flush(timeout=30.0)
         acks = [(value, delivery.result(timeout=10.0)) for value, delivery in known]
         assert producer.unsettled_bytes == 0
-    there = records_of(client, topic)
+    there = records_of(sync_client, sync_topic)
     values = list(there.values())
     assert len(values) == len(set(values))
     assert all(there[ack.partition, ack.offset] == value for value, ack in acks)
@@ -377,9 +381,9 @@ def run_script(cluster: LocalCluster, topic: str, work: str) -> subprocess.Popen
     ],
 )
 def test_ctrl_c_ends_a_program_at_once(
-    millpond_cluster: LocalCluster, client: millpond.sync.Client, topic: str, work: str
+    millpond_cluster: LocalCluster, sync_client: millpond.sync.Client, sync_topic: str, work: str
 ) -> None:
-    started = run_script(millpond_cluster, topic, work)
+    started = run_script(millpond_cluster, sync_topic, work)
     time.sleep(0.5)  # long enough to be in the middle of it; nothing depends on how far
     started.send_signal(signal.SIGINT)
     _, stderr = started.communicate(timeout=20)
@@ -388,25 +392,27 @@ def test_ctrl_c_ends_a_program_at_once(
 
 
 def test_a_program_that_forgets_to_close_ends_all_the_same(
-    millpond_cluster: LocalCluster, client: millpond.sync.Client, topic: str
+    millpond_cluster: LocalCluster, sync_client: millpond.sync.Client, sync_topic: str
 ) -> None:
-    started = run_script(millpond_cluster, topic, "producer.send({topic}, b'v')")
+    started = run_script(millpond_cluster, sync_topic, "producer.send({topic}, b'v')")
     _, stderr = started.communicate(timeout=20)
     assert (started.returncode, stderr) == (0, b"")
 
 
-def test_an_iterator_that_uses_the_client_may_feed_it(client: millpond.sync.Client, topic: str) -> None:
-    with client.producer() as producer, client.consumer(topic, stop="end") as consumer:
+def test_an_iterator_that_uses_the_client_may_feed_it(
+    sync_client: millpond.sync.Client, sync_topic: str
+) -> None:
+    with sync_client.producer() as producer, sync_client.consumer(sync_topic, stop="end") as consumer:
 
         def values() -> Iterator[bytes]:
             for number in range(3):
-                producer.send(topic, b"%d" % number)
+                producer.send(sync_topic, b"%d" % number)
                 yield b"again %d" % number
 
-        assert len(producer.send_many(topic, values())) == 3
+        assert len(producer.send_many(sync_topic, values())) == 3
         assert list(consumer) == []
 
 
-def test_the_synchronous_client_raises_typed_errors(client: millpond.sync.Client) -> None:
+def test_the_synchronous_client_raises_typed_errors(sync_client: millpond.sync.Client) -> None:
     with pytest.raises(MillpondError):
-        client.consumer("t", group="no/slash")
+        sync_client.consumer("t", group="no/slash")

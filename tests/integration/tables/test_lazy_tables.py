@@ -41,16 +41,10 @@ INDEXED = {"cleanup_policy": "compact", "key_index": "true"}
 
 
 @pytest.fixture
-async def client(served):
-    async with millpond.connect(served.address) as made:
-        yield made
-
-
-@pytest.fixture
-def new_table(client, name):
+def new_table(served_client, name):
     async def make(partitions=2, **config):
-        await client.admin.create_topic(name, partitions=partitions, config=INDEXED | config)
-        return client.table(name, lazy=True)
+        await served_client.admin.create_topic(name, partitions=partitions, config=INDEXED | config)
+        return served_client.table(name, lazy=True)
 
     return make
 
@@ -64,13 +58,13 @@ async def records(client, name):
         return [(record.key, record.value) async for record in consumer]
 
 
-async def test_versions_never_come_again_and_survive_compaction(client, name, new_table):
+async def test_versions_never_come_again_and_survive_compaction(served_client, name, new_table):
     table = await new_table(1, delete_retention_ms=0)
     kept = await table.set(b"kept", b"v")
     old = await table.set(b"k", b"same")
     await table.delete(b"k")
     for _ in range(2):  # the second pass removes the tombstone
-        await client.admin.compact_topic(name)
+        await served_client.admin.compact_topic(name)
     assert await table.set(b"k", b"same", if_version=ABSENT) > old
     with pytest.raises(VersionConflict):
         await table.set(b"k", b"late", if_version=old)
@@ -89,9 +83,9 @@ async def test_concurrent_calls_share_batches_and_each_has_its_own_outcome(serve
         assert entry == (Entry(keys[number], outcome) if number % 7 else outcome.current)
 
 
-async def test_no_update_of_a_counter_is_lost(client, name, new_table):
+async def test_no_update_of_a_counter_is_lost(served_client, name, new_table):
     await new_table()
-    table = client.table(
+    table = served_client.table(
         name, lazy=True, key_serializer=str.encode, value_serializer=b"%d".__mod__, value_deserializer=int
     )
     counts = await asyncio.gather(*(table.update("n", lambda count: (count or 0) + 1) for _ in range(20)))
@@ -102,12 +96,12 @@ async def test_no_update_of_a_counter_is_lost(client, name, new_table):
 
 @pytest.mark.parametrize("lost", ["request", "response"])
 async def test_a_write_whose_message_is_lost_learns_its_true_outcome(
-    client, name, new_table, monkeypatch, lost
+    served_client, name, new_table, monkeypatch, lost
 ):
     """Rule K4. Compaction has removed the record by the time that the writer asks."""
     table = await new_table(1)
     await table.set(b"taken", b"other")
-    router, late = client._keys._router, []
+    router, late = served_client._keys._router, []
     if lost == "request":
         write = stream.KeySession.write
         monkeypatch.setattr(stream.KeySession, "write", lambda *asked: late.append(asked))
@@ -119,11 +113,11 @@ async def test_a_write_whose_message_is_lost_learns_its_true_outcome(
     await until(lambda: late)
     monkeypatch.undo()
     if lost == "response":
-        async with client.producer() as producer:
+        async with served_client.producer() as producer:
             await producer.send(name, b"newer", key=b"a")
-        await client.admin.compact_topic(name)
+        await served_client.admin.compact_topic(name)
     router.lost(1, millpond.errors.BrokerNotReady(reason="the stream broke"), 0.0)
-    client._keys._send_soon()
+    served_client._keys._send_soon()
     a, taken, b = await writing
     assert (type(a), taken.current.value) == (int, b"other")
     assert await table.get(b"b") == Entry(b"mine", b)
@@ -160,7 +154,7 @@ async def test_waits_beyond_the_limit_take_no_memory_and_still_end(served, new_t
     assert [entry.value for entry in await waits] == keys
 
 
-async def test_an_expired_key_is_absent_and_compaction_removes_it(client, name, new_table):
+async def test_an_expired_key_is_absent_and_compaction_removes_it(served_client, name, new_table):
     table = await new_table(1)
     stays = await table.set(b"stays", b"v", ttl=3600)
     assert abs((await table.get(b"stays")).expires_at - time.time() - 3600) < 600
@@ -169,20 +163,25 @@ async def test_an_expired_key_is_absent_and_compaction_removes_it(client, name, 
     assert await table.wait(b"k", version) is None
     with pytest.raises(VersionConflict):
         await table.set(b"k", b"late", if_version=version)
-    async with client.table(name) as loaded, client.producer() as producer:
+    async with served_client.table(name) as loaded, served_client.producer() as producer:
         await producer.send(name, b"secret", key=b"unread", ttl=0.05)
         await loaded.catch_up()
         await until(lambda: sorted(loaded) == [b"renewed", b"stays"])
-    await client.admin.compact_topic(name)
-    assert b"secret" not in [value for _, value in await records(client, name)]
+    await served_client.admin.compact_topic(name)
+    assert b"secret" not in [value for _, value in await records(served_client, name)]
     assert (await table.get(b"stays")).version == stays
 
 
 @pytest.mark.parametrize("commits", [True, False])
-async def test_a_key_in_an_open_transaction_waits_for_its_end(served, client, name, new_table, commits):
+async def test_a_key_in_an_open_transaction_waits_for_its_end(
+    served, served_client, name, new_table, commits
+):
     table = await new_table(1)
     before = await table.set(b"k", b"before")
-    async with client.producer(transactional_id=name) as producer, producer.transaction() as transaction:
+    async with (
+        served_client.producer(transactional_id=name) as producer,
+        producer.transaction() as transaction,
+    ):
         await producer.send_many(name, [b"inside"] * 2, keys=[b"k", b"replaced"])
         after = await table.set(b"replaced", b"after")
         assert await table.get(b"replaced") == Entry(b"after", after)
@@ -197,45 +196,45 @@ async def test_a_key_in_an_open_transaction_waits_for_its_end(served, client, na
     assert await table.get(b"replaced") == Entry(b"after", after)
 
 
-async def test_an_index_is_built_while_a_large_transaction_is_open(client, name, new_table):
+async def test_an_index_is_built_while_a_large_transaction_is_open(served_client, name, new_table):
     table, keys = await new_table(1, keys_max=2000), [b"%d" % number for number in range(1500)]
     await table.set(b"other", b"outside")
-    async with client.producer(transactional_id=name) as producer, producer.transaction():
+    async with served_client.producer(transactional_id=name) as producer, producer.transaction():
         await producer.send_many(name, keys, keys=keys)
         for setting in ("false", "true"):  # as at a change of leader
-            await client.admin.alter_topic(name, config={"key_index": setting})
+            await served_client.admin.alter_topic(name, config={"key_index": setting})
         assert (await table.get(b"other")).value == b"outside"
     assert (await table.get(b"1")).value == b"1"
 
 
-async def test_an_existing_topic_gets_an_index_and_can_give_it_up(served, client, name):
-    await client.admin.create_topic(name, partitions=1)
+async def test_an_existing_topic_gets_an_index_and_can_give_it_up(served, served_client, name):
+    await served_client.admin.create_topic(name, partitions=1)
     keys = [b"%d" % number for number in range(5000)]
-    async with client.producer() as producer:
+    async with served_client.producer() as producer:
         await producer.send(name, b"without a key")
         await producer.send_many(name, keys, keys=keys)
         await producer.send(name, None, key=b"7")
     with pytest.raises(InvalidRequest, match="key_index=true"):
-        await client.table(name, lazy=True)
-    await client.admin.alter_topic(name, config=INDEXED | {"keys_max": 10})
-    table = client.table(name, lazy=True)
+        await served_client.table(name, lazy=True)
+    await served_client.admin.alter_topic(name, config=INDEXED | {"keys_max": 10})
+    table = served_client.table(name, lazy=True)
     with pytest.raises(TooManyKeys):
         await table.get(b"8")
-    await client.admin.alter_topic(name, config={"keys_max": 5000})
+    await served_client.admin.alter_topic(name, config={"keys_max": 5000})
     assert await table.get_many([b"7", b"4999"]) == [None, Entry(b"4999", 5001)]
     wait = asyncio.ensure_future(table.wait(b"7", ABSENT))
     await until(lambda: waiting(served))
-    await client.admin.alter_topic(name, config={"key_index": "false"})
+    await served_client.admin.alter_topic(name, config={"key_index": "false"})
     with pytest.raises(InvalidRequest):
         await wait
 
 
-async def test_a_full_index_refuses_only_new_keys(client, name, new_table):
+async def test_a_full_index_refuses_only_new_keys(served_client, name, new_table):
     table = await new_table(1, keys_max=2)
     with pytest.raises(PartialDelivery) as partial:
         await table.set_many(Write(key, b"v") for key in (b"a", b"b", b"c", b"a"))
     assert {at: type(error) for at, error in partial.value.failed.items()} == {2: TooManyKeys}
-    async with client.producer() as producer:
+    async with served_client.producer() as producer:
         await producer.send(name, b"w", key=b"a")
         with pytest.raises(TooManyKeys):
             await producer.send(name, b"w", key=b"c")
@@ -244,33 +243,35 @@ async def test_a_full_index_refuses_only_new_keys(client, name, new_table):
 
 
 @pytest.mark.parametrize("key_hash", ["murmur3", "murmur2", "crc32"])
-async def test_a_producers_record_is_found_or_refused(client, name, new_table, key_hash):
+async def test_a_producers_record_is_found_or_refused(served_client, name, new_table, key_hash):
     table = await new_table(3, key_hash=key_hash, compression="gzip")
-    async with client.producer() as producer:
+    async with served_client.producer() as producer:
         ack = await producer.send(name, b"v" * 1000, key=b"k")
         with pytest.raises(InvalidRecord, match=key_hash):
             await producer.send(name, b"stray", key=b"k", partition=(ack.partition + 1) % 3)
     assert await table.get(b"k") == Entry(b"v" * 1000, ack.offset + 1)
     await table.set(b"k", b"w" * 1000, if_version=ack.offset + 1)
-    assert (await records(client, name))[-1] == (b"k", b"w" * 1000)
+    assert (await records(served_client, name))[-1] == (b"k", b"w" * 1000)
 
 
-async def test_a_key_from_before_the_index_can_be_deleted_in_another_partition(client, name):
-    await client.admin.create_topic(name, partitions=2)
+async def test_a_key_from_before_the_index_can_be_deleted_in_another_partition(served_client, name):
+    await served_client.admin.create_topic(name, partitions=2)
     place = {"key": b"k", "partition": 1 - partition_for(b"k", 2)}
-    async with client.producer() as producer:
+    async with served_client.producer() as producer:
         await producer.send(name, b"secret", **place)
-        await client.admin.alter_topic(name, config=INDEXED)
-        await client.table(name, lazy=True).get_many(b"%d" % number for number in range(20))  # both are built
+        await served_client.admin.alter_topic(name, config=INDEXED)
+        await served_client.table(name, lazy=True).get_many(
+            b"%d" % number for number in range(20)
+        )  # both are built
         await producer.send(name, None, **place)
         with pytest.raises(InvalidRecord):
             await producer.send(name, None, **place)
-    await client.admin.compact_topic(name)
-    assert b"secret" not in [value for _, value in await records(client, name)]
+    await served_client.admin.compact_topic(name)
+    assert b"secret" not in [value for _, value in await records(served_client, name)]
 
 
-async def test_what_would_move_or_drop_keys_is_refused(client, name, new_table):
-    table, admin = await new_table(), client.admin
+async def test_what_would_move_or_drop_keys_is_refused(served_client, name, new_table):
+    table, admin = await new_table(), served_client.admin
     await table.set(b"k", b"v")
     for config in ({"cleanup_policy": "both"}, {"key_hash": "crc32"}, {"has_grown": "true"}):
         with pytest.raises(InvalidConfig):
@@ -283,9 +284,9 @@ async def test_what_would_move_or_drop_keys_is_refused(client, name, new_table):
         await admin.create_topic(f"{name}-plain", config={"key_index": "true"})
 
 
-async def test_a_schema_refuses_only_the_values_that_do_not_match(client, name, new_table):
+async def test_a_schema_refuses_only_the_values_that_do_not_match(served_client, name, new_table):
     table = await new_table(1, schema="required")
-    await client.admin.register_schema(f"{name}-value", {"type": "integer"})
+    await served_client.admin.register_schema(f"{name}-value", {"type": "integer"})
     with pytest.raises(PartialDelivery) as partial:
         await table.set_many(
             [Write(b"a", b"1"), Write(b"b", b'"text"'), Write(b"c", b"3"), Write(b"a", None)]
@@ -294,7 +295,7 @@ async def test_a_schema_refuses_only_the_values_that_do_not_match(client, name, 
     assert [entry and entry.value for entry in await table.get_many([b"a", b"b", b"c"])] == [None, None, b"3"]
 
 
-async def test_bad_input_is_refused_before_anything_is_written(client, name, new_table):
+async def test_bad_input_is_refused_before_anything_is_written(served_client, name, new_table):
     table = await new_table(record_bytes_max=100)
     for error, write in (
         (TypeError, Write("text", b"v")),
@@ -309,14 +310,14 @@ async def test_bad_input_is_refused_before_anything_is_written(client, name, new
     ):
         with pytest.raises(error):
             await table.set_many([Write(b"good", b"v"), write])
-    assert await records(client, name) == []
+    assert await records(served_client, name) == []
     await table.set(b"k", b"{")
     with pytest.raises(DeserializationError):
-        await client.table(name, lazy=True, value_deserializer=json.loads).get(b"k")
+        await served_client.table(name, lazy=True, value_deserializer=json.loads).get(b"k")
     with pytest.raises(TypeError, match="on_change"):
-        client.table(name, lazy=True, on_change=print)
+        served_client.table(name, lazy=True, on_change=print)
     with pytest.raises(UnknownTopic):
-        await client.table(f"{name}-none", lazy=True).get(b"k")
+        await served_client.table(f"{name}-none", lazy=True).get(b"k")
 
 
 async def test_large_values_are_written_and_read_in_several_messages(new_table):
@@ -326,10 +327,12 @@ async def test_large_values_are_written_and_read_in_several_messages(new_table):
     assert [entry.value for entry in await table.get_many(values)] == list(values.values())
 
 
-async def test_writes_are_not_refused_for_the_size_of_their_neighbours(served, client, name, new_table):
+async def test_writes_are_not_refused_for_the_size_of_their_neighbours(
+    served, served_client, name, new_table
+):
     table, keys = await new_table(1), [b"%050d" % number for number in range(100)]
     await table.get(b"k")
-    topic_id = client.connection.view.topics[name].topic_id
+    topic_id = served_client.connection.view.topics[name].topic_id
     partition = served.broker._features.keys.find(topic_id, 0).partition
     limits = replace(partition.options.limits, batch_bytes_max=2048)
     partition.options = replace(partition.options, limits=limits)
@@ -354,7 +357,7 @@ async def test_a_write_is_not_answered_behind_all_values_of_a_long_read(new_tabl
     assert ended == [writing, reading]
 
 
-async def test_waits_end_with_their_topic_and_with_their_client(served, client, name, new_table):
+async def test_waits_end_with_their_topic_and_with_their_client(served, served_client, name, new_table):
     table = await new_table()
     async with millpond.connect(served.address) as other:
         closed = asyncio.ensure_future(other.table(name, lazy=True).wait(b"k", ABSENT))
@@ -362,7 +365,7 @@ async def test_waits_end_with_their_topic_and_with_their_client(served, client, 
         await until(lambda: waiting(served) == 2)
     with pytest.raises(ClientClosed):
         await closed
-    await client.admin.delete_topic(name)
+    await served_client.admin.delete_topic(name)
     with pytest.raises(UnknownTopic):
         await deleted
     await until(lambda: not waiting(served))
@@ -392,7 +395,7 @@ async def test_threads_of_a_synchronous_client_take_a_lock_in_turns(millpond_clu
 
 
 async def test_a_restored_topic_has_its_keys_with_their_versions_and_expiry(
-    client, name, new_table, tmp_path
+    served_client, name, new_table, tmp_path
 ):
     table = await new_table()
     await table.set_many(
@@ -400,9 +403,9 @@ async def test_a_restored_topic_has_its_keys_with_their_versions_and_expiry(
     )
     before = await table.get_many([b"a", b"b"])
     async with opened(str(tmp_path), is_new=True) as store:
-        await back_up(client, store, topics=[name])
-        await client.admin.delete_topic(name)
-        await restore(client, store, topics=[name])
+        await back_up(served_client, store, topics=[name])
+        await served_client.admin.delete_topic(name)
+        await restore(served_client, store, topics=[name])
     assert await table.get_many([b"a", b"b"]) == before
     assert await table.set(b"a", b"newer", if_version=before[0].version) > before[0].version
 
@@ -421,15 +424,15 @@ async def test_a_restored_topic_has_its_keys_with_their_versions_and_expiry(
         {"writes": [{"writes": [{"ttl_ms": 2**63}]}]},
     ],
 )
-async def test_a_message_beyond_the_limits_ends_its_stream(client, request_):
-    link = client.connection.link(1)
+async def test_a_message_beyond_the_limits_ends_its_stream(served_client, request_):
+    link = served_client.connection.link(1)
     call = link.stream(KEYS, "Use")
     await call.write(keys_pb2.KeyRequest(**request_))
     with pytest.raises(InvalidRequest):
         await read_response(call, link, "Use", 30)
 
 
-async def test_a_silent_broker_gets_a_new_stream(served, client, new_table, monkeypatch):
+async def test_a_silent_broker_gets_a_new_stream(served, served_client, new_table, monkeypatch):
     monkeypatch.setattr(keys_transport, "PING_SECONDS", 0.05)
     table, deaf, take = await new_table(), [], rpc_keys._take
 
@@ -444,12 +447,12 @@ async def test_a_silent_broker_gets_a_new_stream(served, client, new_table, monk
     assert await writing == (await table.get(b"k")).version
 
 
-async def test_a_scheduled_key_without_room_waits_and_holds_up_no_other(client, name):
+async def test_a_scheduled_key_without_room_waits_and_holds_up_no_other(served_client, name):
     config = {"cleanup_policy": "compact", "key_index": "true", "keys_max": 1}
-    await client.admin.create_topic(name, partitions=1, config=config)
-    table = client.table(name, lazy=True)
+    await served_client.admin.create_topic(name, partitions=1, config=config)
+    table = served_client.table(name, lazy=True)
     version = await table.set(b"a", b"1")
-    async with client.producer() as producer:
+    async with served_client.producer() as producer:
         await asyncio.gather(*(producer.schedule(name, b"2", key=key, delay=0.1) for key in (b"new", b"a")))
         entry = await table.wait(b"a", version, timeout=WAIT_SECONDS)
         assert entry.value == b"2"
@@ -457,7 +460,7 @@ async def test_a_scheduled_key_without_room_waits_and_holds_up_no_other(client, 
     assert (await table.wait(b"new", 0, timeout=WAIT_SECONDS)).value == b"2"
 
 
-async def test_updates_of_a_client_take_turns_through_any_of_its_tables(new_table, client, name):
+async def test_updates_of_a_client_take_turns_through_any_of_its_tables(new_table, served_client, name):
     await new_table()
     seen = []
 
@@ -465,13 +468,13 @@ async def test_updates_of_a_client_take_turns_through_any_of_its_tables(new_tabl
         seen.append(len(value or b""))
         return (value or b"") + b"."
 
-    await asyncio.gather(*(client.table(name, lazy=True).update(b"key", longer) for _ in range(40)))
+    await asyncio.gather(*(served_client.table(name, lazy=True).update(b"key", longer) for _ in range(40)))
     assert seen == list(range(40))
 
 
-async def test_an_update_that_gets_no_turn_writes_nothing_and_holds_up_nobody(new_table, client, name):
+async def test_an_update_that_gets_no_turn_writes_nothing_and_holds_up_nobody(new_table, served_client, name):
     table = await new_table()
-    async with table._streams.turn(name, b"key", client.connection.deadline(None)):
+    async with table._streams.turn(name, b"key", served_client.connection.deadline(None)):
         assert await table.update(b"other", lambda _: b"free") == b"free"
         with pytest.raises(OperationTimeout, match="earlier updates") as late:
             await table.update(b"key", lambda _: b"late", timeout=0.01)

@@ -21,10 +21,9 @@ from millpond.errors import (
 from tests.integration.transactions.committed import read
 
 
-@pytest.fixture
-async def client(client, millpond_topic):
+@pytest.fixture(autouse=True)
+async def _one_partition(client, millpond_topic):
     await client.admin.create_topic(millpond_topic, partitions=1)
-    return client
 
 
 async def test_tasks_that_begin_while_another_commits_lose_nothing(

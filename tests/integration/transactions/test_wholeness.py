@@ -14,22 +14,22 @@ from tests.support.waiting import until
 
 
 @pytest.fixture
-async def topic(client, millpond_topic):
+async def compacted(client, millpond_topic):
     await client.admin.create_topic(millpond_topic, partitions=3, config={"cleanup_policy": "compact"})
     return millpond_topic
 
 
 @pytest.fixture
-async def begin(client, topic):
+async def begin(client, compacted):
     """Begins transactions in another client. Each has `write(key, partition)`, which waits for the log."""
     async with AsyncExitStack() as stack:
         address = next(iter(client.connection.view.brokers.values())).address
         other = await stack.enter_async_context(millpond.connect(address))
 
         async def begun(name):
-            producer = await stack.enter_async_context(other.producer(transactional_id=f"{topic}-{name}"))
+            producer = await stack.enter_async_context(other.producer(transactional_id=f"{compacted}-{name}"))
             transaction = await producer.transaction().__aenter__()
-            transaction.write = lambda key, at: producer.send(topic, name.encode(), key=key, partition=at)
+            transaction.write = lambda key, at: producer.send(compacted, name.encode(), key=key, partition=at)
             return transaction
 
         yield begun
@@ -44,12 +44,12 @@ async def transfer(begin, name):
 
 @pytest.mark.parametrize("bound", [None, "ROUND_BYTES_MAX", "HELD_BYTES_MAX"])
 async def test_a_table_waits_for_the_half_that_lies_behind_an_open_transaction(
-    client, topic, begin, monkeypatch, bound
+    client, compacted, begin, monkeypatch, bound
 ):
     if bound:
         monkeypatch.setattr(_table_reader, bound, 1)
     seen = []
-    async with client.table(topic, on_change=lambda *_: seen.append(table.copy())) as table:
+    async with client.table(compacted, on_change=lambda *_: seen.append(table.copy())) as table:
         reader, slow = table._consumer, await begin("slow")
         await slow.write(b"other", 1)
         await transfer(begin, "paid")
@@ -60,8 +60,8 @@ async def test_a_table_waits_for_the_half_that_lies_behind_an_open_transaction(
         assert (table._consumer is not reader) == (bound == "HELD_BYTES_MAX")
 
 
-async def test_an_open_transaction_in_another_partition_holds_nothing_back(client, topic, begin):
-    async with client.table(topic) as table:
+async def test_an_open_transaction_in_another_partition_holds_nothing_back(client, compacted, begin):
+    async with client.table(compacted) as table:
         slow = await begin("slow")
         await slow.write(b"other", 2)
         await transfer(begin, "paid")
@@ -70,11 +70,11 @@ async def test_an_open_transaction_in_another_partition_holds_nothing_back(clien
 
 
 async def test_a_whole_transaction_overtakes_one_that_it_overlaps_and_no_earlier_one(
-    client, topic, begin, monkeypatch
+    client, compacted, begin, monkeypatch
 ):
     monkeypatch.setattr(held_batches, "IN_ORDER_SECONDS", 0.0)
     told = []
-    async with client.table(topic, on_change=lambda *change: told.append(change)) as table:
+    async with client.table(compacted, on_change=lambda *change: told.append(change)) as table:
         slow, first, second, third = [await begin(name) for name in ("slow", "first", "second", "third")]
         await slow.write(b"other", 1)
         await first.write(b"shared", 0)
@@ -108,32 +108,32 @@ def divided(begin, monkeypatch):
 
 @pytest.mark.usefixtures("divided")
 @pytest.mark.parametrize("has_group", [False, True])
-async def test_the_end_moves_past_a_transaction_that_it_would_divide(client, topic, has_group):
-    async with client.consumer(topic, stop="end", group=topic if has_group else None) as consumer:
+async def test_the_end_moves_past_a_transaction_that_it_would_divide(client, compacted, has_group):
+    async with client.consumer(compacted, stop="end", group=compacted if has_group else None) as consumer:
         assert sorted([record.key async for record in consumer]) == [b"from", b"to"]
 
 
 @pytest.mark.usefixtures("divided")
 @pytest.mark.parametrize(("start", "keys", "position"), [("beginning", [], 0), (0, [b"to"], 1)])
 async def test_without_a_better_end_it_is_left_out_unless_the_program_keeps_offsets(
-    client, topic, monkeypatch, caplog, *, start, keys, position
+    client, compacted, monkeypatch, caplog, *, start, keys, position
 ):
     monkeypatch.setattr(whole_ends, "SEARCH_SECONDS", 0.0)
-    async with client.consumer(topic, stop="end", start=start) as consumer:
+    async with client.consumer(compacted, stop="end", start=start) as consumer:
         assert [record.key async for record in consumer] == keys
-        assert min(1, consumer.position(topic, 1)) == position
+        assert min(1, consumer.position(compacted, 1)) == position
     assert "transactions" in caplog.text
 
 
-async def test_when_compaction_moves_one_end_the_others_follow(client, topic, begin):
+async def test_when_compaction_moves_one_end_the_others_follow(client, compacted, begin):
     await transfer(begin, "old")
-    async with client.consumer(topic, stop="end") as consumer:
+    async with client.consumer(compacted, stop="end") as consumer:
         consumer.pause()
         transaction = await begin("new")
         await transaction.write(b"from", 0)
         await transaction.write(b"third", 2)
         await transaction.commit()
-        await client.admin.compact_topic(topic)
+        await client.admin.compact_topic(compacted)
         consumer.resume()
         found = {record.key: record.value async for record in consumer}
     assert found == {b"from": b"new", b"to": b"old", b"third": b"new"}

@@ -143,7 +143,7 @@ async def test_work_ends_with_what_struck_it(tmp_path: Path) -> None:
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[LocalCluster]:
+def demo_cluster() -> Iterator[LocalCluster]:
     with LocalCluster() as running:
         yield running
 
@@ -199,14 +199,14 @@ class Proof:
 
 @pytest_asyncio.fixture
 async def proof(
-    cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    demo_cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Proof]:
     for module in (corpus, verify):
         monkeypatch.setattr(module, "names", lambda: sorted(FILES))
-    async with cluster.client() as client:
+    async with demo_cluster.client() as client:
         for topic, partitions in ((corpus.TOPIC, 2), (probe.TOPIC, 1)):
             await client.admin.create_topic(topic, partitions=partitions)
-        yield Proof(cluster, client, tmp_path)
+        yield Proof(demo_cluster, client, tmp_path)
         for topic in (corpus.TOPIC, probe.TOPIC):
             await client.admin.delete_topic(topic)
 

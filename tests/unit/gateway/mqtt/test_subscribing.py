@@ -75,27 +75,29 @@ class Client:
 
 
 @pytest.fixture
-async def client():
+async def subscriber():
     async with Background() as background:
         client = Client(background)
         yield client
         client.connection.lost()
 
 
-async def test_a_session_that_is_not_kept_has_room_for_only_so_many_subscriptions(client, monkeypatch):
+async def test_a_session_that_is_not_kept_has_room_for_only_so_many_subscriptions(subscriber, monkeypatch):
     monkeypatch.setattr(session, "SUBSCRIBED_BYTES_MAX", TWO_BYTES)
-    assert await client.subscribe("a", "b", "c", "a") == (GRANTED, GRANTED, REFUSED, GRANTED)
-    await client.ask(Unsubscribe(1, ("a",)))
-    assert await client.subscribe("long", "c") == (REFUSED, GRANTED)
-    assert list(client.connection.session.subscriptions) == ["b", "c"]
+    assert await subscriber.subscribe("a", "b", "c", "a") == (GRANTED, GRANTED, REFUSED, GRANTED)
+    await subscriber.ask(Unsubscribe(1, ("a",)))
+    assert await subscriber.subscribe("long", "c") == (REFUSED, GRANTED)
+    assert list(subscriber.connection.session.subscriptions) == ["b", "c"]
 
 
-async def test_subscriptions_are_refused_until_the_client_acknowledges_retained_messages(client, monkeypatch):
+async def test_subscriptions_are_refused_until_the_client_acknowledges_retained_messages(
+    subscriber, monkeypatch
+):
     monkeypatch.setattr(session, "OWED_BYTES_MAX", TWO_BYTES)
     monkeypatch.setattr(outgoing, "WAITING_MAX", 1)
-    reasons = [(await client.subscribe("r"))[0] for _ in range(7)]
+    reasons = [(await subscriber.subscribe("r"))[0] for _ in range(7)]
     # One message is sent, one waits for its turn, one for room, and two subscriptions wait behind that.
     assert reasons == [GRANTED] * 5 + [REFUSED] * 2
     for _ in range(5):
-        client.send(Puback((await client.messages.get()).packet_id))
-    assert await client.subscribe("r") == (GRANTED,)
+        subscriber.send(Puback((await subscriber.messages.get()).packet_id))
+    assert await subscriber.subscribe("r") == (GRANTED,)
