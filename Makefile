@@ -41,7 +41,7 @@ BIN := $(VENV)/bin
 PIP_INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
 # Checks use these versions, so that they can be repeated. `install-check` tries the lowest and the newest.
 PINNED ?= --constraint constraints.txt
-# uv sets up the further environments, in a tenth of pip's time. Like pip, it trusts the system's certificates.
+# uv sets up the environments of the checks, in a tenth of pip's time. Like pip, it trusts the system's certificates.
 UV_HOME := $(CURDIR)/.tools/uv
 UV := UV_SYSTEM_CERTS=1 '$(UV_HOME)/bin/uv' --quiet
 MAIN_JOB := '$(CURDIR)/tests/integration/systems/main_job.py'
@@ -324,8 +324,8 @@ $(VENV)/.installed: $(VENV)/.created pyproject.toml constraints.txt
 	$(BIN)/python $(PIP_INSTALL) $(PINNED) --editable '.[broker,cli]'
 	@touch $@
 
-$(VENV)/.installed-dev: $(VENV)/.created pyproject.toml constraints.txt
-	$(BIN)/python $(PIP_INSTALL) $(PINNED) --editable '.[all,dev]'
+$(VENV)/.installed-dev: $(VENV)/.created pyproject.toml constraints.txt | .tools/uv/.installed
+	$(UV) pip install --python $(BIN)/python $(PINNED) --editable '.[all,dev]'
 	@touch $@ $(VENV)/.installed $(VENV)/.installed-test $(VENV)/.installed-databases
 
 $(VENV)/.installed-test: $(VENV)/.created pyproject.toml constraints.txt | .tools/uv/.installed
