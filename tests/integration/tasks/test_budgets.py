@@ -68,3 +68,12 @@ def test_a_full_pool_holds_up_no_plain_job_and_leaves_the_rest_to_others(real, q
         assert mail.enqueue().result(WAIT) == "sent"
     (tmp_path / "go").touch()
     assert {(job.result(WAIT), job.info().attempts) for job in jobs} == {(None, 1)}
+
+
+@pytest.mark.parametrize("real", ["directory"], indirect=True)
+def test_workers_with_room_get_jobs_in_turn(real):
+    mail = real.app.task(name="mail")(lambda: None)
+    workers = real.start(), real.start()
+    for _ in range(6):
+        mail.enqueue().result(WAIT)
+    assert [each.metrics.tasks["mail"].done for each in workers] == [3, 3]

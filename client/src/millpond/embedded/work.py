@@ -375,10 +375,10 @@ class Group:
             has_news |= self._pass_keys(number, table, now, now_ms)
         for _ in range(questions):
             self._answer(*self._questions.popleft())
-        has_given = [
-            self._fill_worker(taker, now) for taker in self._takers if taker.is_idle or not is_wanted
-        ]
-        is_busy = any((self._store_progress(), self._post_dead_letters(), has_news, *has_given))
+        served = [it for it in self._takers if (it.is_idle or not is_wanted) and self._fill_worker(it, now)]
+        # They go last, or one that releases what it cannot use would get it again and again.
+        self._takers = sorted(self._takers, key=served.__contains__)
+        is_busy = any((self._store_progress(), self._post_dead_letters(), has_news, served))
         self._tell_cancelled()
         unreadable, self._unreadable = self._unreadable, None
         if unreadable is not None:
