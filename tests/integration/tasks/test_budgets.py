@@ -77,3 +77,17 @@ def test_workers_with_room_get_jobs_in_turn(real):
     for _ in range(6):
         mail.enqueue().result(WAIT)
     assert [each.metrics.tasks["mail"].done for each in workers] == [3, 3]
+
+
+def test_a_task_that_waits_for_the_pool_holds_no_place_of_its_queue(real, tmp_path, monkeypatch):
+    render = bodies.in_pool(real.app, bodies.render, monkeypatch, queue="video")
+    rated = bodies.in_pool(real.app, bodies.misbehave, monkeypatch, rate=100, retries=0)
+    mail = real.app.task(name="mail")(lambda: "sent")
+    worker = real.start(processes=1, concurrency=1)
+    long = render.enqueue(str(tmp_path))
+    block_until(lambda: [*tmp_path.glob("begun-*")])
+    waiting = rated.enqueue("raise")
+    block_until(lambda: any(gate._wanted for gate in worker._gates.values()))
+    assert (mail.enqueue().result(WAIT), long.info().state) == ("sent", "running")
+    (tmp_path / "go").touch()
+    assert real.until_state(waiting, "failed").errors[0].type == "KeyError"

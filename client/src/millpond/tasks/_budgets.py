@@ -187,8 +187,14 @@ class Gate:
             self._tasks.start(self._keep_places(budgets, resumes=pauses), "turn")
 
     async def _keep_places(self, budgets: list[Budget], *, resumes: bool) -> None:
-        for budget in budgets:  # in the same order as jobs, so that none waits for another in a circle
-            await budget.take(math.inf)
+        await budgets[0].take(math.inf)
+        if len(budgets) > 1:
+            # Nobody waits long for the pool with a place of a queue, which a plain job could use.
+            if is_full := not self._pool.free:
+                self._queue.release()
+            await self._pool.take(math.inf)
+            if is_full:
+                await self._queue.take(math.inf)
         self._kept |= dict.fromkeys(budgets, used := asyncio.Event())
         if resumes:
             self._pause(False)
