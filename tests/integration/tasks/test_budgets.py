@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 
 import pytest
 
@@ -91,3 +92,22 @@ def test_a_task_that_waits_for_the_pool_holds_no_place_of_its_queue(real, tmp_pa
     assert (mail.enqueue().result(WAIT), long.info().state) == ("sent", "running")
     (tmp_path / "go").touch()
     assert real.until_state(waiting, "failed").errors[0].type == "KeyError"
+
+
+@pytest.mark.parametrize("real", ["cluster"], indirect=True)
+@pytest.mark.parametrize("is_quick", [False, True])
+def test_only_quick_jobs_are_prefetched_since_a_death_counts_against_them(real, is_quick, monkeypatch):
+    monkeypatch.setattr("millpond._core.worker.prefetcher.Prefetcher._update_pace", lambda *_: None)
+    if is_quick:
+        monkeypatch.setattr("millpond.tasks._budgets.QUICK_WITHOUT_RETRIES_SECONDS", WAIT)
+    waiting = []
+
+    @real.app.task(retries=0)
+    def pay() -> None:
+        time.sleep(0.02)
+        waiting.append(prefetcher.ready)
+
+    prefetcher = real.start(concurrency=2)._takers["default"].pause.__self__._prefetcher
+    prefetcher._pace = 1000
+    pay.enqueue_many([()] * 40).results(WAIT)
+    assert (max(waiting) > 10) == is_quick

@@ -17,6 +17,7 @@ from millpond._core.tasks.call import Call
 from millpond._core.worker.messages import SLOTS_MAX, Limit, Message
 from millpond._transport.tasks import Tasks
 from millpond.tasks._overflow import Overflow
+from millpond.tasks.backends.base import Taker
 
 SOON_SECONDS: Final = 0.5
 """The longest that a job waits in a worker for a place."""
@@ -26,6 +27,12 @@ STARTING_AWAY_MAX: Final = 100
 """While the pool starts, only this many jobs step aside at once. The rest of a backlog may well be quick."""
 SLOW_RATE: Final = 1.0
 """Below this rate by key, a job does not give up its token to make way for others."""
+QUICK_SECONDS: Final = 0.05
+"""A lane prefetches only while its jobs take less than this, on average. A broker cannot tell which jobs of a
+dead worker had begun, and charges up to `concurrency` of them in each partition (rule Q6).
+"""
+QUICK_WITHOUT_RETRIES_SECONDS: Final = 0.01
+"""The same if that would fail a job. With quicker jobs, as many are on their way to the worker anyway."""
 
 _UNLIMITED: Final = Limit(0, SLOTS_MAX)
 
@@ -108,10 +115,13 @@ class Gate:
     """Admits the jobs of one lane. Call `close` at the end."""
 
     def __init__(
-        self, queue: Budget, pool: Budget, pause: Callable[[bool], None], *, is_mixed: bool, has_rate: bool
+        self, queue: Budget, pool: Budget, taker: Taker, *, is_mixed: bool, has_rate: bool, all_retry: bool
     ) -> None:
-        """`pause` stops and resumes the lane's messages. `is_mixed`: some of its jobs need no process."""
-        self._queue, self._pool, self._pause = queue, pool, pause
+        """`is_mixed`: some of the lane's jobs need no process."""
+        self._queue, self._pool, self._pause = queue, pool, taker.pause
+        self._look_ahead = taker.look_ahead
+        self._mean_s = self._quick_s = QUICK_SECONDS if all_retry else QUICK_WITHOUT_RETRIES_SECONDS
+        taker.look_ahead(False)
         self._is_mixed, self._has_rate = is_mixed, has_rate
         self._now = asyncio.get_running_loop().time
         self._overflow = Overflow()
@@ -170,6 +180,11 @@ class Gate:
         taken, since = self._inside.pop(id(message), ((), 0.0))
         for budget in taken:
             budget.release(since if has_run else None)
+        if taken and has_run:
+            was_quick = self._mean_s < self._quick_s
+            self._mean_s += (self._now() - since - self._mean_s) / 16
+            if was_quick != (self._mean_s < self._quick_s):
+                self._look_ahead(not was_quick)
 
     async def close(self) -> None:
         """Admit no more jobs."""

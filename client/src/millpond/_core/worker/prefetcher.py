@@ -68,6 +68,8 @@ class Prefetcher:
         ]
         self.is_paused = False
         """Whether no more messages are wanted."""
+        self.looks_ahead = True
+        """Whether messages are wanted before a handler is free for them."""
         self.asked = 0
         """The number of messages that the program waits for, which may exceed `concurrency`."""
         self.waiting = 0
@@ -357,7 +359,7 @@ class Prefetcher:
         free = max(self.asked, self.concurrency - self.working)
         busy = [each for each in self.lanes if each is lane or each.ready.count or each.has_backlog]
         others = sum([each.ready.count for each in busy if each is not lane])
-        ahead_max = FAIR_AHEAD_MAX if lane.is_fair else AHEAD_MAX
+        ahead_max = (FAIR_AHEAD_MAX if lane.is_fair else AHEAD_MAX) if self.looks_ahead else 0
         ahead = min(ahead_max, int(self._pace * AHEAD_SECONDS - 0.01))  # a single message shows no pace
         share = lane.weight / sum([each.weight for each in busy])
         if lane.ready.count or free <= 0 or not lane.credit:

@@ -182,6 +182,10 @@ class MessageSource:
             found.append(message)
         return found
 
+    def look_ahead(self, is_wanted: bool) -> None:
+        """Say whether to ask for messages before a handler is free for them."""
+        self._prefetcher.looks_ahead = is_wanted
+
     def pause(self, is_paused: bool) -> None:
         """Release the messages that have not started and ask for no more, or ask again."""
         self._prefetcher.is_paused = is_paused or self.is_over

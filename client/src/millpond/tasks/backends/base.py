@@ -32,6 +32,9 @@ class Taker(Protocol):
     def pause(self, is_paused: bool, /) -> None:
         """Release the messages that no handler has and take no more, or take them again."""
 
+    def look_ahead(self, is_wanted: bool, /) -> None:
+        """Say whether to prefetch, although the worker's death may then cost waiting jobs an attempt."""
+
     async def flush(self) -> None:
         """Wait a while for the outcomes so far to be durable, and keep the other leases."""
 

@@ -376,4 +376,4 @@ class _Taker:
     def __init__(self, worker: Worker[Any, Any]) -> None:
         source = worker._taking  # noqa: SLF001 - it is not for programs
         self.run, self.troubles = worker.run, worker.troubles
-        self.pause, self.flush = source.pause, source.flush
+        self.pause, self.flush, self.look_ahead = source.pause, source.flush, source.look_ahead

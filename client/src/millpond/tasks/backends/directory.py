@@ -230,6 +230,9 @@ class _Taker:
     def pause(self, is_paused: bool, /) -> None:
         self._worker._pause(is_paused)  # noqa: SLF001 - it is not for programs
 
+    def look_ahead(self, is_wanted: bool, /) -> None:
+        """Prefetching is harmless here, since the directory records which messages have begun."""
+
     async def flush(self) -> None:
         await self._in_thread(self._worker._flush)  # noqa: SLF001 - as above
 
