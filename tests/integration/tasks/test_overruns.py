@@ -146,3 +146,41 @@ def test_the_command_replaces_a_process_whose_body_never_ends(real, prefix, retr
         finally:
             worker.kill()
             print(log.read_text())
+
+
+BLOCKED = """
+import sqlite3, time
+from millpond.cli import supervising
+from millpond.tasks import App, _overruns
+
+_overruns.STUCK_SECONDS_MIN = _overruns.LAST_SECONDS = 0
+supervising.END_SECONDS = 2
+app = App("shop", directory="jobs")
+
+def wait_in_c():
+    (holder := sqlite3.connect("db")).execute("BEGIN EXCLUSIVE")
+    sqlite3.connect("db", timeout=600).execute("BEGIN EXCLUSIVE")
+
+@app.task(time_limit={time_limit})
+async def block() -> None:
+    print("hanging", flush=True)
+    {call}
+
+block.enqueue()
+"""
+
+
+@pytest.mark.parametrize(("call", "time_limit"), [("time.sleep(600)", None), ("wait_in_c()", 2)])
+def test_sigterm_ends_the_command_although_a_body_blocks_its_event_loop(call, time_limit, tmp_path):
+    (tmp_path / "shop.py").write_text(BLOCKED.format(call=call, time_limit=time_limit))
+    command = [sys.executable, "-m", "millpond", "tasks", "run", "shop:app", "--grace=0"]
+    with subprocess.Popen(
+        command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    ) as worker:
+        try:
+            assert any(("a job is stuck" if time_limit else "hanging") in line for line in worker.stdout)
+            worker.send_signal(signal.SIGTERM)
+            assert worker.wait(WAIT) == 1
+            assert "keeps the worker from ending" in worker.stdout.read()
+        finally:
+            worker.kill()

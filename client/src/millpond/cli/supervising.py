@@ -56,22 +56,35 @@ def supervised(workers: Sequence[Worker], http: tuple[str, int] | None, home: Pa
 
 
 def _watch(workers: Sequence[Worker], has_ended: threading.Event, home: Path) -> None:
-    while not any(each.is_stuck for each in workers):
+    def has_signal() -> bool:
+        return any(each.has_signal() for each in workers)
+
+    def is_interrupted() -> bool:
+        return has_signal() or any(each.is_interrupted for each in workers)
+
+    while not ((is_stuck := any(each.is_stuck for each in workers)) or has_signal()):
         if has_ended.wait(POLL_SECONDS):
             return
-    _log.warning("a job is stuck, so the worker lets the others finish, and then replaces its process")
+    if is_stuck:
+        _log.warning("a job is stuck, so the worker lets the others finish, and then replaces its process")
     for worker in workers:
         worker.stop()
     for worker in workers:
         worker.block_until_drained()
-    has_ended.wait(END_SECONDS)
-    if not any(each.is_interrupted for each in workers):
-        flushing = threading.Thread(target=_flush, name="millpond-flush", daemon=True)
-        flushing.start()
-        flushing.join(END_SECONDS)  # the stuck body may hold the lock of a stream
-        with suppress(OSError):
-            os.chdir(home)
-        _system.start_again()
+    if has_ended.wait(END_SECONDS) and is_interrupted():
+        return
+    if not (is_stuck or has_signal()):  # the event loop has handled the signal
+        return
+    if is_interrupted():
+        _log.error("a job keeps the worker from ending, so its process exits without cleaning up")
+    flushing = threading.Thread(target=_flush, name="millpond-flush", daemon=True)
+    flushing.start()
+    flushing.join(END_SECONDS)  # the stuck body may hold the lock of a stream
+    if is_interrupted():
+        os._exit(1)
+    with suppress(OSError):
+        os.chdir(home)
+    _system.start_again()
 
 
 def _flush() -> None:

@@ -28,7 +28,7 @@ from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.releases import LOOK_MS, Declarer
 from millpond._core.timestamps import seconds
 from millpond._transport.runner import running as runner
-from millpond._transport.runner.termination import on_sigterm
+from millpond._transport.runner.termination import has_signal, on_sigterm
 from millpond._transport.tasks import Tasks, end
 from millpond.tasks._budgets import Budget, Gate
 from millpond.tasks._metrics import Metrics, prometheus
@@ -103,6 +103,7 @@ class Worker:
         self._takers: dict[str, Taker] = {}
         self._drained = threading.Event()
         self.is_interrupted = False  # by SIGTERM or Ctrl-C
+        self.has_signal: Callable[[], bool] = bool  # the same, while a body blocks the event loop
         self._gates: dict[str, Gate] = {}
         self._dispatch: Dispatch | None = None
         self._obstacle = "it has not started"
@@ -133,6 +134,7 @@ class Worker:
                 for hook in app.lifespans:
                     await _enter_lifespan(stack, hook, app)
                 stack.enter_context(on_sigterm(self._interrupt, loop))
+                self.has_signal = partial(has_signal, loop)
             tasks = Tasks("worker")
             stack.push_async_callback(tasks.stop)
             self._serving = tasks.start(self._serve_or_fail(loop), "tasks")
@@ -212,6 +214,7 @@ class Worker:
     async def _end(self) -> None:
         self.stop()
         await asyncio.wait([self._serving])
+        self._drained.set()  # also if it has never begun
 
     def _interrupt(self) -> None:
         self.is_interrupted = True

@@ -10,9 +10,11 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import socket
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from types import FrameType
 from typing import Final
 
 from millpond import _system
@@ -25,6 +27,29 @@ _ends: Final[dict[object, Callable[[], None]]] = {}
 
 
 _has_come = threading.Event()
+_noted: Final[set[int]] = set()
+"""Has the signal as soon as the main thread runs Python. An event's lock must not be taken in a handler."""
+
+
+def has_signal(loop: asyncio.AbstractEventLoop) -> bool:
+    """Whether the workers on this loop are to end, even if it is too blocked to tell them. For any thread."""
+    unread = b""
+    # A call into C, as of a database driver, holds up Python's handlers too. Only asyncio's socket knows.
+    if _ends and (wakeups := getattr(loop, "_ssock", None)) is not None:
+        with suppress(OSError):
+            unread = wakeups.recv(1 << 16, socket.MSG_PEEK)
+    return bool(_noted) or _system.TERMINATE in unread or signal.SIGINT in unread
+
+
+def _note_signal_first() -> None:
+    of_loop = signal.getsignal(_system.TERMINATE)
+
+    def note(number: int, frame: FrameType | None) -> None:
+        _noted.add(number)
+        if callable(of_loop):
+            of_loop(number, frame)
+
+    signal.signal(_system.TERMINATE, note)
 
 
 def _end_all_workers() -> None:
@@ -49,6 +74,7 @@ def on_sigterm(end: Callable[[], None], loop: asyncio.AbstractEventLoop | None =
             signal.signal(_system.TERMINATE, lambda *_: _end_all_workers())
         else:
             _system.add_signal_handler(loop, _system.TERMINATE, _end_all_workers)
+            _note_signal_first()
     key = object()
     _ends[key] = end
     try:
@@ -56,6 +82,7 @@ def on_sigterm(end: Callable[[], None], loop: asyncio.AbstractEventLoop | None =
     finally:
         if _ends.pop(key, None) is not None and not _ends:  # a forked child has none
             _system.remove_signal_handler(loop, _system.TERMINATE)
+            _noted.clear()
             if _has_come.is_set():
                 _has_come.clear()
                 ending = threading.Timer(END_SECONDS, _end_program)
