@@ -13,12 +13,15 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from prometheus_client.parser import text_string_to_metric_families
 
+from millpond._core.tasks.attempts import Attempts
+from millpond.errors import OperationTimeout
 from millpond.tasks import App, Snooze, _listeners
+from millpond.tasks._abandoned import stand_in
 from tests.integration.tasks import bodies
 from tests.integration.tasks.conftest import working
 from tests.integration.tasks.test_processes import program
 from tests.support.waiting import WAIT_SECONDS as WAIT
-from tests.support.waiting import block_until
+from tests.support.waiting import block_until, until
 
 
 def heard_by(app):
@@ -91,6 +94,46 @@ def test_the_next_worker_tells_of_one_that_died(real, retries, tmp_path):
     with working(real.app):
         real.until_state(job, "done" if retries else "failed")
     assert [(each.cause, each.attempt, each.is_final) for each in heard] == [("lost", 1, not retries)]
+
+
+@pytest.mark.parametrize("returns", [False, True])
+def test_a_final_failure_is_told_once_if_its_worker_loses_the_lease(real, returns, monkeypatch):
+    heard, settle = heard_by(real.app), Attempts._settle
+
+    async def cut_off(attempts, call, lease, status, ended=None):
+        if ended is None or lease.is_redriven:
+            return await settle(attempts, call, lease, status, ended)
+        lease.release()
+        if returns:  # a broker confirms the rejection of what is a dead letter already
+            await until(lambda: heard)
+            await settle(attempts, call, late := stand_in(lease), status, ended._replace(lease=late))
+        return status
+
+    monkeypatch.setattr(Attempts, "_settle", cut_off)
+    job = real.app.task(name="divide", retries=0)(lambda: 1 / 0).enqueue()
+    with working(real.app):
+        real.until_state(job, "failed")
+    job.retry()
+    with working(real.app):
+        real.until_state(job, "failed")
+    told = [(each.type, each.attempt) for each in heard if each.is_final]
+    assert told == [("ZeroDivisionError", 1), ("ZeroDivisionError", 2)]
+
+
+@pytest.mark.parametrize("real", ["directory"], indirect=True)
+def test_a_stored_failure_is_told_while_the_rest_of_its_write_is_repeated(real, monkeypatch):
+    heard, finish = heard_by(real.app), Attempts.finish
+
+    async def in_part(attempts, batch):
+        await finish(attempts, batch)
+        raise OperationTimeout(what="the rest", timeout=1)
+
+    monkeypatch.setattr(Attempts, "finish", in_part)
+    monkeypatch.setattr("millpond.tasks.dispatch.AGAIN_SECONDS", 10 * WAIT)
+    monkeypatch.setattr("millpond.tasks.dispatch.STORE_SECONDS", 0)
+    real.app.task(name="divide", retries=[0])(lambda: 1 / 0).enqueue()
+    with working(real.app):
+        block_until(lambda: len(heard) == 2)
 
 
 def test_a_job_that_fits_no_worker_is_told_only_at_its_end(millpond_tasks):

@@ -6,21 +6,29 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import Context
+from dataclasses import replace
 from typing import Any, Final
 
 from msgspec import json
 
 from millpond._core.tasks.attempts import Ended, Ending
 from millpond._core.tasks.call import Call
-from millpond._core.tasks.status import Status
+from millpond._core.tasks.port import Port, Put
+from millpond._core.tasks.status import FAILED_MS, Status
 from millpond._core.worker.messages import RemoteFailure
 from millpond._transport.runner.job import finished, is_from_signal, needs_awaiting
-from millpond.tasks.failure import FailedAttempt
+from millpond.tasks.failure import Cause, FailedAttempt
 from millpond.tasks.hooks import LoopUser
 
 LOG: Final = logging.getLogger("millpond.failures")
 
 _LOST: Final = Ending("lost", error=("WorkerLost", "the worker died or was cut off during the attempt", ""))
+_CAUSES: Final[dict[str, Cause]] = {
+    "WorkerLost: ": "lost",
+    "TimeoutError: the job took longer": "time_limit",
+    "ChildProcessError: the handler's process": "crash",
+}
+"""By the beginning of a stored error."""
 _log: Final = logging.getLogger("millpond")
 
 Hook = Callable[[FailedAttempt], Any]
@@ -39,6 +47,26 @@ def failures_of(app: str, ended: Ended, attempt: int) -> Iterator[tuple[FailedAt
         yield _event(app, ended.call, _LOST, lost, is_final=False)
     if kind in ("error", "fail", "lost") or (kind == "unfit" and is_final):
         yield _event(app, ended.call, ended.ending, number, is_final=is_final)
+
+
+def final_failures(app: str, status: Status, ended: Ended | None) -> Iterator[tuple[FailedAttempt, Context]]:
+    """The same for a job that has failed for good, perhaps in a worker that died before it could tell."""
+    last = status.errors[-1]
+    if ended is not None and ended.ending.error[:2] == (last.type, last.message):
+        yield from failures_of(app, ended, ended.lease.attempt)
+        return
+    ending = Ending("fail", error=(last.type, last.message, last.traceback), module=last.module)
+    failure, context = _event(app, status.call, ending, last.attempt, is_final=True)
+    causes = (cause for start, cause in _CAUSES.items() if f"{last.type}: {last.message}".startswith(start))
+    yield replace(failure, cause="unfit" if status.unfit_since_ms else next(causes, "error")), context
+
+
+async def claim_telling(port: Port, status: Status) -> bool:
+    """Return True to only one of the workers that see a job fail for good."""
+    call, own = status.call, port.new_id().encode()
+    retry = 0 if call.claim is None else call.claim.version
+    (stored,) = await port.put([Put(f"told:{call.enqueued_ms}:{retry}:{call.id}", own, 0, FAILED_MS)])
+    return stored.value == own
 
 
 def failure_of_batch(app: str, then: Status) -> tuple[FailedAttempt, Context]:

@@ -21,7 +21,7 @@ from millpond._core.tasks.attempts import Attempts, Ended, Ending
 from millpond._core.tasks.call import Call, decode_call, encode
 from millpond._core.tasks.jobs import Jobs, progress_key, start_key
 from millpond._core.tasks.port import Put
-from millpond._core.tasks.status import FAILED_MS, Progress
+from millpond._core.tasks.status import FAILED_MS, Progress, Status
 from millpond._core.worker.messages import Message
 from millpond._transport.runner.failures import DescribedError, Failures
 from millpond._transport.runner.job import JOBS_LOG
@@ -30,7 +30,7 @@ from millpond.runner import Runner
 from millpond.tasks import body
 from millpond.tasks._abandoned import REMARK, stand_in
 from millpond.tasks._budgets import Gate
-from millpond.tasks._failures import failure_of_batch, failures_of
+from millpond.tasks._failures import claim_telling, failure_of_batch, failures_of, final_failures
 from millpond.tasks._listeners import Listeners
 from millpond.tasks._metrics import Metrics
 from millpond.tasks._overruns import Overruns
@@ -106,6 +106,7 @@ class Dispatch:
             worker_name(),
             find=app.find_info,
             tell=lambda then: self._tell(*failure_of_batch(app.name, then)),
+            failing=self._failing,
         )
         self._user = LoopUser(loop)
         self._loop = asyncio.get_running_loop()
@@ -200,8 +201,7 @@ class Dispatch:
             self._log_ending(ended)
         if message.is_cancelled:  # `cancel` waits for this handler, and then reads the status
             with suppress(MillpondError):  # in which case it writes the status itself
-                await self._attempts.finish([ended])
-                self._tell_failures(ended)
+                await self._finish([ended])
             return
         if message.is_deferred:  # its body still runs
             ended = ended._replace(lease=stand_in(message))
@@ -287,27 +287,43 @@ class Dispatch:
             while not self._ended:
                 self._has_ended.clear()
                 await self._has_ended.wait()
-            batch = [self._ended.popleft() for _ in range(min(len(self._ended), BATCH_MAX))]
-            left = batch
-            while left:
-                try:
-                    await self._attempts.finish(left)
-                except Exception as error:  # the results exist only here, so no error may drop them
-                    self._note_trouble(error)
-                    await asyncio.sleep(AGAIN_SECONDS)
-                    left = [each for each in left if each.lease.outcome is None]
-                else:
-                    left, self._trouble = [], ""
-            for each in batch:
-                if each.ending.error[0] or each.lease.attempt > 1:
-                    self._tell_failures(each)
-            self._unstored -= len(batch)
-            self._unstored_bytes -= sum(map(_size_of, batch))
-            self._has_stored.set()
+            await self._store([self._ended.popleft() for _ in range(min(len(self._ended), BATCH_MAX))])
 
-    def _tell_failures(self, ended: Ended) -> None:
-        for failure, context in failures_of(self._app.name, ended, ended.lease.attempt):
-            self._tell(failure, context)
+    async def _store(self, batch: list[Ended]) -> None:
+        left = batch
+        while left:
+            try:
+                await self._finish(left)
+            except Exception as error:  # the results exist only here, so no error may drop them
+                self._note_trouble(error)
+                await asyncio.sleep(AGAIN_SECONDS)
+                left = [each for each in left if each.lease.outcome is None]
+            else:
+                left, self._trouble = [], ""
+        self._unstored -= len(batch)
+        self._unstored_bytes -= sum(map(_size_of, batch))
+        self._has_stored.set()
+
+    async def _finish(self, batch: list[Ended]) -> None:
+        try:
+            await self._attempts.finish(batch)
+        finally:  # some may be settled, whatever has become of the others
+            for each in batch:
+                lease = each.lease
+                if (each.ending.error[0] or lease.attempt > 1) and lease.outcome not in (None, "reject"):
+                    for event in failures_of(self._app.name, each, lease.attempt):
+                        self._tell(*event)
+
+    @asynccontextmanager
+    async def _failing(self, status: Status, ended: Ended | None) -> AsyncIterator[None]:
+        is_first = True  # in doubt, twice is better than never
+        try:
+            with suppress(MillpondError):
+                is_first = await claim_telling(self._port, status)
+            yield
+        finally:
+            for event in final_failures(self._app.name, status, ended) if is_first else ():
+                self._tell(*event)
 
     def _tell(self, failure: FailedAttempt, context: Context) -> None:
         self._metrics.count_failure(failure)

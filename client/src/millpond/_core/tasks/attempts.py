@@ -7,7 +7,7 @@ follows from it, and does not run.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
@@ -65,6 +65,12 @@ class Ended(NamedTuple):
     now_ms: int
 
 
+Failing = Callable[[Status, Ended | None], AbstractAsyncContextManager[None]]
+"""Surrounds the last step of a job that has failed for good, which several workers may take. It gets this
+worker's attempt, if there was one.
+"""
+
+
 def wait_after(waits: Sequence[float], attempt: int) -> float | None:
     """Return the seconds between a failed attempt and the next, or None if it was the last."""
     return waits[attempt - 1] if attempt <= len(waits) else None
@@ -96,8 +102,10 @@ class Attempts:
         *,
         find: Callable[[str], TaskInfo | None] = lambda _: None,
         tell: Callable[[Status], None] = lambda _: None,
+        failing: Failing = lambda *_: nullcontext(),
     ) -> None:
         """`find` describes the worker's task of a name. `tell` gets each continuation that expires."""
+        self._failing = failing
         self._find = find
         self._jobs = Jobs(jobs.port, is_worker=True)
         self._port = jobs.port
@@ -213,7 +221,7 @@ class Attempts:
         status, lease = known.status, ended.lease
         assert status is not None, "it was written, or another was found"
         if status.phase != "open" or status.call.token != ended.call.token:
-            return await self._settle(ended.call, lease, status)
+            return await self._settle(ended.call, lease, status, ended)
         if _is_overtaken(ended, status):
             lease.release(UNFIT_WAIT_SECONDS[0])
         elif status.unfit_since_ms is not None:
@@ -259,7 +267,7 @@ class Attempts:
             status = replace(status, has_begun=False)  # so an edit need not wait for the retries
         return replace(status, phase="failing") if is_last else status
 
-    async def _settle(self, call: Call, lease: Lease, status: Status) -> Status:
+    async def _settle(self, call: Call, lease: Lease, status: Status, ended: Ended | None = None) -> Status:
         """Settle a message whose job is over, or belongs to another message. Returns the job's status."""
         if status.call.token != call.token:
             lease.ack()
@@ -267,7 +275,8 @@ class Attempts:
             await self._jobs.secure_count(call)
             with suppress(LeaseLost, UnknownJob):  # the next holder of the message does the rest
                 await lease.reject(_reason_of(status))
-                status = (await self._jobs.look(call.id, call.lane)).status  # which makes it final
+                async with self._failing(status, ended):
+                    status = (await self._jobs.look(call.id, call.lane)).status  # which makes it final
         else:
             await self._jobs.follow_up([status])
             lease.expire() if status.phase == "expired" else lease.ack()
