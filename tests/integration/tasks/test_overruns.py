@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 
@@ -29,7 +30,7 @@ def impatient(monkeypatch):
 class Stubborn:
     """A task with one slot, whose bodies end only after `go`."""
 
-    def __init__(self, world, *, is_async=False, **options):
+    def __init__(self, world, *, kind="plain", **options):
         self.begun, self.go = [], threading.Event()
         world.stack.callback(self.go.set)
 
@@ -43,7 +44,11 @@ class Stubborn:
                 with suppress(asyncio.CancelledError):
                     await asyncio.sleep(0.01)
 
-        self.task = world.app.task(limit=1, unique=True, **options)(coroutine if is_async else plain)
+        async def in_thread(account: int) -> None:
+            await asyncio.to_thread(plain, account)
+
+        body = {"plain": plain, "coroutine": coroutine, "in_thread": in_thread}[kind]
+        self.task = world.app.task(limit=1, unique=True, **options)(body)
         self.probe = world.app.task(name="probe", limit=1)(lambda: None)
         self.job = self.task.enqueue(1)
 
@@ -59,13 +64,13 @@ class Stubborn:
         other.result(WAIT)
 
 
-@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("kind", ["plain", "coroutine", "in_thread"])
 @pytest.mark.parametrize("cancels", [False, True])
-def test_a_stuck_body_keeps_its_place_and_makes_its_worker_unhealthy(real, is_async, cancels, monkeypatch):
+def test_a_stuck_body_keeps_its_place_and_makes_its_worker_unhealthy(real, kind, cancels, monkeypatch):
     monkeypatch.setattr(
         f"millpond.tasks.backends.{'directory' if real.app.directory else 'cluster'}.CANCEL_SECONDS", 0.01
     )
-    stubborn = Stubborn(real, is_async=is_async, time_limit=0.5, retries=[0] * 5)
+    stubborn = Stubborn(real, kind=kind, time_limit=0.5, retries=[0] * 5)
     worker = real.start(grace=0)
     block_until(lambda: stubborn.begun)
     if cancels:
@@ -87,6 +92,21 @@ def test_a_thread_that_outlasts_its_worker_keeps_its_place(real, time_limit):
     info = real.until_state(stubborn.job, "done")
     assert info.attempts == len(info.errors) + 1
     assert {each.type for each in info.errors} == ({"TimeoutError"} if time_limit else set())
+
+
+@pytest.mark.parametrize("real", ["directory"], indirect=True)
+def test_a_call_that_still_waits_for_a_thread_ends_with_its_coroutine(real):
+    go, calls = threading.Event(), []
+
+    @real.app.task(time_limit=0.2, retries=0)
+    async def queued() -> None:
+        await asyncio.get_running_loop().run_in_executor(executor, calls.append, 1)
+
+    with ThreadPoolExecutor(1) as executor, working(real.app):
+        executor.submit(go.wait, 2 * WAIT)
+        real.until_state(queued.enqueue(), "failed")
+        go.set()
+    assert calls == []
 
 
 SHOP = """

@@ -11,6 +11,7 @@ import math
 from typing import Any, Final
 
 from millpond._core.worker.messages import Message
+from millpond.tasks._executors import is_at_work
 from millpond.tasks.context import Current
 
 STUCK_SECONDS_MIN: Final = 5.0
@@ -43,7 +44,7 @@ class Overruns:
         """Wait until a body has ended, or its worker has to. `is_last`: the time of grace is over."""
         patience_s, was_cancelled = max(self._grace_s, STUCK_SECONDS_MIN), message.is_cancelled
         until = self._now() + LAST_SECONDS if is_last else math.inf
-        while job.is_running and self._now() < min(until, self._ends_at):
+        while is_at_work(job) and self._now() < min(until, self._ends_at):
             if job not in self.stuck and self._now() >= limit_at + patience_s:
                 self.stuck[job] = (
                     f"job {job.id} of {job.task} still runs {patience_s:g} s after its time limit"
@@ -70,7 +71,7 @@ class Overruns:
         try:
             while self.kept:
                 await asyncio.sleep(POLL_SECONDS)
-                for job in [each for each in self.kept if not each.is_running]:
+                for job in [each for each in self.kept if not is_at_work(each)]:
                     self.kept.pop(job).release()
                     self.stuck.pop(job, None)
         finally:  # the app closes, and its process needs a moment to exit

@@ -30,6 +30,7 @@ from millpond.runner import Runner
 from millpond.tasks import body
 from millpond.tasks._abandoned import REMARK, stand_in
 from millpond.tasks._budgets import Gate
+from millpond.tasks._executors import is_at_work
 from millpond.tasks._failures import claim_telling, failure_of_batch, failures_of, final_failures
 from millpond.tasks._listeners import Listeners
 from millpond.tasks._metrics import Metrics
@@ -266,10 +267,10 @@ class Dispatch:
         figures.running += 1
         await self.overruns.wait(job, message, began + (limit_s or math.inf), is_last=ending is None)
         figures.running -= 1
-        if job.is_running and ending is not None and not message.is_cancelled:
+        if is_at_work(job) and ending is not None and not message.is_cancelled:
             self.overruns.keep(job, message)
             ending = body.time_limit_ending(limit_s, REMARK)
-        elif job.is_running and (message.granted is not None or call.key):
+        elif is_at_work(job) and (message.granted is not None or call.key):
             self.overruns.keep(job, message)
             raise _StillRunning
         if ending is None:  # the job goes back

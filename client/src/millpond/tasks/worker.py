@@ -31,6 +31,7 @@ from millpond._transport.runner import running as runner
 from millpond._transport.runner.termination import has_signal, on_sigterm
 from millpond._transport.tasks import Tasks, end
 from millpond.tasks._budgets import Budget, Gate
+from millpond.tasks._executors import watch_executors
 from millpond.tasks._metrics import Metrics, prometheus
 from millpond.tasks._overruns import Overruns
 from millpond.tasks.app import App
@@ -129,6 +130,7 @@ class Worker:
         self._infos = [task.info for task in app.tasks.values()]  # a wrong annotation raises here
         async with AsyncExitStack() as stack:
             if isinstance(session, ThreadSession):  # in tests, `drain` and `result` run the jobs
+                watch_executors(loop)
                 session.workers += 1
                 stack.callback(lambda: setattr(session, "workers", session.workers - 1))
                 for hook in app.lifespans:

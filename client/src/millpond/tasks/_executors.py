@@ -1,0 +1,56 @@
+"""Knows the calls that coroutines of jobs have passed to threads, as with `asyncio.to_thread`.
+
+Cancelling the coroutine does not stop such a call. asyncio has no hook for them, so a worker wraps its loop's
+`run_in_executor`. The program keeps its executors, and calls from outside a job pass unchanged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from millpond.tasks.context import Current, running
+
+_calls: Final[dict[object, Current]] = {}
+"""The job of each call that runs, or still may."""
+
+
+def is_at_work(job: Current) -> bool:
+    """Whether a job's body runs, or a call that it has passed to a thread. For any thread."""
+    return job.is_running or job in _calls.copy().values()
+
+
+def watch_executors(loop: asyncio.AbstractEventLoop) -> None:
+    """Watch a loop for the rest of its life, since bodies can outlast their worker."""
+    if getattr(loop.run_in_executor, "func", None) is not _run_in_executor:
+        with suppress(AttributeError):  # the loops of asyncio and uvloop take attributes
+            loop.run_in_executor = partial(_run_in_executor, loop.run_in_executor)  # type: ignore[method-assign,assignment] # see above
+
+
+def _run_in_executor(submit: Callable[..., Any], executor: Any, func: Callable[..., Any], *args: Any) -> Any:
+    job = running.get()
+    if job is None or not job.is_running or not (executor is None or type(executor) is ThreadPoolExecutor):
+        return submit(executor, func, *args)
+    turn = threading.Lock()  # taken by the call's start or by its cancellation, whichever is first
+
+    def once(work: Callable[..., Any], *given: Any) -> Any:
+        if not turn.acquire(blocking=False):
+            return None
+        try:
+            return work(*given)
+        finally:
+            del _calls[turn]
+
+    _calls[turn] = job
+    try:
+        future = submit(executor, once, func, *args)
+    except BaseException:  # as from an executor that is shut down; re-raised
+        once(lambda: None)
+        raise
+    future.add_done_callback(partial(once, lambda _future: None))
+    return future
