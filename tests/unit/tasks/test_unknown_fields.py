@@ -13,7 +13,7 @@ from pydantic.alias_generators import to_camel
 from typing_extensions import TypedDict
 
 from millpond.errors import InvalidConfig
-from millpond.tasks import App, InvalidArguments
+from millpond.tasks import App
 
 pytestmark = pytest.mark.usefixtures("millpond_tasks")
 
@@ -171,9 +171,21 @@ def test_a_job_of_an_earlier_sdk_and_a_result_may_have_unknown_fields(run):
     assert find.enqueue().result() == OLD
 
 
-def test_a_field_that_the_callers_own_annotation_lacks_is_refused_at_once():
-    def refund(what: Dict) -> None: ...
+@dataclass(frozen=True)
+class Derived(Data):
+    dry_run: bool = True
 
-    with pytest.raises(InvalidArguments, match="dry_run"):
-        App("shop").task(refund).enqueue(NEW)
-    assert App("shop").task(unknown_fields="ignore")(refund).enqueue(NEW).result() is None
+
+@pytest.mark.parametrize(
+    ("annotation", "sent"), [(Dict, NEW), (Data, Derived(7)), (list[Data], [Derived(7)])]
+)
+@pytest.mark.parametrize(("unknown_fields", "warnings"), [("refuse", 1), ("ignore", 0)])
+def test_a_field_that_the_callers_own_annotation_lacks_is_dropped(
+    annotation, sent, unknown_fields, warnings, caplog
+):
+    @App("shop").task(unknown_fields=unknown_fields)
+    def refund(what: annotation) -> bool:
+        return "dry_run" in repr(what)
+
+    assert [refund.enqueue(sent).result() for _ in range(2)] == [False, False]
+    assert caplog.text.count("dry_run") == warnings

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import math
 import typing
 from collections.abc import Callable, Mapping, Sequence
@@ -24,7 +25,8 @@ class Signature:
 
     def __init__(self, task: str, function: Callable[..., Any], *, is_strict: bool = False) -> None:
         self._is_strict = is_strict
-        """Whether `encode` refuses a field that the annotation lacks, as a worker would."""
+        """Whether workers refuse a field that the annotation lacks."""
+        self._warned: set[str] = set()
         self._task = task
         self._signature = inspect.signature(function)
         try:
@@ -80,14 +82,23 @@ class Signature:
     def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         """Return a JSON object with the given arguments, by name. Raises InvalidArguments."""
         given = self.bound(args, kwargs).arguments
-        values = {name: self._encode_one(name, value) for name, value in given.items()}
-        for name, data in values.items():
-            if self._is_strict and name not in self._untyped and data.startswith((b"{", b"[")):
-                try:
+        return encode({name: Raw(self._encode_one(name, value)) for name, value in given.items()})
+
+    def has_extra_fields(self, arguments: bytes) -> bool:
+        """Whether even a worker of this release would find an unknown field in them. It warns once."""
+        if not self._is_strict or (b":{" not in arguments and b":[" not in arguments):
+            return False
+        for name, raw in _decode_object(arguments).items():
+            try:
+                if name not in self._untyped and (data := bytes(raw)).startswith((b"{", b"[")):
                     decode_strictly(self._converters[name], data)
-                except ValueError as error:
-                    raise InvalidArguments(task=self._task, argument=name, reason=str(error)) from None
-        return encode({name: Raw(data) for name, data in values.items()})
+            except ValueError as error:
+                if name not in self._warned:
+                    self._warned.add(name)
+                    what = "argument %r of task %s has more than its annotation, which workers drop: %s"
+                    logging.getLogger("millpond").warning(what, name, self._task, error)
+                return True
+        return False
 
     def _encode_one(self, name: str, value: Any) -> bytes:
         converter = self._converters[name]

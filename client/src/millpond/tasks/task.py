@@ -184,7 +184,7 @@ class Bound(Generic[P, R]):
         arguments = task.signature.encode(args, kwargs)
         call = call_of(task.info, arguments, self._options, job or new_id(), task.app.session.now_ms())
         task.slot_of(call)  # a template that does not fit is refused here, and not by the worker
-        return call
+        return structs.replace(call, is_strict=False) if task.signature.has_extra_fields(arguments) else call
 
     def _submit(self, call: Call) -> Work[Enqueued]:
         return lambda jobs: jobs.enqueue(call, is_named=self._options.id is not None)
