@@ -73,6 +73,12 @@ class TestWithAWorker:
         assert async_to_sync(describe.aget_result)(result.id) == result
         assert "task_finished SUCCESSFUL" in signals_of(result)
 
+    def test_a_task_has_no_time_limit_but_its_own_and_fails_at_once_after_that(self):
+        assert app.tasks[echo.module_path].settings.time_limit is None
+        result = finished(tasks.outlast.enqueue())
+        assert (result.status, [each.exception_class for each in result.errors]) == ("FAILED", [TimeoutError])
+        assert signals_of(result) == ["task_enqueued READY", "task_finished FAILED", "task_started RUNNING"]
+
     def test_an_exception_fails_the_task_at_once(self):
         result = finished(divide.enqueue(number=0))
         (error,) = result.errors

@@ -35,7 +35,7 @@ TASK_OPTIONS: Final = tuple(
 )
 """The options of `@app.task` for which Django has none of its own."""
 _WITHOUT_RETRIES: Final = {"retries": 3, "fail_on": BaseException}
-"""Django retries no exception. The retries are for lost workers and for the time limit."""
+"""Django retries no exception. The retries are for lost workers."""
 _SCHEDULE: Final = ("cron", "every", "timezone", "overlap")
 
 _log: Final = logging.getLogger("millpond")
@@ -120,7 +120,8 @@ def _is_known(name: str, task: Task[Any, Any]) -> bool:
 
 
 def _options_of(task: Task[Any, Any], backend: Registering) -> dict[str, Any]:
-    options = {name: value for name, value in backend.options.items() if name in TASK_OPTIONS}
+    options: dict[str, Any] = {"time_limit": None}  # as on Django's own backends
+    options |= {name: value for name, value in backend.options.items() if name in TASK_OPTIONS}
     options |= {name: value for name in TASK_OPTIONS if (value := getattr(task, name, ...)) is not ...}
     return options if "retries" in options else options | _WITHOUT_RETRIES
 

@@ -13,6 +13,7 @@ from django.utils import timezone
 from msgspec import json
 from msgspec.structs import replace
 
+from millpond import _system
 from millpond._core.tasks.call import encode
 from millpond._core.tasks.jobs import UNKNOWN, Jobs
 from millpond._core.tasks.port import Put
@@ -46,7 +47,7 @@ def body_of(task: Task[Any, Any], sender: type, name: str) -> Callable[..., Any]
         result = attempt.begin(app.session.call(attempt.note_start))
         signals.task_started.send_robust(sender, task_result=result)
         try:
-            value = plain(attempt.function())
+            value = attempt.checked(attempt.function())
         except BaseException as error:  # Django's logger wants the signal inside the handler; re-raised
             if attempt.fail(error):
                 signals.task_finished.send_robust(sender, task_result=result)
@@ -59,7 +60,7 @@ def body_of(task: Task[Any, Any], sender: type, name: str) -> Callable[..., Any]
         result = attempt.begin(await app.session.acall(attempt.note_start))
         await signals.task_started.asend_robust(sender, task_result=result)
         try:
-            value = plain(await attempt.function())
+            value = attempt.checked(await attempt.function())
         except BaseException as error:  # as in `run`
             if attempt.fail(error):
                 await signals.task_finished.asend_robust(sender, task_result=result)
@@ -106,6 +107,16 @@ class _Attempt:
         self.function: Callable[[], Any] = partial(self._task.func, *context, *args, **kwargs)
         return self._result
 
+    @property
+    def _is_late(self) -> bool:
+        return _system.monotonic() >= self._job.limit_at
+
+    def checked(self, value: object) -> Any:
+        """Return what is stored of a result. After the time limit there is none, and the signal says so."""
+        if self._is_late:
+            raise TimeoutError("the job took longer than its time limit")
+        return plain(value)
+
     def succeed(self, value: object) -> Any:
         done = TaskResultStatus.SUCCESSFUL
         return changed(self._result, status=done, finished_at=timezone.now(), _return_value=value)
@@ -113,7 +124,7 @@ class _Attempt:
     def fail(self, error: BaseException) -> bool:
         """Returns whether the job has failed for good, and will not be tried again."""
         is_last = self._job.is_last_attempt or isinstance(error, (Fail, *self._settings.fail_on))
-        if not is_last or isinstance(error, Snooze) or self._job.cancelled:
+        if not is_last or isinstance(error, Snooze) or (self._job.cancelled and not self._is_late):
             return False
         path, trace = (
             f"{type(error).__module__}.{type(error).__qualname__}",

@@ -40,12 +40,12 @@ class Overruns:
         """Note that the time of grace has begun."""
         self._is_stopping, self._ends_at = True, self._now() + self._grace_s + LAST_SECONDS
 
-    async def wait(self, job: Current, message: Message[Any, Any], limit_at: float, *, is_last: bool) -> None:
+    async def wait(self, job: Current, message: Message[Any, Any], *, is_last: bool) -> None:
         """Wait until a body has ended, or its worker has to. `is_last`: the time of grace is over."""
         patience_s, was_cancelled = max(self._grace_s, STUCK_SECONDS_MIN), message.is_cancelled
         until = self._now() + LAST_SECONDS if is_last else math.inf
         while is_at_work(job) and self._now() < min(until, self._ends_at):
-            if job not in self.stuck and self._now() >= limit_at + patience_s:
+            if job not in self.stuck and self._now() >= job.limit_at + patience_s:
                 self.stuck[job] = (
                     f"job {job.id} of {job.task} still runs {patience_s:g} s after its time limit"
                 )

@@ -160,10 +160,11 @@ def _from_users_code(trace: TracebackType | None) -> TracebackType | None:
     return first or trace
 
 
-def time_limit_ending(seconds: float | None, remark: str = "") -> Ending:
-    """The ending of an attempt that took too long."""
+def time_limit_ending(task: Task[Any, Any], remark: str = "") -> Ending:
+    """The ending of an attempt that took too long. It is retried, unless the task retries no error."""
+    seconds, kind = task.settings.time_limit, "fail" if BaseException in task.settings.fail_on else "error"
     error = TimeoutError(f"the job took longer than its time limit of {seconds:g} s{remark}")
-    return ending_of("error", error)._replace(cause="time_limit")
+    return ending_of(kind, error)._replace(cause="time_limit")
 
 
 # --- in the processes of the pool -------------------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from contextvars import ContextVar
 from datetime import datetime
@@ -49,6 +50,7 @@ class Current:
         "is_running",
         "is_stopped",
         "last_progress",
+        "limit_at",
     )
 
     def __init__(
@@ -70,6 +72,7 @@ class Current:
         self.is_last_attempt = is_last_attempt
         """Whether the job fails for good if this attempt fails."""
         self.is_running = self.is_stopped = False
+        self.limit_at = math.inf  # when the time limit is over, on the monotonic clock
         self.last_progress: Progress | None = None
 
     @property

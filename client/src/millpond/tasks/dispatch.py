@@ -236,7 +236,8 @@ class Dispatch:
     async def _run(
         self, message: Message[Any, Any], task: Task[Any, Any], job: Current, call: Call
     ) -> Ending:
-        limit_s, started_ms, began = task.settings.time_limit, self._port.now_ms(), self._loop.time()
+        limit_s, started_ms = task.settings.time_limit, self._port.now_ms()
+        job.limit_at = self._loop.time() + (limit_s or math.inf)
         figures = self._metrics.tasks[task.name]
         figures.running += 1
         ending: Ending | None
@@ -255,7 +256,7 @@ class Dispatch:
                 running = body.run_async(task, job, call.arguments)
                 return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(running, self._user.loop))
         except TimeoutError:
-            ending = body.time_limit_ending(limit_s)
+            ending = body.time_limit_ending(task)
         except ChildProcessError as error:
             ending = body.ending_of("error", error)._replace(cause="crash")
         except asyncio.CancelledError:  # somebody has cancelled the job, or else the time of grace is over
@@ -265,11 +266,11 @@ class Dispatch:
             figures.running -= 1
         job.is_stopped = True
         figures.running += 1
-        await self.overruns.wait(job, message, began + (limit_s or math.inf), is_last=ending is None)
+        await self.overruns.wait(job, message, is_last=ending is None)
         figures.running -= 1
         if is_at_work(job) and ending is not None and not message.is_cancelled:
             self.overruns.keep(job, message)
-            ending = body.time_limit_ending(limit_s, REMARK)
+            ending = body.time_limit_ending(task, REMARK)
         elif is_at_work(job) and (message.granted is not None or call.key):
             self.overruns.keep(job, message)
             raise _StillRunning

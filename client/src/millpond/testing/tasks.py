@@ -296,9 +296,7 @@ class _MemorySession(Session):
             if (await asyncio.wait([running], timeout=task.settings.time_limit))[0]:
                 return running.result()
             running.cancel()
-            return body.time_limit_ending(task.settings.time_limit)._replace(
-                started_ms=(await running).started_ms
-            )
+            return body.time_limit_ending(task)._replace(started_ms=(await running).started_ms)
 
         return await run() if _is_awaited.get() else self._loop().run(run())
 

@@ -9,7 +9,7 @@ from django.dispatch import receiver
 
 from millpond.django import app
 from millpond.django.framework import signals
-from millpond.tasks import App
+from millpond.tasks import App, current
 from tests.integration.databases.shop.models import Note
 
 try:
@@ -110,6 +110,12 @@ def succeed_at(context, attempt):
 @task
 def wait_for_note(text):
     while not Note.objects.filter(text=text).exists():
+        time.sleep(0.01)
+
+
+@task(time_limit=2)
+def outlast():
+    while not current().cancelled:
         time.sleep(0.01)
 
 
