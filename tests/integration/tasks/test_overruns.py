@@ -15,7 +15,7 @@ from datetime import timedelta
 
 import pytest
 
-from millpond.tasks import _overruns, current
+from millpond.tasks import JobFailed, _overruns, current
 from tests.integration.tasks.conftest import working
 from tests.support.waiting import WAIT_SECONDS as WAIT
 from tests.support.waiting import block_until
@@ -204,3 +204,37 @@ def test_sigterm_ends_the_command_although_a_body_blocks_its_event_loop(call, ti
             assert "keeps the worker from ending" in worker.stdout.read()
         finally:
             worker.kill()
+
+
+CUT_OFF = """
+import asyncio, os, threading, time
+from millpond.tasks import App, _overruns
+
+_overruns.LAST_SECONDS = 0
+app, begun = App({name!r}, timeout=90, **{where!r}), threading.Barrier(3)
+app.task(name="pay", unique=True, retries=0)(lambda account: (begun.wait(), time.sleep(600)))
+
+async def main():
+    async with app.running(grace=0):
+        await asyncio.to_thread(begun.wait)
+    os._exit(9)
+
+asyncio.run(main())
+"""
+
+
+def test_threads_that_outlast_their_worker_and_die_with_its_process_count_as_lost(real):
+    app = real.app
+    where = (
+        {"directory": str(app.directory)}
+        if app.directory
+        else {"bootstrap": app.connect_options["bootstrap"]}
+    )
+    pay = app.task(name="pay", unique=True, retries=0)(lambda account: None)
+    jobs = pay.enqueue_many([(1,), (2,)]).jobs
+    command = [sys.executable, "-c", CUT_OFF.format(name=app.name, where=where)]
+    assert subprocess.run(command, timeout=WAIT, check=False).returncode == 9
+    real.start()
+    for job in jobs:
+        with pytest.raises(JobFailed, match="WorkerLost"):
+            job.result(WAIT)

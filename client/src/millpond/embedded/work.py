@@ -717,7 +717,10 @@ class _LeaseHolder:
         slot, message.slot = message.slot, 0
         if slot:
             self._taker.begun.pop(slot, None)
-            self._group.running.end(slot)
+            if message.is_in_work and message.outcome is None:
+                message.slot = slot
+            else:
+                self._group.running.end(slot)
             self._taker.arrivals.notify()
 
     def settle(self, message: Message[Any, Any]) -> None:

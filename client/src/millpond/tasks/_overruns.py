@@ -63,6 +63,7 @@ class Overruns:
     def keep(self, job: Current, message: Message[Any, Any]) -> None:
         """Keep the lease of a body that outlasts its worker."""
         _log.warning("job %s of %s still runs, and goes back when it or its process ends", job.id, job.task)
+        message.is_in_work = True
         message.defer()
         self.kept[job] = message
 

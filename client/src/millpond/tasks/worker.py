@@ -35,7 +35,7 @@ from millpond.tasks._executors import watch_executors
 from millpond.tasks._metrics import Metrics, prometheus
 from millpond.tasks._overruns import Overruns
 from millpond.tasks.app import App
-from millpond.tasks.backends.base import Backend, Taker
+from millpond.tasks.backends.base import CONCURRENCY_MAX, Backend, Taker
 from millpond.tasks.backends.thread import ThreadSession
 from millpond.tasks.dispatch import Dispatch, PoolOptions
 from millpond.tasks.hooks import manager_of
@@ -43,7 +43,6 @@ from millpond.wire.errors import InvalidConfig, MillpondError
 from millpond.wire.fair import BY_HEADER, FAIR
 
 CONCURRENCY: Final = 16
-CONCURRENCY_MAX: Final = 1000
 CONNECT_SECONDS: Final = 2.0
 """How long the start of an `async with` block waits for a connection to the cluster."""
 DRAIN_SECONDS: Final = 60.0

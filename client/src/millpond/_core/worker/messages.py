@@ -153,6 +153,7 @@ class Message(Record[K, V], Generic[K, V]):
     """When the message expires, on the clock of the event loop."""
     is_deferred = False
     """Whether `defer` was called."""
+    is_in_work = False  # although it is deferred, so that the death of its worker counts against it
     is_unstarted = False
     """Whether the message was released before a handler had begun it."""
     limit: Limit | None = None

@@ -17,6 +17,7 @@ T = TypeVar("T")
 
 LOST_WAITS: Final = (1.0,) * RETRIES_MAX
 """The retries of the queue itself, which only a lost worker uses. Each task counts its own attempts."""
+CONCURRENCY_MAX: Final = 1000
 CANCEL_SECONDS: Final = 2.0
 """How long `cancel` waits for a running body to stop."""
 

@@ -19,6 +19,7 @@ from millpond._core.tasks.port import Found, History, Outgoing, Place, Put, Repe
 from millpond.runner import Runner
 from millpond.tasks.backends.base import (
     CANCEL_SECONDS,
+    CONCURRENCY_MAX,
     LOST_WAITS,
     Handler,
     RealPort,
@@ -70,7 +71,9 @@ class DirectoryPort(RealPort):
                 self._path / f"{LANE}{lane}", partitions=1, config={"retention_ms": 86_400_000}
             )
             self._queues[lane] = self._stack.enter_context(queue)
-            queue.worker(GROUP).close()  # retention spares what a known group has not settled
+            # Retention spares what a known group has not settled. The terms of this first worker also decide
+            # which jobs count an attempt if the last process has died: all that had begun. It wants no jobs.
+            queue.worker(GROUP, CONCURRENCY_MAX, LOST_WAITS, priorities="background").close()
         return self._queues[lane]
 
     async def close(self) -> None:
