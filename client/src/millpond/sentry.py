@@ -17,7 +17,6 @@ from sentry_sdk.integrations import Integration
 from sentry_sdk.integrations import logging as sentry_logging
 from sentry_sdk.scope import Scope, use_isolation_scope
 
-from millpond._core.worker.messages import RemoteFailure
 from millpond.tasks import Current, FailedAttempt
 from millpond.tasks._trackers import Tracker, trackers
 
@@ -80,7 +79,7 @@ def _described(event: Any, failure: FailedAttempt) -> Any:
     event.setdefault("contexts", {})["job"] = about
     raised = event["exception"]["values"][-1]
     raised["mechanism"] = (raised.get("mechanism") or {}) | {"type": "millpond", "handled": False}
-    if isinstance(failure.exception, RemoteFailure):
+    if failure.exception.__traceback__ is None:
         raised |= {"type": failure.type, "module": failure.module, "value": failure.message}
         if frames := _frames_in(failure.traceback):
             raised["stacktrace"] = {"frames": frames}

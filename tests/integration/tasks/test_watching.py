@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import threading
 import time
+import weakref
 
 import pytest
 from opentelemetry import trace
@@ -163,6 +165,31 @@ def test_a_hook_that_hangs_holds_up_nothing(real, monkeypatch, caplog, *, is_asy
     real.app.task(name="divide", retries=0)(lambda: 1 / 0).enqueue_many([()] * 20)
     with working(real.app):
         block_until(lambda: len(logged(caplog)) == 20 and caplog.text.count(why) >= 13)
+
+
+@pytest.mark.parametrize("real", ["directory"], indirect=True)
+def test_a_slow_hook_keeps_few_frames_and_each_job_that_it_misses_is_named(real, monkeypatch, caplog):
+    monkeypatch.setattr(_listeners, "FRAMES_MAX", 2)
+    monkeypatch.setattr(_listeners, "END_SECONDS", 0)
+    monkeypatch.setattr(_listeners, "HOOK_SECONDS", 10 * WAIT)
+    monkeypatch.setattr("millpond.tasks._failures.LOG.disabled", True)  # its captured records have frames too
+    alive, heard = weakref.WeakSet(), []
+    real.app.on_failure(lambda failure: heard.append(repr(failure.exception)))
+
+    @real.app.on_failure
+    async def hang(_failure):
+        await asyncio.Event().wait()
+
+    @real.app.task(retries=0)
+    def load() -> None:
+        alive.add(_large := threading.Event())
+        raise KeyError(1)
+
+    jobs = load.enqueue_many([()] * 20).jobs
+    with working(real.app):
+        block_until(lambda: heard == ["KeyError(1)"] * 20)
+        block_until(lambda: gc.collect() >= 0 and len(alive) <= 2 + _listeners.CALLS_MAX)
+    assert all(f"hang has not handled job {job.id}" in caplog.text for job in jobs)
 
 
 @pytest.mark.parametrize("hook", [None, lambda: None, lambda _a, _b: None, lambda _failure: (yield)])

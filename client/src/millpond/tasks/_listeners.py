@@ -13,7 +13,7 @@ from typing import Final
 from millpond._transport.runner.job import is_asynchronous
 from millpond._transport.tasks import Tasks
 from millpond.runner import Runner
-from millpond.tasks._failures import Hook, call_async, call_plain, log_failure, name_of
+from millpond.tasks._failures import Hook, call_async, call_plain, log_failure, name_of, without_frames
 from millpond.tasks._trackers import trackers
 from millpond.tasks.app import App
 from millpond.tasks.failure import FailedAttempt
@@ -25,6 +25,8 @@ CALLS_MAX: Final = 4
 """How many calls of one hook run at once."""
 BACKLOG_MAX: Final = 10_000
 """How many failures wait for one hook. Those that are not final may use a tenth of it."""
+FRAMES_MAX: Final = 50
+"""How many of them keep their frames, whose variables can have any size."""
 END_SECONDS: Final = 5.0
 """How long a worker that stops waits for the backlogs."""
 
@@ -74,8 +76,10 @@ class _Listener:
             Context().run(self._tasks.start, self._listen(), "failures")
 
     def add(self, failure: FailedAttempt, context: Context) -> None:
-        if self.backlog.qsize() < (BACKLOG_MAX if failure.is_final else BACKLOG_MAX // 10):
+        if self.backlog.qsize() < min(FRAMES_MAX, BACKLOG_MAX // 10):
             self.backlog.put_nowait((failure, context))
+        elif self.backlog.qsize() < (BACKLOG_MAX if failure.is_final else BACKLOG_MAX // 10):
+            self.backlog.put_nowait((without_frames(failure), context))
         else:
             self._skip(failure, "too many failures wait for it")
 
@@ -109,6 +113,8 @@ class _Listener:
             self._skip(failure, f"it takes longer than {HOOK_SECONDS:g} s")
         except BaseException as error:  # the hook's own, unless this task is cancelled
             if (task := asyncio.current_task()) is None or task.cancelling():
+                if self._hook is not log_failure:  # whose thread goes on
+                    self._skip(failure, "the worker has stopped")
                 raise
             self._skip(failure, repr(error))
 
