@@ -251,3 +251,18 @@ def test_with_opentelemetry_alone_an_attempt_is_a_span_between_caller_and_body(r
         assert spans[job].parent.span_id == request.context.span_id
     assert spans[failed.id].parent is None
     assert spans[failed.id].status.description.startswith("ZeroDivisionError")
+
+
+def test_a_job_waits_only_until_it_first_begins_and_not_while_it_snoozes(real):
+    waits = []
+
+    @real.app.task(name="poll")
+    def poll() -> None:
+        waits.append([*worker.metrics.tasks["poll"].waits.lines("wait", {})])
+        if len(waits) == 1:
+            raise Snooze(0.01)
+
+    with working(real.app) as worker:
+        poll.enqueue().result(WAIT)
+    assert waits == [[*worker.metrics.tasks["poll"].waits.lines("wait", {})]] * 2
+    assert any("wait_count" in line and line.endswith(" 1\n") for line in waits[0])

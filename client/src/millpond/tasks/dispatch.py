@@ -240,6 +240,8 @@ class Dispatch:
         job.limit_at = self._loop.time() + (limit_s or math.inf)
         figures = self._metrics.tasks[task.name]
         figures.running += 1
+        if job.attempt == 1 and not message.may_have_run:  # as it has after a snooze
+            figures.waits.add((started_ms - max(call.enqueued_ms, call.due_ms or 0)) / 1000)
         ending: Ending | None
         self._begun[job] = started_ms, limit_s
         self._has_begun.set()
