@@ -18,7 +18,7 @@ from sentry_sdk.integrations import logging as sentry_logging
 from sentry_sdk.scope import Scope, use_isolation_scope
 
 from millpond.tasks import Current, FailedAttempt
-from millpond.tasks._trackers import Tracker, trackers
+from millpond.tasks._working.trackers import Tracker, trackers
 
 __all__ = ["MillpondIntegration"]
 

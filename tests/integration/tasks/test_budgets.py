@@ -35,7 +35,7 @@ def test_the_tasks_of_a_queue_share_its_concurrency_whatever_their_rates(real):
 
 @pytest.mark.parametrize("options", [{}, {"limit": 1}])
 def test_a_job_that_went_back_keeps_its_token_and_gets_a_turn_beside_a_backlog(real, options, monkeypatch):
-    monkeypatch.setattr("millpond.tasks._budgets.KEPT_SECONDS", WAIT)
+    monkeypatch.setattr("millpond.tasks._working.budgets.KEPT_SECONDS", WAIT)
     begun, steps = [], threading.Semaphore(0)
 
     @real.app.task
@@ -99,7 +99,7 @@ def test_a_task_that_waits_for_the_pool_holds_no_place_of_its_queue(real, tmp_pa
 def test_only_quick_jobs_are_prefetched_since_a_death_counts_against_them(real, is_quick, monkeypatch):
     monkeypatch.setattr("millpond._core.worker.prefetcher.Prefetcher._update_pace", lambda *_: None)
     if is_quick:
-        monkeypatch.setattr("millpond.tasks._budgets.QUICK_WITHOUT_RETRIES_SECONDS", WAIT)
+        monkeypatch.setattr("millpond.tasks._working.budgets.QUICK_WITHOUT_RETRIES_SECONDS", WAIT)
     waiting = []
 
     @real.app.task(retries=0)

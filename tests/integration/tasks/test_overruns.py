@@ -15,7 +15,8 @@ from datetime import timedelta
 
 import pytest
 
-from millpond.tasks import JobFailed, _overruns, current
+from millpond.tasks import JobFailed, current
+from millpond.tasks._working import overruns
 from tests.integration.tasks.conftest import working
 from tests.support.waiting import WAIT_SECONDS as WAIT
 from tests.support.waiting import block_until
@@ -23,8 +24,8 @@ from tests.support.waiting import block_until
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
-    monkeypatch.setattr(_overruns, "STUCK_SECONDS_MIN", 0.3)
-    monkeypatch.setattr(_overruns, "LAST_SECONDS", 0.1)
+    monkeypatch.setattr(overruns, "STUCK_SECONDS_MIN", 0.3)
+    monkeypatch.setattr(overruns, "LAST_SECONDS", 0.1)
 
 
 class Stubborn:
@@ -112,9 +113,10 @@ def test_a_call_that_still_waits_for_a_thread_ends_with_its_coroutine(real):
 SHOP = """
 import fcntl, os, time
 from millpond.cli import supervising
-from millpond.tasks import App, _overruns
+from millpond.tasks import App
+from millpond.tasks._working import overruns
 
-_overruns.STUCK_SECONDS_MIN = 0
+overruns.STUCK_SECONDS_MIN = 0
 supervising.END_SECONDS = 2
 app = App({name!r}, timeout=90, directory={directory!r})
 app.on_failure(lambda failure: print(failure.cause, failure.attempt, failure.is_final, flush=True))
@@ -171,9 +173,10 @@ def test_the_command_replaces_a_process_whose_body_never_ends(real, prefix, retr
 BLOCKED = """
 import sqlite3, time
 from millpond.cli import supervising
-from millpond.tasks import App, _overruns
+from millpond.tasks import App
+from millpond.tasks._working import overruns
 
-_overruns.STUCK_SECONDS_MIN = _overruns.LAST_SECONDS = 0
+overruns.STUCK_SECONDS_MIN = overruns.LAST_SECONDS = 0
 supervising.END_SECONDS = 2
 app = App("shop", directory="jobs")
 
@@ -208,9 +211,10 @@ def test_sigterm_ends_the_command_although_a_body_blocks_its_event_loop(call, ti
 
 CUT_OFF = """
 import asyncio, os, threading, time
-from millpond.tasks import App, _overruns
+from millpond.tasks import App
+from millpond.tasks._working import overruns
 
-_overruns.LAST_SECONDS = 0
+overruns.LAST_SECONDS = 0
 app, begun = App({name!r}, timeout=90, **{where!r}), threading.Barrier(3)
 app.task(name="pay", unique=True, retries=0)(lambda account: (begun.wait(), time.sleep(600)))
 

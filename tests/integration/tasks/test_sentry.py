@@ -19,9 +19,10 @@ import asyncio, logging, os, sys
 import sentry_sdk
 from sentry_sdk.integrations.logging import LoggingIntegration
 from millpond.sentry import MillpondIntegration
-from millpond.tasks import App, _listeners
+from millpond.tasks import App
+from millpond.tasks._working import listeners
 
-_listeners.END_SECONDS = 90
+listeners.END_SECONDS = 90
 ours = MillpondIntegration(retries=sys.argv[2] == "True")
 sentry_sdk.init(
     sys.argv[1],

@@ -17,8 +17,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from millpond._core.tasks.attempts import Attempts
 from millpond.errors import OperationTimeout
-from millpond.tasks import App, Snooze, _listeners
-from millpond.tasks._abandoned import stand_in
+from millpond.tasks import App, Snooze
+from millpond.tasks._working import listeners
+from millpond.tasks._working.abandoned import stand_in
 from tests.integration.tasks import bodies
 from tests.integration.tasks.conftest import working
 from tests.integration.tasks.test_processes import program
@@ -154,8 +155,8 @@ def test_a_job_that_fits_no_worker_is_told_only_at_its_end(millpond_tasks):
     ("bound", "value", "why"), [("BACKLOG_MAX", 3, "too many"), ("HOOK_SECONDS", 0.01, "it takes")]
 )
 def test_a_hook_that_hangs_holds_up_nothing(real, monkeypatch, caplog, *, is_async, bound, value, why):
-    monkeypatch.setattr(_listeners, bound, value)
-    monkeypatch.setattr(_listeners, "END_SECONDS", 0)
+    monkeypatch.setattr(listeners, bound, value)
+    monkeypatch.setattr(listeners, "END_SECONDS", 0)
     real.stack.callback((go := threading.Event()).set)
 
     async def hang(_failure):
@@ -169,10 +170,12 @@ def test_a_hook_that_hangs_holds_up_nothing(real, monkeypatch, caplog, *, is_asy
 
 @pytest.mark.parametrize("real", ["directory"], indirect=True)
 def test_a_slow_hook_keeps_few_frames_and_each_job_that_it_misses_is_named(real, monkeypatch, caplog):
-    monkeypatch.setattr(_listeners, "FRAMES_MAX", 2)
-    monkeypatch.setattr(_listeners, "END_SECONDS", 0)
-    monkeypatch.setattr(_listeners, "HOOK_SECONDS", 10 * WAIT)
-    monkeypatch.setattr("millpond.tasks._failures.LOG.disabled", True)  # its captured records have frames too
+    monkeypatch.setattr(listeners, "FRAMES_MAX", 2)
+    monkeypatch.setattr(listeners, "END_SECONDS", 0)
+    monkeypatch.setattr(listeners, "HOOK_SECONDS", 10 * WAIT)
+    monkeypatch.setattr(
+        "millpond.tasks._working.failures.LOG.disabled", True
+    )  # its captured records have frames too
     alive, heard = weakref.WeakSet(), []
     real.app.on_failure(lambda failure: heard.append(repr(failure.exception)))
 
@@ -188,7 +191,7 @@ def test_a_slow_hook_keeps_few_frames_and_each_job_that_it_misses_is_named(real,
     jobs = load.enqueue_many([()] * 20).jobs
     with working(real.app):
         block_until(lambda: heard == ["KeyError(1)"] * 20)
-        block_until(lambda: gc.collect() >= 0 and len(alive) <= 2 + _listeners.CALLS_MAX)
+        block_until(lambda: gc.collect() >= 0 and len(alive) <= 2 + listeners.CALLS_MAX)
     assert all(f"hang has not handled job {job.id}" in caplog.text for job in jobs)
 
 

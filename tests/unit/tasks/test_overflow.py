@@ -6,7 +6,7 @@ from statistics import mean
 
 import pytest
 
-from millpond.tasks._overflow import DELAY_SECONDS_MAX, OFFERS_MIN, Overflow
+from millpond.tasks._working.overflow import DELAY_SECONDS_MAX, OFFERS_MIN, Overflow
 
 
 def congested(jobs, seconds):

@@ -17,8 +17,8 @@ from typing import Final
 
 from millpond import _system
 from millpond.cli.liveness import answering
-from millpond.tasks._metrics import prometheus
-from millpond.tasks._trackers import trackers
+from millpond.tasks._working.metrics import prometheus
+from millpond.tasks._working.trackers import trackers
 from millpond.tasks.worker import Worker
 
 POLL_SECONDS: Final = 0.5

@@ -27,7 +27,7 @@ from millpond._transport.runner.job import (
     needs_awaiting,
     surrounded,
 )
-from millpond.tasks._trackers import trackers
+from millpond.tasks._working.trackers import trackers
 from millpond.tasks.app import App, apps
 from millpond.tasks.context import Current, Fail, Snooze, running
 from millpond.tasks.hooks import LoopUser, enter_lifespans, manager_of

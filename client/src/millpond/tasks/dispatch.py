@@ -28,14 +28,14 @@ from millpond._transport.runner.job import JOBS_LOG
 from millpond._transport.tasks import Tasks
 from millpond.runner import Runner
 from millpond.tasks import body
-from millpond.tasks._abandoned import REMARK, stand_in
-from millpond.tasks._budgets import Gate
-from millpond.tasks._executors import is_at_work
-from millpond.tasks._failures import claim_telling, failure_of_batch, failures_of, final_failures
-from millpond.tasks._listeners import Listeners
-from millpond.tasks._metrics import Metrics
-from millpond.tasks._overruns import Overruns
-from millpond.tasks._spans import in_span
+from millpond.tasks._working.abandoned import REMARK, stand_in
+from millpond.tasks._working.budgets import Gate
+from millpond.tasks._working.executors import is_at_work
+from millpond.tasks._working.failures import claim_telling, failure_of_batch, failures_of, final_failures
+from millpond.tasks._working.listeners import Listeners
+from millpond.tasks._working.metrics import Metrics
+from millpond.tasks._working.overruns import Overruns
+from millpond.tasks._working.spans import in_span
 from millpond.tasks.app import App
 from millpond.tasks.context import Current
 from millpond.tasks.failure import FailedAttempt

@@ -11,7 +11,7 @@ from millpond._core.tasks.errands import purpose_of
 from millpond._core.tasks.jobs import UNKNOWN
 from millpond._core.tasks.port import Lease
 from millpond._core.tasks.status import Progress
-from millpond.tasks._abandoned import waits_for_retry
+from millpond.tasks._working.abandoned import waits_for_retry
 from millpond.tasks.app import App
 from millpond.tasks.body import ending_of
 from millpond.tasks.context import Current

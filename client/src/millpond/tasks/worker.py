@@ -30,10 +30,10 @@ from millpond._core.timestamps import seconds
 from millpond._transport.runner import running as runner
 from millpond._transport.runner.termination import has_signal, on_sigterm
 from millpond._transport.tasks import Tasks, end
-from millpond.tasks._budgets import Budget, Gate
-from millpond.tasks._executors import watch_executors
-from millpond.tasks._metrics import Metrics, prometheus
-from millpond.tasks._overruns import Overruns
+from millpond.tasks._working.budgets import Budget, Gate
+from millpond.tasks._working.executors import watch_executors
+from millpond.tasks._working.metrics import Metrics, prometheus
+from millpond.tasks._working.overruns import Overruns
 from millpond.tasks.app import App
 from millpond.tasks.backends.base import CONCURRENCY_MAX, Backend, Taker
 from millpond.tasks.backends.thread import ThreadSession

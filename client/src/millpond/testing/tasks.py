@@ -21,7 +21,13 @@ from millpond._core.tasks.port import Put
 from millpond._core.tasks.releases import declare_alone
 from millpond._core.tasks.status import JOB, JobInfo, Progress, Status, time_of
 from millpond.tasks import body, session
-from millpond.tasks._failures import call_async, call_plain, failure_of_batch, failures_of, log_failure
+from millpond.tasks._working.failures import (
+    call_async,
+    call_plain,
+    failure_of_batch,
+    failures_of,
+    log_failure,
+)
 from millpond.tasks.app import App, apps
 from millpond.tasks.backends.memory import Clock, MemoryMessage, MemoryPort
 from millpond.tasks.context import Current

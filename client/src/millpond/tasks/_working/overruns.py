@@ -11,7 +11,7 @@ import math
 from typing import Any, Final
 
 from millpond._core.worker.messages import Message
-from millpond.tasks._executors import is_at_work
+from millpond.tasks._working.executors import is_at_work
 from millpond.tasks.context import Current
 
 STUCK_SECONDS_MIN: Final = 5.0

@@ -13,8 +13,15 @@ from typing import Final
 from millpond._transport.runner.job import is_asynchronous
 from millpond._transport.tasks import Tasks
 from millpond.runner import Runner
-from millpond.tasks._failures import Hook, call_async, call_plain, log_failure, name_of, without_frames
-from millpond.tasks._trackers import trackers
+from millpond.tasks._working.failures import (
+    Hook,
+    call_async,
+    call_plain,
+    log_failure,
+    name_of,
+    without_frames,
+)
+from millpond.tasks._working.trackers import trackers
 from millpond.tasks.app import App
 from millpond.tasks.failure import FailedAttempt
 from millpond.tasks.hooks import LoopUser

@@ -16,7 +16,7 @@ from typing import Any, Final
 from millpond._core.tasks.call import Call
 from millpond._core.worker.messages import SLOTS_MAX, Limit, Message
 from millpond._transport.tasks import Tasks
-from millpond.tasks._overflow import Overflow
+from millpond.tasks._working.overflow import Overflow
 from millpond.tasks.backends.base import Taker
 
 SOON_SECONDS: Final = 0.5
