@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 
 import pytest
 
@@ -34,7 +35,7 @@ def test_the_tasks_of_a_queue_share_its_concurrency_whatever_their_rates(real):
 
 @pytest.mark.parametrize("options", [{}, {"limit": 1}])
 def test_a_job_that_went_back_keeps_its_token_and_gets_a_turn_beside_a_backlog(real, options, monkeypatch):
-    monkeypatch.setattr("millpond.tasks._budgets.KEPT_SECONDS", WAIT)
+    monkeypatch.setattr("millpond.tasks._working.budgets.KEPT_SECONDS", WAIT)
     begun, steps = [], threading.Semaphore(0)
 
     @real.app.task
@@ -68,3 +69,45 @@ def test_a_full_pool_holds_up_no_plain_job_and_leaves_the_rest_to_others(real, q
         assert mail.enqueue().result(WAIT) == "sent"
     (tmp_path / "go").touch()
     assert {(job.result(WAIT), job.info().attempts) for job in jobs} == {(None, 1)}
+
+
+@pytest.mark.parametrize("real", ["directory"], indirect=True)
+def test_workers_with_room_get_jobs_in_turn(real):
+    mail = real.app.task(name="mail")(lambda: None)
+    workers = real.start(), real.start()
+    for _ in range(6):
+        mail.enqueue().result(WAIT)
+    assert [each.metrics.tasks["mail"].done for each in workers] == [3, 3]
+
+
+def test_a_task_that_waits_for_the_pool_holds_no_place_of_its_queue(real, tmp_path, monkeypatch):
+    render = bodies.in_pool(real.app, bodies.render, monkeypatch, queue="video")
+    rated = bodies.in_pool(real.app, bodies.misbehave, monkeypatch, rate=100, retries=0)
+    mail = real.app.task(name="mail")(lambda: "sent")
+    worker = real.start(processes=1, concurrency=1)
+    long = render.enqueue(str(tmp_path))
+    block_until(lambda: [*tmp_path.glob("begun-*")])
+    waiting = rated.enqueue("raise")
+    block_until(lambda: any(gate._wanted for gate in worker._gates.values()))
+    assert (mail.enqueue().result(WAIT), long.info().state) == ("sent", "running")
+    (tmp_path / "go").touch()
+    assert real.until_state(waiting, "failed").errors[0].type == "KeyError"
+
+
+@pytest.mark.parametrize("real", ["cluster"], indirect=True)
+@pytest.mark.parametrize("is_quick", [False, True])
+def test_only_quick_jobs_are_prefetched_since_a_death_counts_against_them(real, is_quick, monkeypatch):
+    monkeypatch.setattr("millpond._core.worker.prefetcher.Prefetcher._update_pace", lambda *_: None)
+    if is_quick:
+        monkeypatch.setattr("millpond.tasks._working.budgets.QUICK_WITHOUT_RETRIES_SECONDS", WAIT)
+    waiting = []
+
+    @real.app.task(retries=0)
+    def pay() -> None:
+        time.sleep(0.02)
+        waiting.append(prefetcher.ready)
+
+    prefetcher = real.start(concurrency=2)._takers["default"].pause.__self__._prefetcher
+    prefetcher._pace = 1000
+    pay.enqueue_many([()] * 40).results(WAIT)
+    assert (max(waiting) > 10) == is_quick

@@ -9,12 +9,14 @@ import subprocess
 import sys
 import threading
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 
 import pytest
 
-from millpond.tasks import _overruns, current
+from millpond.tasks import JobFailed, current
+from millpond.tasks._working import overruns
 from tests.integration.tasks.conftest import working
 from tests.support.waiting import WAIT_SECONDS as WAIT
 from tests.support.waiting import block_until
@@ -22,14 +24,14 @@ from tests.support.waiting import block_until
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
-    monkeypatch.setattr(_overruns, "STUCK_SECONDS_MIN", 0.3)
-    monkeypatch.setattr(_overruns, "LAST_SECONDS", 0.1)
+    monkeypatch.setattr(overruns, "STUCK_SECONDS_MIN", 0.3)
+    monkeypatch.setattr(overruns, "LAST_SECONDS", 0.1)
 
 
 class Stubborn:
     """A task with one slot, whose bodies end only after `go`."""
 
-    def __init__(self, world, *, is_async=False, **options):
+    def __init__(self, world, *, kind="plain", **options):
         self.begun, self.go = [], threading.Event()
         world.stack.callback(self.go.set)
 
@@ -43,7 +45,11 @@ class Stubborn:
                 with suppress(asyncio.CancelledError):
                     await asyncio.sleep(0.01)
 
-        self.task = world.app.task(limit=1, unique=True, **options)(coroutine if is_async else plain)
+        async def in_thread(account: int) -> None:
+            await asyncio.to_thread(plain, account)
+
+        body = {"plain": plain, "coroutine": coroutine, "in_thread": in_thread}[kind]
+        self.task = world.app.task(limit=1, unique=True, **options)(body)
         self.probe = world.app.task(name="probe", limit=1)(lambda: None)
         self.job = self.task.enqueue(1)
 
@@ -59,13 +65,13 @@ class Stubborn:
         other.result(WAIT)
 
 
-@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("kind", ["plain", "coroutine", "in_thread"])
 @pytest.mark.parametrize("cancels", [False, True])
-def test_a_stuck_body_keeps_its_place_and_makes_its_worker_unhealthy(real, is_async, cancels, monkeypatch):
+def test_a_stuck_body_keeps_its_place_and_makes_its_worker_unhealthy(real, kind, cancels, monkeypatch):
     monkeypatch.setattr(
         f"millpond.tasks.backends.{'directory' if real.app.directory else 'cluster'}.CANCEL_SECONDS", 0.01
     )
-    stubborn = Stubborn(real, is_async=is_async, time_limit=0.5, retries=[0] * 5)
+    stubborn = Stubborn(real, kind=kind, time_limit=0.5, retries=[0] * 5)
     worker = real.start(grace=0)
     block_until(lambda: stubborn.begun)
     if cancels:
@@ -89,12 +95,28 @@ def test_a_thread_that_outlasts_its_worker_keeps_its_place(real, time_limit):
     assert {each.type for each in info.errors} == ({"TimeoutError"} if time_limit else set())
 
 
+@pytest.mark.parametrize("real", ["directory"], indirect=True)
+def test_a_call_that_still_waits_for_a_thread_ends_with_its_coroutine(real):
+    go, calls = threading.Event(), []
+
+    @real.app.task(time_limit=0.2, retries=0)
+    async def queued() -> None:
+        await asyncio.get_running_loop().run_in_executor(executor, calls.append, 1)
+
+    with ThreadPoolExecutor(1) as executor, working(real.app):
+        executor.submit(go.wait, 2 * WAIT)
+        real.until_state(queued.enqueue(), "failed")
+        go.set()
+    assert calls == []
+
+
 SHOP = """
 import fcntl, os, time
 from millpond.cli import supervising
-from millpond.tasks import App, _overruns
+from millpond.tasks import App
+from millpond.tasks._working import overruns
 
-_overruns.STUCK_SECONDS_MIN = 0
+overruns.STUCK_SECONDS_MIN = 0
 supervising.END_SECONDS = 2
 app = App({name!r}, timeout=90, directory={directory!r})
 app.on_failure(lambda failure: print(failure.cause, failure.attempt, failure.is_final, flush=True))
@@ -146,3 +168,77 @@ def test_the_command_replaces_a_process_whose_body_never_ends(real, prefix, retr
         finally:
             worker.kill()
             print(log.read_text())
+
+
+BLOCKED = """
+import sqlite3, time
+from millpond.cli import supervising
+from millpond.tasks import App
+from millpond.tasks._working import overruns
+
+overruns.STUCK_SECONDS_MIN = overruns.LAST_SECONDS = 0
+supervising.END_SECONDS = 2
+app = App("shop", directory="jobs")
+
+def wait_in_c():
+    (holder := sqlite3.connect("db")).execute("BEGIN EXCLUSIVE")
+    sqlite3.connect("db", timeout=600).execute("BEGIN EXCLUSIVE")
+
+@app.task(time_limit={time_limit})
+async def block() -> None:
+    print("hanging", flush=True)
+    {call}
+
+block.enqueue()
+"""
+
+
+@pytest.mark.parametrize(("call", "time_limit"), [("time.sleep(600)", None), ("wait_in_c()", 2)])
+def test_sigterm_ends_the_command_although_a_body_blocks_its_event_loop(call, time_limit, tmp_path):
+    (tmp_path / "shop.py").write_text(BLOCKED.format(call=call, time_limit=time_limit))
+    command = [sys.executable, "-m", "millpond", "tasks", "run", "shop:app", "--grace=0"]
+    with subprocess.Popen(
+        command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    ) as worker:
+        try:
+            assert any(("a job is stuck" if time_limit else "hanging") in line for line in worker.stdout)
+            worker.send_signal(signal.SIGTERM)
+            assert worker.wait(WAIT) == 1
+            assert "keeps the worker from ending" in worker.stdout.read()
+        finally:
+            worker.kill()
+
+
+CUT_OFF = """
+import asyncio, os, threading, time
+from millpond.tasks import App
+from millpond.tasks._working import overruns
+
+overruns.LAST_SECONDS = 0
+app, begun = App({name!r}, timeout=90, **{where!r}), threading.Barrier(3)
+app.task(name="pay", unique=True, retries=0)(lambda account: (begun.wait(), time.sleep(600)))
+
+async def main():
+    async with app.running(grace=0):
+        await asyncio.to_thread(begun.wait)
+    os._exit(9)
+
+asyncio.run(main())
+"""
+
+
+def test_threads_that_outlast_their_worker_and_die_with_its_process_count_as_lost(real):
+    app = real.app
+    where = (
+        {"directory": str(app.directory)}
+        if app.directory
+        else {"bootstrap": app.connect_options["bootstrap"]}
+    )
+    pay = app.task(name="pay", unique=True, retries=0)(lambda account: None)
+    jobs = pay.enqueue_many([(1,), (2,)]).jobs
+    command = [sys.executable, "-c", CUT_OFF.format(name=app.name, where=where)]
+    assert subprocess.run(command, timeout=WAIT, check=False).returncode == 9
+    real.start()
+    for job in jobs:
+        with pytest.raises(JobFailed, match="WorkerLost"):
+            job.result(WAIT)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import threading
 import time
+import weakref
 
 import pytest
 from opentelemetry import trace
@@ -13,12 +15,16 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from prometheus_client.parser import text_string_to_metric_families
 
-from millpond.tasks import App, Snooze, _listeners
+from millpond._core.tasks.attempts import Attempts
+from millpond.errors import OperationTimeout
+from millpond.tasks import App, Snooze
+from millpond.tasks._working import listeners
+from millpond.tasks._working.abandoned import stand_in
 from tests.integration.tasks import bodies
 from tests.integration.tasks.conftest import working
 from tests.integration.tasks.test_processes import program
 from tests.support.waiting import WAIT_SECONDS as WAIT
-from tests.support.waiting import block_until
+from tests.support.waiting import block_until, until
 
 
 def heard_by(app):
@@ -93,6 +99,46 @@ def test_the_next_worker_tells_of_one_that_died(real, retries, tmp_path):
     assert [(each.cause, each.attempt, each.is_final) for each in heard] == [("lost", 1, not retries)]
 
 
+@pytest.mark.parametrize("returns", [False, True])
+def test_a_final_failure_is_told_once_if_its_worker_loses_the_lease(real, returns, monkeypatch):
+    heard, settle = heard_by(real.app), Attempts._settle
+
+    async def cut_off(attempts, call, lease, status, ended=None):
+        if ended is None or lease.is_redriven:
+            return await settle(attempts, call, lease, status, ended)
+        lease.release()
+        if returns:  # a broker confirms the rejection of what is a dead letter already
+            await until(lambda: heard)
+            await settle(attempts, call, late := stand_in(lease), status, ended._replace(lease=late))
+        return status
+
+    monkeypatch.setattr(Attempts, "_settle", cut_off)
+    job = real.app.task(name="divide", retries=0)(lambda: 1 / 0).enqueue()
+    with working(real.app):
+        real.until_state(job, "failed")
+    job.retry()
+    with working(real.app):
+        real.until_state(job, "failed")
+    told = [(each.type, each.attempt) for each in heard if each.is_final]
+    assert told == [("ZeroDivisionError", 1), ("ZeroDivisionError", 2)]
+
+
+@pytest.mark.parametrize("real", ["directory"], indirect=True)
+def test_a_stored_failure_is_told_while_the_rest_of_its_write_is_repeated(real, monkeypatch):
+    heard, finish = heard_by(real.app), Attempts.finish
+
+    async def in_part(attempts, batch):
+        await finish(attempts, batch)
+        raise OperationTimeout(what="the rest", timeout=1)
+
+    monkeypatch.setattr(Attempts, "finish", in_part)
+    monkeypatch.setattr("millpond.tasks.dispatch.AGAIN_SECONDS", 10 * WAIT)
+    monkeypatch.setattr("millpond.tasks.dispatch.STORE_SECONDS", 0)
+    real.app.task(name="divide", retries=[0])(lambda: 1 / 0).enqueue()
+    with working(real.app):
+        block_until(lambda: len(heard) == 2)
+
+
 def test_a_job_that_fits_no_worker_is_told_only_at_its_end(millpond_tasks):
     heard = heard_by(app := App("shop"))
     app.send(App("shop").task(name="new")(lambda: None).prepare())
@@ -109,8 +155,8 @@ def test_a_job_that_fits_no_worker_is_told_only_at_its_end(millpond_tasks):
     ("bound", "value", "why"), [("BACKLOG_MAX", 3, "too many"), ("HOOK_SECONDS", 0.01, "it takes")]
 )
 def test_a_hook_that_hangs_holds_up_nothing(real, monkeypatch, caplog, *, is_async, bound, value, why):
-    monkeypatch.setattr(_listeners, bound, value)
-    monkeypatch.setattr(_listeners, "END_SECONDS", 0)
+    monkeypatch.setattr(listeners, bound, value)
+    monkeypatch.setattr(listeners, "END_SECONDS", 0)
     real.stack.callback((go := threading.Event()).set)
 
     async def hang(_failure):
@@ -120,6 +166,33 @@ def test_a_hook_that_hangs_holds_up_nothing(real, monkeypatch, caplog, *, is_asy
     real.app.task(name="divide", retries=0)(lambda: 1 / 0).enqueue_many([()] * 20)
     with working(real.app):
         block_until(lambda: len(logged(caplog)) == 20 and caplog.text.count(why) >= 13)
+
+
+@pytest.mark.parametrize("real", ["directory"], indirect=True)
+def test_a_slow_hook_keeps_few_frames_and_each_job_that_it_misses_is_named(real, monkeypatch, caplog):
+    monkeypatch.setattr(listeners, "FRAMES_MAX", 2)
+    monkeypatch.setattr(listeners, "END_SECONDS", 0)
+    monkeypatch.setattr(listeners, "HOOK_SECONDS", 10 * WAIT)
+    monkeypatch.setattr(
+        "millpond.tasks._working.failures.LOG.disabled", True
+    )  # its captured records have frames too
+    alive, heard = weakref.WeakSet(), []
+    real.app.on_failure(lambda failure: heard.append(repr(failure.exception)))
+
+    @real.app.on_failure
+    async def hang(_failure):
+        await asyncio.Event().wait()
+
+    @real.app.task(retries=0)
+    def load() -> None:
+        alive.add(_large := threading.Event())
+        raise KeyError(1)
+
+    jobs = load.enqueue_many([()] * 20).jobs
+    with working(real.app):
+        block_until(lambda: heard == ["KeyError(1)"] * 20)
+        block_until(lambda: gc.collect() >= 0 and len(alive) <= 2 + listeners.CALLS_MAX)
+    assert all(f"hang has not handled job {job.id}" in caplog.text for job in jobs)
 
 
 @pytest.mark.parametrize("hook", [None, lambda: None, lambda _a, _b: None, lambda _failure: (yield)])
@@ -181,3 +254,18 @@ def test_with_opentelemetry_alone_an_attempt_is_a_span_between_caller_and_body(r
         assert spans[job].parent.span_id == request.context.span_id
     assert spans[failed.id].parent is None
     assert spans[failed.id].status.description.startswith("ZeroDivisionError")
+
+
+def test_a_job_waits_only_until_it_first_begins_and_not_while_it_snoozes(real):
+    waits = []
+
+    @real.app.task(name="poll")
+    def poll() -> None:
+        waits.append([*worker.metrics.tasks["poll"].waits.lines("wait", {})])
+        if len(waits) == 1:
+            raise Snooze(0.01)
+
+    with working(real.app) as worker:
+        poll.enqueue().result(WAIT)
+    assert waits == [[*worker.metrics.tasks["poll"].waits.lines("wait", {})]] * 2
+    assert any("wait_count" in line and line.endswith(" 1\n") for line in waits[0])

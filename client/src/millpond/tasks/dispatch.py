@@ -22,20 +22,21 @@ from millpond._core.tasks.call import Call, decode_call, encode
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.looking import progress_key, start_key
 from millpond._core.tasks.port import Put
-from millpond._core.tasks.status import FAILED_MS, Progress
+from millpond._core.tasks.status import FAILED_MS, Progress, Status
 from millpond._core.worker.messages import Message
 from millpond._runner.failures import DescribedError, Failures
 from millpond._runner.job import JOBS_LOG
 from millpond._runtime.tasks import Tasks
 from millpond.runner import Runner
 from millpond.tasks import body
-from millpond.tasks._abandoned import REMARK, stand_in
-from millpond.tasks._budgets import Gate
-from millpond.tasks._failures import failure_of_batch, failures_of
-from millpond.tasks._listeners import Listeners
-from millpond.tasks._metrics import Metrics
-from millpond.tasks._overruns import Overruns
-from millpond.tasks._spans import in_span
+from millpond.tasks._working.abandoned import REMARK, stand_in
+from millpond.tasks._working.budgets import Gate
+from millpond.tasks._working.executors import is_at_work
+from millpond.tasks._working.failures import claim_telling, failure_of_batch, failures_of, final_failures
+from millpond.tasks._working.listeners import Listeners
+from millpond.tasks._working.metrics import Metrics
+from millpond.tasks._working.overruns import Overruns
+from millpond.tasks._working.spans import in_span
 from millpond.tasks.app import App
 from millpond.tasks.context import Current
 from millpond.tasks.failure import FailedAttempt
@@ -107,6 +108,7 @@ class Dispatch:
             worker_name(),
             find=app.find_info,
             tell=lambda then: self._tell(*failure_of_batch(app.name, then)),
+            failing=self._failing,
         )
         self._user = LoopUser(loop)
         self._loop = asyncio.get_running_loop()
@@ -201,8 +203,7 @@ class Dispatch:
             self._log_ending(ended)
         if message.is_cancelled:  # `cancel` waits for this handler, and then reads the status
             with suppress(MillpondError):  # in which case it writes the status itself
-                await self._attempts.finish([ended])
-                self._tell_failures(ended)
+                await self._finish([ended])
             return
         if message.is_deferred:  # its body still runs
             ended = ended._replace(lease=stand_in(message))
@@ -236,9 +237,12 @@ class Dispatch:
     async def _run(
         self, message: Message[Any, Any], task: Task[Any, Any], job: Current, call: Call
     ) -> Ending:
-        limit_s, started_ms, began = task.settings.time_limit, self._port.now_ms(), self._loop.time()
+        limit_s, started_ms = task.settings.time_limit, self._port.now_ms()
+        job.limit_at = self._loop.time() + (limit_s or math.inf)
         figures = self._metrics.tasks[task.name]
         figures.running += 1
+        if job.attempt == 1 and not message.may_have_run:  # as it has after a snooze
+            figures.waits.add((started_ms - max(call.enqueued_ms, call.due_ms or 0)) / 1000)
         ending: Ending | None
         self._begun[job] = started_ms, limit_s
         self._has_begun.set()
@@ -255,7 +259,7 @@ class Dispatch:
                 running = body.run_async(task, job, call.arguments)
                 return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(running, self._user.loop))
         except TimeoutError:
-            ending = body.time_limit_ending(limit_s)
+            ending = body.time_limit_ending(task)
         except ChildProcessError as error:
             ending = body.ending_of("error", error)._replace(cause="crash")
         except asyncio.CancelledError:  # somebody has cancelled the job, or else the time of grace is over
@@ -265,12 +269,12 @@ class Dispatch:
             figures.running -= 1
         job.is_stopped = True
         figures.running += 1
-        await self.overruns.wait(job, message, began + (limit_s or math.inf), is_last=ending is None)
+        await self.overruns.wait(job, message, is_last=ending is None)
         figures.running -= 1
-        if job.is_running and ending is not None and not message.is_cancelled:
+        if is_at_work(job) and ending is not None and not message.is_cancelled:
             self.overruns.keep(job, message)
-            ending = body.time_limit_ending(limit_s, REMARK)
-        elif job.is_running and (message.granted is not None or call.key):
+            ending = body.time_limit_ending(task, REMARK)
+        elif is_at_work(job) and (message.granted is not None or call.key):
             self.overruns.keep(job, message)
             raise _StillRunning
         if ending is None:  # the job goes back
@@ -288,27 +292,43 @@ class Dispatch:
             while not self._ended:
                 self._has_ended.clear()
                 await self._has_ended.wait()
-            batch = [self._ended.popleft() for _ in range(min(len(self._ended), BATCH_MAX))]
-            left = batch
-            while left:
-                try:
-                    await self._attempts.finish(left)
-                except Exception as error:  # the results exist only here, so no error may drop them
-                    self._note_trouble(error)
-                    await asyncio.sleep(AGAIN_SECONDS)
-                    left = [each for each in left if each.lease.outcome is None]
-                else:
-                    left, self._trouble = [], ""
-            for each in batch:
-                if each.ending.error[0] or each.lease.attempt > 1:
-                    self._tell_failures(each)
-            self._unstored -= len(batch)
-            self._unstored_bytes -= sum(map(_size_of, batch))
-            self._has_stored.set()
+            await self._store([self._ended.popleft() for _ in range(min(len(self._ended), BATCH_MAX))])
 
-    def _tell_failures(self, ended: Ended) -> None:
-        for failure, context in failures_of(self._app.name, ended, ended.lease.attempt):
-            self._tell(failure, context)
+    async def _store(self, batch: list[Ended]) -> None:
+        left = batch
+        while left:
+            try:
+                await self._finish(left)
+            except Exception as error:  # the results exist only here, so no error may drop them
+                self._note_trouble(error)
+                await asyncio.sleep(AGAIN_SECONDS)
+                left = [each for each in left if each.lease.outcome is None]
+            else:
+                left, self._trouble = [], ""
+        self._unstored -= len(batch)
+        self._unstored_bytes -= sum(map(_size_of, batch))
+        self._has_stored.set()
+
+    async def _finish(self, batch: list[Ended]) -> None:
+        try:
+            await self._attempts.finish(batch)
+        finally:  # some may be settled, whatever has become of the others
+            for each in batch:
+                lease = each.lease
+                if (each.ending.error[0] or lease.attempt > 1) and lease.outcome not in (None, "reject"):
+                    for event in failures_of(self._app.name, each, lease.attempt):
+                        self._tell(*event)
+
+    @asynccontextmanager
+    async def _failing(self, status: Status, ended: Ended | None) -> AsyncIterator[None]:
+        is_first = True  # in doubt, twice is better than never
+        try:
+            with suppress(MillpondError):
+                is_first = await claim_telling(self._port, status)
+            yield
+        finally:
+            for event in final_failures(self._app.name, status, ended) if is_first else ():
+                self._tell(*event)
 
     def _tell(self, failure: FailedAttempt, context: Context) -> None:
         self._metrics.count_failure(failure)

@@ -28,13 +28,14 @@ from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.releases import LOOK_MS, Declarer
 from millpond._core.timestamps import seconds
 from millpond._runner import running as runner
-from millpond._runner.termination import on_sigterm
+from millpond._runner.termination import has_signal, on_sigterm
 from millpond._runtime.tasks import Tasks, end
-from millpond.tasks._budgets import Budget, Gate
-from millpond.tasks._metrics import Metrics, prometheus
-from millpond.tasks._overruns import Overruns
+from millpond.tasks._working.budgets import Budget, Gate
+from millpond.tasks._working.executors import watch_executors
+from millpond.tasks._working.metrics import Metrics, prometheus
+from millpond.tasks._working.overruns import Overruns
 from millpond.tasks.app import App
-from millpond.tasks.backends.base import Backend, Taker
+from millpond.tasks.backends.base import CONCURRENCY_MAX, Backend, Taker
 from millpond.tasks.backends.thread import ThreadSession
 from millpond.tasks.dispatch import Dispatch, PoolOptions
 from millpond.tasks.hooks import manager_of
@@ -42,7 +43,6 @@ from millpond.wire.errors import InvalidConfig, MillpondError
 from millpond.wire.fair import BY_HEADER, FAIR
 
 CONCURRENCY: Final = 16
-CONCURRENCY_MAX: Final = 1000
 CONNECT_SECONDS: Final = 2.0
 """How long the start of an `async with` block waits for a connection to the cluster."""
 DRAIN_SECONDS: Final = 60.0
@@ -103,6 +103,7 @@ class Worker:
         self._takers: dict[str, Taker] = {}
         self._drained = threading.Event()
         self.is_interrupted = False  # by SIGTERM or Ctrl-C
+        self.has_signal: Callable[[], bool] = bool  # the same, while a body blocks the event loop
         self._gates: dict[str, Gate] = {}
         self._dispatch: Dispatch | None = None
         self._obstacle = "it has not started"
@@ -128,11 +129,13 @@ class Worker:
         self._infos = [task.info for task in app.tasks.values()]  # a wrong annotation raises here
         async with AsyncExitStack() as stack:
             if isinstance(session, ThreadSession):  # in tests, `drain` and `result` run the jobs
+                watch_executors(loop)
                 session.workers += 1
                 stack.callback(lambda: setattr(session, "workers", session.workers - 1))
                 for hook in app.lifespans:
                     await _enter_lifespan(stack, hook, app)
                 stack.enter_context(on_sigterm(self._interrupt, loop))
+                self.has_signal = partial(has_signal, loop)
             tasks = Tasks("worker")
             stack.push_async_callback(tasks.stop)
             self._serving = tasks.start(self._serve_or_fail(loop), "tasks")
@@ -212,6 +215,7 @@ class Worker:
     async def _end(self) -> None:
         self.stop()
         await asyncio.wait([self._serving])
+        self._drained.set()  # also if it has never begun
 
     def _interrupt(self) -> None:
         self.is_interrupted = True
@@ -341,8 +345,9 @@ class Worker:
         is_mixed = not (own and all(task.settings.is_in_process for task in own))
         concurrency = self._concurrency if is_mixed else self._pool_concurrency
         fair = BY_HEADER + FAIR if any(task.info.fair for task in own) else None
+        all_retry = all(task.settings.waits for task in own)
         async with backend.taker(lane, concurrency, rate, fair) as taker:
-            gate = Gate(queue, pool, taker.pause, is_mixed=is_mixed, has_rate=rate is not None)
+            gate = Gate(queue, pool, taker, is_mixed=is_mixed, has_rate=rate is not None, all_retry=all_retry)
             self._takers[lane], self._gates[lane] = taker, gate
             yield taker, gate
 

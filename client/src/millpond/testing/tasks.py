@@ -23,7 +23,13 @@ from millpond._core.tasks.port import Put
 from millpond._core.tasks.releases import declare_alone
 from millpond._core.tasks.status import JOB, JobInfo, Progress, Status, time_of
 from millpond.tasks import body, session
-from millpond.tasks._failures import call_async, call_plain, failure_of_batch, failures_of, log_failure
+from millpond.tasks._working.failures import (
+    call_async,
+    call_plain,
+    failure_of_batch,
+    failures_of,
+    log_failure,
+)
 from millpond.tasks.app import App, apps
 from millpond.tasks.backends.memory import Clock, MemoryMessage, MemoryPort
 from millpond.tasks.context import Current
@@ -298,9 +304,7 @@ class _MemorySession(Session):
             if (await asyncio.wait([running], timeout=task.settings.time_limit))[0]:
                 return running.result()
             running.cancel()
-            return body.time_limit_ending(task.settings.time_limit)._replace(
-                started_ms=(await running).started_ms
-            )
+            return body.time_limit_ending(task)._replace(started_ms=(await running).started_ms)
 
         return await run() if _is_awaited.get() else self._loop().run(run())
 

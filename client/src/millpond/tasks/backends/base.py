@@ -17,6 +17,7 @@ T = TypeVar("T")
 
 LOST_WAITS: Final = (1.0,) * RETRIES_MAX
 """The retries of the queue itself, which only a lost worker uses. Each task counts its own attempts."""
+CONCURRENCY_MAX: Final = 1000
 CANCEL_SECONDS: Final = 2.0
 """How long `cancel` waits for a running body to stop."""
 
@@ -31,6 +32,9 @@ class Taker(Protocol):
 
     def pause(self, is_paused: bool, /) -> None:
         """Release the messages that no handler has and take no more, or take them again."""
+
+    def look_ahead(self, is_wanted: bool, /) -> None:
+        """Say whether to prefetch, although the worker's death may then cost waiting jobs an attempt."""
 
     async def flush(self) -> None:
         """Wait a while for the outcomes so far to be durable, and keep the other leases."""

@@ -19,6 +19,7 @@ from millpond._core.tasks.port import Found, History, Outgoing, Place, Put, Repe
 from millpond.runner import Runner
 from millpond.tasks.backends.base import (
     CANCEL_SECONDS,
+    CONCURRENCY_MAX,
     LOST_WAITS,
     Handler,
     RealPort,
@@ -70,7 +71,9 @@ class DirectoryPort(RealPort):
                 self._path / f"{LANE}{lane}", partitions=1, config={"retention_ms": 86_400_000}
             )
             self._queues[lane] = self._stack.enter_context(queue)
-            queue.worker(GROUP).close()  # retention spares what a known group has not settled
+            # Retention spares what a known group has not settled. The terms of this first worker also decide
+            # which jobs count an attempt if the last process has died: all that had begun. It wants no jobs.
+            queue.worker(GROUP, CONCURRENCY_MAX, LOST_WAITS, priorities="background").close()
         return self._queues[lane]
 
     async def close(self) -> None:
@@ -229,6 +232,9 @@ class _Taker:
 
     def pause(self, is_paused: bool, /) -> None:
         self._worker._pause(is_paused)  # noqa: SLF001 - it is not for programs
+
+    def look_ahead(self, is_wanted: bool, /) -> None:
+        """Prefetching is harmless here, since the directory records which messages have begun."""
 
     async def flush(self) -> None:
         await self._in_thread(self._worker._flush)  # noqa: SLF001 - as above

@@ -11,6 +11,7 @@ import math
 from typing import Any, Final
 
 from millpond._core.worker.messages import Message
+from millpond.tasks._working.executors import is_at_work
 from millpond.tasks.context import Current
 
 STUCK_SECONDS_MIN: Final = 5.0
@@ -39,12 +40,12 @@ class Overruns:
         """Note that the time of grace has begun."""
         self._is_stopping, self._ends_at = True, self._now() + self._grace_s + LAST_SECONDS
 
-    async def wait(self, job: Current, message: Message[Any, Any], limit_at: float, *, is_last: bool) -> None:
+    async def wait(self, job: Current, message: Message[Any, Any], *, is_last: bool) -> None:
         """Wait until a body has ended, or its worker has to. `is_last`: the time of grace is over."""
         patience_s, was_cancelled = max(self._grace_s, STUCK_SECONDS_MIN), message.is_cancelled
         until = self._now() + LAST_SECONDS if is_last else math.inf
-        while job.is_running and self._now() < min(until, self._ends_at):
-            if job not in self.stuck and self._now() >= limit_at + patience_s:
+        while is_at_work(job) and self._now() < min(until, self._ends_at):
+            if job not in self.stuck and self._now() >= job.limit_at + patience_s:
                 self.stuck[job] = (
                     f"job {job.id} of {job.task} still runs {patience_s:g} s after its time limit"
                 )
@@ -62,6 +63,7 @@ class Overruns:
     def keep(self, job: Current, message: Message[Any, Any]) -> None:
         """Keep the lease of a body that outlasts its worker."""
         _log.warning("job %s of %s still runs, and goes back when it or its process ends", job.id, job.task)
+        message.is_in_work = True
         message.defer()
         self.kept[job] = message
 
@@ -70,7 +72,7 @@ class Overruns:
         try:
             while self.kept:
                 await asyncio.sleep(POLL_SECONDS)
-                for job in [each for each in self.kept if not each.is_running]:
+                for job in [each for each in self.kept if not is_at_work(each)]:
                     self.kept.pop(job).release()
                     self.stuck.pop(job, None)
         finally:  # the app closes, and its process needs a moment to exit
