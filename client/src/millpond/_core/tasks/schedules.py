@@ -76,7 +76,7 @@ class Schedule(Struct, frozen=True, omit_defaults=True):
             with suppress(InvalidArguments):  # the job will say so
                 options = Options(queue=self.queue, priority=self.priority)
                 made = call_of(task, bytes(call.arguments), options, call.id, call.enqueued_ms)
-                return replace(made, expires_ms=call.expires_ms, notes=call.notes)
+                return replace(made, expires_ms=call.expires_ms, notes=call.notes, is_strict=call.is_strict)
         return call
 
     @property
