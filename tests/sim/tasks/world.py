@@ -9,13 +9,17 @@ from functools import partial
 from heapq import heappop, heappush
 from itertools import count
 
-from millpond._core.tasks.port import Port
+from millpond._core.tasks.port import Port, peeked_page
 from millpond.errors import LeaseLost, OperationTimeout
 from millpond.tasks.backends.memory import Clock, MemoryPort
 
 START_MS = 1_800_000_000_000
 LEASE_MS = 10_000
-CALLS = [name for name, it in vars(Port).items() if inspect.iscoroutinefunction(it) and name != "together"]
+CALLS = [
+    name
+    for name, it in vars(Port).items()
+    if inspect.iscoroutinefunction(it) and name not in ("together", "page")
+]
 
 
 class Sleep:
@@ -100,6 +104,9 @@ class Process:
         order = self.world.random.sample(range(len(works)), len(works))
         results = dict(zip(order, await self.world.port.together([works[at] for at in order]), strict=True))
         return [results[at] for at in sorted(results)]
+
+    async def page(self, lane, place, _cursor):
+        return await peeked_page(self, lane, place)
 
     async def _call(self, name, *given):
         world = self.world
