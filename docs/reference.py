@@ -130,7 +130,7 @@ PAGES: Final = (
             Part("tasks.context.Current", "current()"),
             Part("tasks.context.Fail"),
             Part("tasks.context.Snooze", made="Snooze"),
-            Part("tasks.failure.FailedAttempt"),
+            Part("tasks._failure.FailedAttempt"),
             Part("tasks.worker.Worker", "worker", title="Worker of an app"),
             Part("tasks.admin.TaskAdmin", "tasks", made="TaskAdmin"),
             Part("tasks.admin.list_apps", "millpond.tasks"),

@@ -78,4 +78,6 @@ class WorkerPart(NamedTuple):
 
 
 AnyProducer: TypeAlias = HasPart[ProducerPart]
+"""What `client.producer` returns."""
 AnyWorker: TypeAlias = HasPart[WorkerPart]
+"""What `client.worker` returns."""

@@ -17,12 +17,12 @@ from millpond._core.tasks.call import Parameter, TaskInfo
 from millpond._core.tasks.enqueueing import Enqueued
 from millpond._core.tasks.schedules import ScheduleInfo
 from millpond._core.tasks.status import STATES, JobError, JobInfo, Progress, State
+from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._schedules import Schedules
 from millpond.tasks.admin import TaskAdmin, list_apps
 from millpond.tasks.app import App
 from millpond.tasks.backends.names import app_in, app_of_queue
 from millpond.tasks.context import Current, Fail, Snooze, current
-from millpond.tasks.failure import FailedAttempt
 from millpond.tasks.job import Batch, Job
 from millpond.tasks.scans import ScannedJob
 from millpond.tasks.task import Bound, Prepared, Task

@@ -29,6 +29,7 @@ from millpond._runner.job import JOBS_LOG
 from millpond._runtime.tasks import Tasks
 from millpond.runner import Runner
 from millpond.tasks import body
+from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._working.abandoned import REMARK, stand_in
 from millpond.tasks._working.budgets import Gate
 from millpond.tasks._working.executors import is_at_work
@@ -39,7 +40,6 @@ from millpond.tasks._working.overruns import Overruns
 from millpond.tasks._working.spans import in_span
 from millpond.tasks.app import App
 from millpond.tasks.context import Current
-from millpond.tasks.failure import FailedAttempt
 from millpond.tasks.handling import attempt
 from millpond.tasks.hooks import LoopUser
 from millpond.tasks.session import worker_name

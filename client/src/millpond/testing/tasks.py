@@ -23,6 +23,7 @@ from millpond._core.tasks.port import Put
 from millpond._core.tasks.releases import declare_alone
 from millpond._core.tasks.status import JOB, JobInfo, Progress, Status, time_of
 from millpond.tasks import body, session
+from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._working.failures import (
     call_async,
     call_plain,
@@ -33,7 +34,6 @@ from millpond.tasks._working.failures import (
 from millpond.tasks.app import App, apps
 from millpond.tasks.backends.memory import Clock, MemoryMessage, MemoryPort
 from millpond.tasks.context import Current
-from millpond.tasks.failure import FailedAttempt
 from millpond.tasks.handling import attempt
 from millpond.tasks.hooks import LoopUser, enter_lifespans, manager_of
 from millpond.tasks.outbox import ROWS_MAX, Outbox, send_rows, settle_rows

@@ -18,7 +18,7 @@ from millpond._core.tasks.port import Port, Put
 from millpond._core.tasks.status import FAILED_MS, Status
 from millpond._core.worker.messages import RemoteFailure
 from millpond._runner.job import finished, is_from_signal, needs_awaiting
-from millpond.tasks.failure import Cause, FailedAttempt
+from millpond.tasks._failure import Cause, FailedAttempt
 from millpond.tasks.hooks import LoopUser
 
 LOG: Final = logging.getLogger("millpond.failures")

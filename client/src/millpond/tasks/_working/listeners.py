@@ -13,6 +13,7 @@ from typing import Final
 from millpond._runner.job import is_asynchronous
 from millpond._runtime.tasks import Tasks
 from millpond.runner import Runner
+from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._working.failures import (
     Hook,
     call_async,
@@ -23,7 +24,6 @@ from millpond.tasks._working.failures import (
 )
 from millpond.tasks._working.trackers import trackers
 from millpond.tasks.app import App
-from millpond.tasks.failure import FailedAttempt
 from millpond.tasks.hooks import LoopUser
 
 HOOK_SECONDS: Final = 30.0

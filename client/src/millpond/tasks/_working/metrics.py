@@ -10,8 +10,8 @@ from typing import Final, get_args
 
 from millpond._core.exposition import family, histogram, sample
 from millpond._core.tasks.attempts import Ended
+from millpond.tasks._failure import Cause, FailedAttempt
 from millpond.tasks.app import App
-from millpond.tasks.failure import Cause, FailedAttempt
 
 SECONDS: Final = (
     0.005,

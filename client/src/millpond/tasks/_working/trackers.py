@@ -6,8 +6,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Final, NamedTuple
 
+from millpond.tasks._failure import FailedAttempt
 from millpond.tasks.context import Current
-from millpond.tasks.failure import FailedAttempt
 
 
 class Tracker(NamedTuple):
