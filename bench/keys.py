@@ -74,7 +74,7 @@ def many_keys(messages: int = KEYS) -> Iterator[Row]:
 
 
 async def _fill(table: Table, count: int) -> list[Row]:
-    async def lane(starts: range) -> None:
+    async def one_stream(starts: range) -> None:
         for start in starts:
             numbers = range(start, min(count, start + MANY))
             await table.set_many(Write(b"%036d" % number, VALUE, ABSENT, TTL_SECONDS) for number in numbers)
@@ -82,7 +82,7 @@ async def _fill(table: Table, count: int) -> list[Row]:
     await table.get_many(b"%d" % number for number in range(100))
     cpu, own, began = brokers_cpu_seconds(), time.process_time(), time.perf_counter()
     memory = {pid: resident_mb(pid) for pid in cpu}
-    await asyncio.gather(*(lane(range(first * MANY, count, 2 * MANY)) for first in range(2)))
+    await asyncio.gather(*(one_stream(range(first * MANY, count, 2 * MANY)) for first in range(2)))
     used = {
         "client_us": 1e6 * (time.process_time() - own) / count,
         "brokers_us": 1e6 * (sum(brokers_cpu_seconds().values()) - sum(cpu.values())) / count,

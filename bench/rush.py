@@ -27,7 +27,7 @@ import millpond
 from bench.compare.processes import cpu_seconds
 from bench.failover import BROKERS, settled
 from bench.replicated import brokers_cpu_seconds
-from millpond._core.worker.lane import IDLE_PING_SECONDS
+from millpond._core.worker.tier import IDLE_PING_SECONDS
 from millpond._transport.admin.work import describe
 from millpond._transport.worker import streams, watchdog
 from millpond.errors import MillpondError

@@ -55,7 +55,7 @@ class Stage:
         """
         topic_id = (await self.client.connection.topic(topic, self.client.connection.deadline(60))).topic_id
 
-        async def lane(partition: int) -> None:
+        async def one_stream(partition: int) -> None:
             producer_id, numbers = new_producer_id(), range(partition, count, PARTITIONS)
             for sequence in range(0, len(numbers), REQUEST_MESSAGES):
                 request = pb.ScheduleRequest(
@@ -74,7 +74,7 @@ class Stage:
                 await self.ask(request)
 
         began = time.monotonic()
-        await asyncio.gather(*map(lane, range(PARTITIONS)))
+        await asyncio.gather(*map(one_stream, range(PARTITIONS)))
         return count / (time.monotonic() - began)
 
     async def ask(self, request: pb.ScheduleRequest) -> None:

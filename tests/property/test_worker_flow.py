@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from millpond._core.worker import lane, prefetcher
+from millpond._core.worker import prefetcher, tier
 from millpond._transport import receiving
 from millpond._transport.worker import streams
 from millpond.errors import CorruptBatch, InvalidConfig
@@ -28,13 +28,13 @@ async def taken(worker, count):
 @pytest.fixture
 def decoded(monkeypatch):
     """The number of records in each batch that workers decode."""
-    counts, decode = [], lane._decode_batch
+    counts, decode = [], tier._decode_batch
 
     def counting(partition, batch, reading):
         counts.append(batch.header.record_count)
         return decode(partition, batch, reading)
 
-    monkeypatch.setattr(lane, "_decode_batch", counting)
+    monkeypatch.setattr(tier, "_decode_batch", counting)
     return counts
 
 

@@ -13,7 +13,7 @@ from typing import Final, Literal, NamedTuple, TypeVar
 
 from millpond._core.cluster_view import TopicView
 from millpond._core.durations import Duration, in_seconds
-from millpond._core.queue_lanes import dead_letters_of, lanes
+from millpond._core.queue_topics import dead_letters_of, tiers
 from millpond._core.receipts import Receipt
 from millpond._core.retry import Deadline
 from millpond._core.worker.messages import checked_reason, delay_of
@@ -153,7 +153,7 @@ class Receipts:
             return float(random.random() ** (1 / WEIGHTS[priority]))  # noqa: S311 - a fair share needs no secure randomness
 
         places = []
-        for name in sorted(lanes(topic, topics), key=weighted_random_key, reverse=True):
+        for name in sorted(tiers(topic, topics), key=weighted_random_key, reverse=True):
             # First: they are older, and a backlog would hide them.
             for letters in dead_letters_of([name], topics):
                 places += _shuffled_partitions(letters, topics[letters], group, redriven_only=True)

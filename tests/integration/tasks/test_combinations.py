@@ -110,7 +110,7 @@ def test_the_first_retry_does_not_wait_for_the_workers_ping(real, monkeypatch):
             raise Fail("not yet")
 
     for interval in ("PING_SECONDS", "IDLE_PING_SECONDS"):
-        monkeypatch.setattr(f"millpond._core.worker.lane.{interval}", math.inf)
+        monkeypatch.setattr(f"millpond._core.worker.tier.{interval}", math.inf)
     real.start()
     job = second.enqueue()
     real.until_state(job, "failed")

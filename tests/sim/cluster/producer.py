@@ -124,13 +124,13 @@ class ProducerProcess(SdkProcess):
         return {"partition": number, "key": padding} if padding else {"partition": number}
 
     def _sent(self, value: str, delivery: Delivery, tasks: asyncio.TaskGroup) -> None:
-        lane = delivery._batch.queue
-        key = lane.topic_id, lane.partition
+        target = delivery._batch.queue
+        key = target.topic_id, target.partition
         self._unsettled += 1
-        self._tell(key, lane.topic, value, INVOKE)
+        self._tell(key, target.topic, value, INVOKE)
         if key not in self._collectors:
             queue = self._collectors[key] = asyncio.Queue()
-            tasks.create_task(self._collect(key, lane.topic, queue), name=self.name)
+            tasks.create_task(self._collect(key, target.topic, queue), name=self.name)
         self._collectors[key].put_nowait((value, delivery))
 
     async def _collect(self, key: Key, topic: str, queue: asyncio.Queue[tuple[str, Delivery]]) -> None:

@@ -8,7 +8,7 @@ from functools import partial
 from itertools import count
 from typing import Any, Final
 
-from millpond._core.worker import lane
+from millpond._core.worker import tier
 from millpond.wire.errors import MillpondError
 from millpond.wire.ranges import Range
 from millpond_broker.core.queues.lease_table import LeaseTable
@@ -138,7 +138,7 @@ MUTANTS: Final = (
     ),
     _mutant(
         "a worker that comes back does not name what it has (rule Q2)",
-        lane,
+        tier,
         "_held_ranges",
         lambda _partition: [],
         ("two-workers", "repeated"),

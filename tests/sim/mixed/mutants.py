@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 import millpond.table
 from millpond import _table_reader
-from millpond._core import queue_lanes
+from millpond._core import queue_topics
 from millpond._core.consumer.share import Share
 from millpond._core.consumer.whole import EndSearch
 from millpond._core.held_batches import HeldBatches
@@ -730,7 +730,7 @@ QUEUES: Final = (
     Mutant(
         "workers do not find the topic of a priority (rule Q8)",
         ("job-lost",),
-        ((queue_lanes, "companion", lambda topic, _priority: topic),),
+        ((queue_topics, "companion", lambda topic, _priority: topic),),
         story("queues", "priorities"),
     ),
     Mutant(

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any, Final
 
-from millpond._core.queue_lanes import dead_letter
+from millpond._core.queue_topics import dead_letter
 from millpond.client import Client
 from millpond.wire.companions import DEAD_LETTERS, companion
 from millpond.wire.errors import MillpondError

@@ -223,12 +223,12 @@ class Backlogs:
         }
         if not limited:
             return found
-        lanes: dict[bytes, list[bytes]] = {}
+        tiers: dict[bytes, list[bytes]] = {}
         for topic_id in image.topics:
             main = None if is_dead_letter_topic(image, topic_id) else queue_topic(image, topic_id, "")
             if main is not None and main.topic_id in limited:
-                lanes.setdefault(main.topic_id, []).append(topic_id)
-        for main_id, topic_ids in lanes.items():
+                tiers.setdefault(main.topic_id, []).append(topic_id)
+        for main_id, topic_ids in tiers.items():
             parts = tuple(part for part in self._partitions if part.topic_id in topic_ids)
             partitions = sum(len(image.topics[topic_id].partitions) for topic_id in topic_ids)
             limits = [

@@ -67,10 +67,10 @@ class Growth:
         if topic is None or image.feature_level < HOLDERS_LEVEL:
             return
         places = [
-            (lane, number)
-            for lane in (topic, *companions_of(image, topic))
-            if len(lane.partitions) < partitions and (lane is topic or not lane.name.endswith(DEAD_LETTERS))
-            for number in range(len(lane.partitions))
+            (tier, number)
+            for tier in (topic, *companions_of(image, topic))
+            if len(tier.partitions) < partitions and (tier is topic or not tier.name.endswith(DEAD_LETTERS))
+            for number in range(len(tier.partitions))
         ]
         for group in (topic if name.endswith(DEAD_LETTERS) else owner_of(image, topic)).queues:
             found: list[_Counted] = []

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from millpond._core.queue_lanes import revived
+from millpond._core.queue_topics import revived
 from millpond._core.receipts import Receipt
 from millpond._core.retry import Deadline
 from millpond._transport.connection import Connection

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from millpond._core.cluster_view import TopicView
 from millpond._core.durations import Duration
-from millpond._core.queue_lanes import owner_of
+from millpond._core.queue_topics import owner_of
 from millpond._transport.admin import activity as calls
 from millpond._transport.admin.metadata import catch_up
 from millpond.admin.groups import GroupAdmin, GroupListing

@@ -13,8 +13,8 @@ from typing import Any, Final, Literal, NamedTuple
 
 from millpond._core.as_dict import AsDict
 from millpond._core.durations import Duration, in_seconds
-from millpond._core.queue_lanes import dead_letter, dead_letters, lanes, place_of
 from millpond._core.queue_messages import Cancellation, MessageStatus, checked_key, checked_wait
+from millpond._core.queue_topics import dead_letter, dead_letters, place_of, tiers
 from millpond._core.retry import Deadline
 from millpond._core.timestamps import milliseconds
 from millpond._transport.admin import queues as settings
@@ -141,7 +141,7 @@ class QueueContents(QueueAdmin):
         queue = await self._require_queue(topic, group, deadline)
         known = self._connection.view.topics
         dead = dead_letters(topic, known)
-        keys = self._partitions_of((*lanes(topic, known), *dead))
+        keys = self._partitions_of((*tiers(topic, known), *dead))
         found = await calls.describe(self._connection, group, dict.fromkeys(keys), deadline)
         questions = [
             OffsetQuestion(known[key.topic], key.partition, next_offset=answer.oldest_offset)
@@ -183,7 +183,7 @@ class QueueContents(QueueAdmin):
         await catch_up(self._connection, deadline)
         await self._require_queue(topic, group, deadline)
         known = self._connection.view.topics
-        keys = self._partitions_of((*lanes(topic, known), *dead_letters(topic, known)))
+        keys = self._partitions_of((*tiers(topic, known), *dead_letters(topic, known)))
         found = await calls.describe(self._connection, group, dict.fromkeys(keys), deadline)
         if members := _merge_workers(found.values()):
             some = ", ".join(f"{each.client_id or each.id} at {each.address}" for each in members[:NAMED_MAX])
@@ -315,7 +315,7 @@ class QueueContents(QueueAdmin):
         """Purge whole offset ranges without listing their messages, of which there may be millions."""
         group, deadline = wanted.group, wanted.deadline
         await self._require_queue(topic, group, deadline)
-        keys = self._partitions_of(lanes(topic, self._connection.view.topics))
+        keys = self._partitions_of(tiers(topic, self._connection.view.topics))
         starts = await self._start_offsets(keys, wanted)
         redriven = await self._find_messages(topic, STATES[:-1], wanted, letters_only=True)
         count = await self._settle_or_redrive(redriven, wanted, reopen=False, dry_run=dry_run)
@@ -349,7 +349,7 @@ class QueueContents(QueueAdmin):
         await catch_up(connection, deadline)
         if partitions <= len((await connection.topic(topic, deadline)).partitions):
             return
-        keys = dict.fromkeys(self._partitions_of(lanes(topic, connection.view.topics)))
+        keys = dict.fromkeys(self._partitions_of(tiers(topic, connection.view.topics)))
         for queue in await self._list_queues_if_supported(topic, deadline):
             found = (await calls.describe(connection, queue.group, keys, deadline)).values()
             has_order = queue.settings.order in _ORDERS.values() or any(
@@ -422,7 +422,7 @@ class QueueContents(QueueAdmin):
         known = self._connection.view.topics
         found = []
         for state in states:
-            keys = [] if state == "dead" or letters_only else self._partitions_of(lanes(topic, known))
+            keys = [] if state == "dead" or letters_only else self._partitions_of(tiers(topic, known))
             if wanted.id is not None:
                 keys = [key for key in keys if key == _parse_message_id(wanted.id)[0]]
             # Those that were redriven have any state.

@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Final, Literal, NamedTuple, TypeVar
 
 from millpond._core.durations import Duration, in_seconds
-from millpond._core.queue_lanes import dead_letter, dead_letters, lanes, place_of
+from millpond._core.queue_topics import dead_letter, dead_letters, place_of, tiers
 from millpond._core.retry import Deadline
 from millpond._core.scans import Cursor as Cursor  # noqa: PLC0414 - its public place
 from millpond._core.scans import Scan as Scan  # noqa: PLC0414 - its public place
@@ -87,7 +87,7 @@ class ScanAdmin(QueueContents):
         await self._require_queue(topic, group, wanted.deadline)
         known = self._connection.view.topics
         letters = self._partitions_of(dead_letters(topic, known))
-        others = self._partitions_of(lanes(topic, known))
+        others = self._partitions_of(tiers(topic, known))
 
         async def scan(part: str, cursor: Cursor | None) -> Scan[QueueMessage]:
             its = next(each for each in STATES if each == part)

@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from millpond._core.cluster_view import PartitionView, TopicView
 from millpond._core.durations import Duration
-from millpond._core.queue_lanes import dead_letter, dead_letters, lanes, owner_of, place_of
+from millpond._core.queue_topics import dead_letter, dead_letters, owner_of, place_of, tiers
 from millpond._core.retry import Deadline
 from millpond._transport.admin import groups as group_calls
 from millpond._transport.admin import work as calls
@@ -257,7 +257,7 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
         """Whether `name` is `topic` itself, or one of its priority or dead-letter topics."""
         await self._connection.topic(topic, deadline)
         known = self._connection.view.topics
-        return name in (*lanes(topic, known), *dead_letters(topic, known))
+        return name in (*tiers(topic, known), *dead_letters(topic, known))
 
     async def _trace_scheduled(self, topic: str, message_id: str | None, deadline: Deadline) -> MessageTrace:
         if message_id is None:
@@ -280,7 +280,7 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
         """Return the newest message with this key. Raises InvalidRequest if there is none."""
         await self._connection.topic(topic, deadline)
         known = self._connection.view.topics
-        names = lanes(topic, known)
+        names = tiers(topic, known)
         own = [TopicPartition(name, known[name].partition_for(key)) for name in names]
         # It may have been sent to another partition, or before there were as many.
         others = [each for each in self._partitions_of(names) if each not in own]

@@ -11,7 +11,7 @@ from millpond._core.backup.snapshot import (
     QueueProgress,
     Snapshot,
 )
-from millpond._core.queue_lanes import dead_letters, lanes
+from millpond._core.queue_topics import dead_letters, tiers
 from millpond._transport.admin.ends import Logs, written_ends
 from millpond._transport.backup import calls
 from millpond._transport.backup.holding import Hold, between_commits
@@ -114,7 +114,7 @@ class MomentFinder:
             (TopicPartition(name, number), request["group"]): None
             for request in requests
             if request["topic"] in self._scope.topics
-            for name in (*lanes(request["topic"], known), *dead_letters(request["topic"], known))
+            for name in (*tiers(request["topic"], known), *dead_letters(request["topic"], known))
             if name in self._scope.topics
             for number in range(len(known[name].partitions))
         }

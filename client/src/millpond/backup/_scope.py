@@ -10,7 +10,7 @@ from typing import TypeVar
 from millpond._core.backup.snapshot import (
     Gap,
 )
-from millpond._core.queue_lanes import dead_letters, lanes
+from millpond._core.queue_topics import dead_letters, tiers
 from millpond._transport.admin.offsets import OffsetQuestion
 from millpond._transport.backup import calls
 from millpond._transport.backup.outage import Outage
@@ -65,7 +65,7 @@ class Scope:
         if names:
             if missing := [name for name in names if name not in found or name not in known]:
                 raise UnknownTopic(topic=missing[0])
-            together = {one for name in names for one in (*lanes(name, known), *dead_letters(name, known))}
+            together = {one for name in names for one in (*tiers(name, known), *dead_letters(name, known))}
             chosen = {name: topic for name, topic in found.items() if name in together}
         restoring = [name for name, topic in chosen.items() if "restoring" in topic.request.get("config", {})]
         note = f"left out, because they are being restored: {', '.join(restoring)}"

@@ -18,7 +18,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
-from millpond._core.queue_lanes import dead_letter
+from millpond._core.queue_topics import dead_letter
 from millpond.embedded._places import LETTERS, TOPIC
 from millpond.embedded._read_ahead import ReadAhead, size_of
 from millpond.embedded.commits import Commits

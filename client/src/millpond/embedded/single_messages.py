@@ -11,7 +11,6 @@ from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple, Self
 
-from millpond._core.queue_lanes import dead_letter, place_of
 from millpond._core.queue_messages import (
     Cancellation,
     MessageState,
@@ -20,6 +19,7 @@ from millpond._core.queue_messages import (
     newest,
     with_letter,
 )
+from millpond._core.queue_topics import dead_letter, place_of
 from millpond._core.timestamps import milliseconds
 from millpond.embedded._places import LETTERS
 from millpond.embedded.partition import Partition, RawRecord

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any, Final, NoReturn, TypeVar
 from weakref import WeakValueDictionary
 
-from millpond._core.queue_lanes import DEAD, revived
+from millpond._core.queue_topics import DEAD, revived
 from millpond._core.worker.messages import Message
 from millpond._core.worker.prefetcher import FAIR_AHEAD_MAX, READY_BYTES_MAX
 from millpond.embedded._letters import DeadLetters

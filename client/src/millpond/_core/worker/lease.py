@@ -13,7 +13,7 @@ from millpond.wire.errors import InvalidRequest, LeaseLost
 from millpond.wire.ranges import OffsetSet, Range
 
 if TYPE_CHECKING:
-    from millpond._core.worker.lane import Partition
+    from millpond._core.worker.tier import Partition
 
 
 _ACK: Final = Verdict.ACK

@@ -1,6 +1,6 @@
 """A worker's buffers: messages to be handled, by priority, and outcomes to be sent.
 
-`Prefetcher` decides how many messages to ask for and which one is next. `Lane` has the streams on which they
+`Prefetcher` decides how many messages to ask for and which one is next. `Tier` has the streams on which they
 arrive. Times are seconds of the caller's clock.
 """
 
@@ -12,10 +12,10 @@ from math import ceil
 from typing import Any, Final
 
 from millpond._core.consumer.record_batch import Reading
-from millpond._core.worker.lane import HUNGRY_SECONDS, REFILL, Lane, Leased, Request, Stream
 from millpond._core.worker.lease import Inbox, Lease, Loop, Outcome
 from millpond._core.worker.messages import REASON_CHARACTERS_MAX, Message, Verdict
 from millpond._core.worker.ready import Now, lease_of
+from millpond._core.worker.tier import HUNGRY_SECONDS, REFILL, Leased, Request, Stream, Tier
 from millpond.wire.ranges import ranges_of
 from millpond.wire.turns import PATIENCE_SECONDS
 
@@ -33,7 +33,7 @@ AHEAD_MAX: Final = 20_000
 FAIR_AHEAD_MAX: Final = 32
 """The same with fair turns, since a new key's first message waits behind all of them."""
 READY_BYTES_MAX: Final = 8 << 20
-"""With this many bytes of messages that may start, only lanes that have none ask for more. Those that wait
+"""With this many bytes of messages that may start, only tiers that have none ask for more. Those that wait
 behind their key do not count, since other keys and the awaited retry must still come. Brokers bound them.
 """
 CREDIT_BYTES: Final = 12 << 20
@@ -62,8 +62,8 @@ class Prefetcher:
         """`hurry`: see `Inbox`. `weights`: the weight of each priority, the most urgent first."""
         self.concurrency = concurrency
         self.inbox = Inbox(loop, wake, hurry or wake)
-        self.lanes = [
-            Lane(priority, weight, reading, self.inbox, order, keyless_order=keyless_order)
+        self.tiers = [
+            Tier(priority, weight, reading, self.inbox, order, keyless_order=keyless_order)
             for priority, weight in weights.items()
         ]
         self.is_paused = False
@@ -77,7 +77,7 @@ class Prefetcher:
         self._is_forgotten = False
         """Whether messages were released since the program last waited for one. Prefetching stops then."""
         self._others = 0
-        """The number of messages taken that no `Lane.taken` counts."""
+        """The number of messages taken that no `Tier.taken` counts."""
         self._settled = 0
         self.outcomes: Counter[str] = Counter()
         """The number of messages with each verdict."""
@@ -85,20 +85,20 @@ class Prefetcher:
         """The recent rate of messages taken, per second."""
         self._paced = 0
         self._paced_at = 0.0
-        self._only: Lane | None = None
-        """If not None, no other lane has messages."""
+        self._only: Tier | None = None
+        """If not None, no other tier has messages."""
         self.has_suspects = False
         """Whether there may be messages that several workers have died with."""
         self._alone: Message[Any, Any] | None = None
         """The suspected message that was taken last. Nothing else begins before it has an outcome."""
         self._held_since: float | None = None
         """Since when other messages are held back because a suspected message is next."""
-        self._favourite: Lane | None = None
-        """The lane with a backlog that is asked next, when handlers are too slow to ask for all lanes."""
-        self._overdue: Lane | None = None
-        """The lane that is next whatever its weight; see PATIENCE_SECONDS."""
+        self._favourite: Tier | None = None
+        """The tier with a backlog that is asked next, when handlers are too slow to ask for all tiers."""
+        self._overdue: Tier | None = None
+        """The tier that is next whatever its weight; see PATIENCE_SECONDS."""
         self._overdue_from = 0
-        """How many messages must have reached handlers before a lane can be overdue again."""
+        """How many messages must have reached handlers before a tier can be overdue again."""
 
     # --- what handlers do -----------------------------------------------------------------------------
 
@@ -107,18 +107,18 @@ class Prefetcher:
         if self.has_suspects:
             return self._take_with_suspects(clock)
         while True:
-            lane = self._only
-            if lane is None or not lane.ready.count:
-                lane = self._next_lane()
-                if lane is None:
+            tier = self._only
+            if tier is None or not tier.ready.count:
+                tier = self._next_tier()
+                if tier is None:
                     return None
-            ready = lane.ready
+            ready = tier.ready
             if not ready.made:
                 ready.fill()
             message = ready.made.popleft()  # as `Ready.popleft`, without its call for each message
             ready.count -= 1
-            lane.taken += 1
-            if lane is self._favourite:
+            tier.taken += 1
+            if tier is self._favourite:
                 self._favourite = self._overdue = None
             if not ready.may_expire or message.expires_at is None or clock() < message.expires_at:
                 return message
@@ -131,8 +131,8 @@ class Prefetcher:
         if self._alone is not None and self._alone.outcome is None:
             return None
         self._alone = None
-        lane = next((lane for lane in self.lanes if lane.suspects), None)
-        if lane is None:
+        tier = next((tier for tier in self.tiers if tier.suspects), None)
+        if tier is None:
             self.has_suspects = False
             return self.take(clock)
         now = clock()
@@ -141,36 +141,36 @@ class Prefetcher:
         if self.working and now - self._held_since < HOLD_SECONDS:
             return None
         self._held_since = None
-        self._alone = lane.suspects.popleft()
+        self._alone = tier.suspects.popleft()
         self._others += 1
         return self._alone
 
-    def _next_lane(self) -> Lane | None:
-        """Choose among the lanes with ready messages, by weighted round robin."""
-        lanes = [lane for lane in self.lanes if lane.ready.count]
-        if not lanes:
+    def _next_tier(self) -> Tier | None:
+        """Choose among the tiers with ready messages, by weighted round robin."""
+        tiers = [tier for tier in self.tiers if tier.ready.count]
+        if not tiers:
             return None
-        if len(lanes) == 1:
-            self._only = lanes[0]
+        if len(tiers) == 1:
+            self._only = tiers[0]
             return self._only
-        if self._overdue in lanes:
+        if self._overdue in tiers:
             return self._overdue
-        for lane in lanes:
-            lane.turn += lane.weight
-        best = max(lanes, key=lambda lane: lane.turn)
-        best.turn -= sum([lane.weight for lane in lanes])
+        for tier in tiers:
+            tier.turn += tier.weight
+        best = max(tiers, key=lambda tier: tier.turn)
+        best.turn -= sum([tier.weight for tier in tiers])
         return best
 
     def leased(self, stream: Stream, leased: Leased, now: Now) -> None:
         """Handle a lease from a broker."""
-        stream.lane.leased(stream, leased, now)
-        if stream.lane is not self._only:
+        stream.tier.leased(stream, leased, now)
+        if stream.tier is not self._only:
             self._only = None
-        self.has_suspects = self.has_suspects or bool(stream.lane.suspects)
+        self.has_suspects = self.has_suspects or bool(stream.tier.suspects)
         if self.is_paused:  # the messages were in flight; other workers must not wait for them
-            self._release_all(stream.lane)
-        elif stream.credit and self._counts_bytes_alone and stream.lane.ready.size_bytes() > READY_BYTES_MAX:
-            stream.lane.revoke()
+            self._release_all(stream.tier)
+        elif stream.credit and self._counts_bytes_alone and stream.tier.ready.size_bytes() > READY_BYTES_MAX:
+            stream.tier.revoke()
             self.inbox.hurry()
 
     @property
@@ -181,29 +181,29 @@ class Prefetcher:
     @property
     def ahead_max(self) -> int:
         """How many messages may be taken before handlers are free for them."""
-        lanes = [lane for lane in self.lanes if lane.ready.count]
-        if any(lane.is_fair for lane in lanes):
+        tiers = [tier for tier in self.tiers if tier.ready.count]
+        if any(tier.is_fair for tier in tiers):
             return FAIR_AHEAD_MAX // 4
-        return READY_BYTES_MAX // max([1, *(lane.ready.size_bytes() // lane.ready.count for lane in lanes)])
+        return READY_BYTES_MAX // max([1, *(tier.ready.size_bytes() // tier.ready.count for tier in tiers)])
 
     def cancel(self, stream: Stream, handle: int, ticket: int, offset: int) -> None:
         """Handle a broker's notice that a message was cancelled. If it has not started, it never does."""
-        if (message := stream.lane.cancel(stream, handle, ticket, offset)) is not None:
-            stream.lane.taken += 1
+        if (message := stream.tier.cancel(stream, handle, ticket, offset)) is not None:
+            stream.tier.taken += 1
             message.put_back()
 
     @property
     def ready(self) -> int:
         """The number of messages that may start."""
         count = 0
-        for lane in self.lanes:
-            count += lane.ready.count + (len(lane.suspects) if lane.suspects else 0)
+        for tier in self.tiers:
+            count += tier.ready.count + (len(tier.suspects) if tier.suspects else 0)
         return count
 
     @property
     def _taken(self) -> int:
         """The number of messages that the program got, or that were settled without it."""
-        return self._others + sum([lane.taken for lane in self.lanes])
+        return self._others + sum([tier.taken for tier in self.tiers])
 
     @property
     def working(self) -> int:
@@ -216,30 +216,30 @@ class Prefetcher:
         """
         self._update_pace(now)
         soon = self._pace * SOON_SECONDS
-        for lane in self.lanes:
-            is_late = not lane.is_ordered and now - lane.waits_since(now) >= AHEAD_SECONDS
-            if not (all_of_them or (is_late and lane.ready.count > soon)):
+        for tier in self.tiers:
+            is_late = not tier.is_ordered and now - tier.waits_since(now) >= AHEAD_SECONDS
+            if not (all_of_them or (is_late and tier.ready.count > soon)):
                 continue
-            lane.revoke()  # otherwise the brokers would send them again
+            tier.revoke()  # otherwise the brokers would send them again
             self._is_forgotten = True
             if all_of_them:
-                self._release_all(lane)
-            while lane.ready.count > soon and now - lane.waits_since(now) >= AHEAD_SECONDS:
-                self._release_next(lane)
+                self._release_all(tier)
+            while tier.ready.count > soon and now - tier.waits_since(now) >= AHEAD_SECONDS:
+                self._release_next(tier)
 
-    def _release_next(self, lane: Lane) -> None:
+    def _release_next(self, tier: Tier) -> None:
         self._paced += 1  # a released message does not count towards the pace
-        lane.released += 1
-        lane.taken += 1
-        lane.ready.popleft().put_back()
+        tier.released += 1
+        tier.taken += 1
+        tier.ready.popleft().put_back()
 
-    def _release_all(self, lane: Lane) -> None:
-        while lane.ready.count:
-            self._release_next(lane)
-        while lane.suspects:
+    def _release_all(self, tier: Tier) -> None:
+        while tier.ready.count:
+            self._release_next(tier)
+        while tier.suspects:
             self._others += 1
-            lane.suspects.popleft().put_back()
-        for partition in lane.partitions.values():
+            tier.suspects.popleft().put_back()
+        for partition in tier.partitions.values():
             for message in [] if partition.order is None else partition.order.reset():
                 self._others += 1
                 message.put_back()
@@ -298,23 +298,23 @@ class Prefetcher:
     @property
     def is_ordered(self) -> bool:
         """Whether the messages of some partition have an order."""
-        return any(lane.is_ordered for lane in self.lanes)
+        return any(tier.is_ordered for tier in self.tiers)
 
     def begin(self, now: float) -> None:
         """In ordered partitions, mark as ready the messages that are due and not blocked by earlier ones."""
         self._only = None
-        for lane in self.lanes:
-            for partition in lane.partitions.values():
+        for tier in self.tiers:
+            for partition in tier.partitions.values():
                 if partition.order is not None:
-                    lane.begin(partition, now)
-            self.has_suspects = self.has_suspects or bool(lane.suspects)
+                    tier.begin(partition, now)
+            self.has_suspects = self.has_suspects or bool(tier.suspects)
 
     def begins_at(self) -> float | None:
         """The next time at which `begin` has something to do without any other event."""
         times = [
             at
-            for lane in self.lanes
-            for partition in lane.partitions.values()
+            for tier in self.tiers
+            for partition in tier.partitions.values()
             if partition.order is not None and not partition.earlier
             if (at := partition.order.begins_at()) is not None
         ]
@@ -325,31 +325,31 @@ class Prefetcher:
     def request(self, stream: Stream, now: float) -> Request:
         """Return the next request of a stream."""
         self.collect(now)
-        lane, room = stream.lane, self._prefetch_capacity(stream.lane, now)
+        tier, room = stream.tier, self._prefetch_capacity(stream.tier, now)
         streams = ready_bytes = 0
-        for each in self.lanes:
+        for each in self.tiers:
             if each.streams:
                 streams += len(each.streams)
                 ready_bytes += each.ready.size_bytes()
         credit_bytes = min(READY_BYTES_MAX, CREDIT_BYTES // max(1, streams))
-        if ready_bytes >= READY_BYTES_MAX and lane.ready.count:
+        if ready_bytes >= READY_BYTES_MAX and tier.ready.count:
             room = 0
-        elif room * lane.message_bytes > credit_bytes and self._counts_bytes_alone:
-            room = max(1, credit_bytes // lane.message_bytes)
-        return lane.request(stream, room, credit_bytes, now)
+        elif room * tier.message_bytes > credit_bytes and self._counts_bytes_alone:
+            room = max(1, credit_bytes // tier.message_bytes)
+        return tier.request(stream, room, credit_bytes, now)
 
     def hurry(self) -> None:
         """Have brokers store at once the outcomes that are not durable yet."""
-        for lane in self.lanes:
-            for partition in lane.partitions.values():
+        for tier in self.tiers:
+            for partition in tier.partitions.values():
                 partition.is_awaited = bool(partition.leases)
         self.inbox.hurry()
 
-    def _prefetch_capacity(self, lane: Lane, now: float) -> int:
-        """How many messages brokers may send for a lane: as many as handlers can start soon.
+    def _prefetch_capacity(self, tier: Tier, now: float) -> int:
+        """How many messages brokers may send for a tier: as many as handlers can start soon.
 
-        Lanes that have messages share the prefetch by their weights. If a share is less than one message, the
-        lanes with a backlog are asked in turn, and the other lanes may always receive one.
+        Tiers that have messages share the prefetch by their weights. If a share is less than one message, the
+        tiers with a backlog are asked in turn, and the other tiers may always receive one.
         """
         self._update_pace(now)
         if self.waiting or self.asked:
@@ -357,20 +357,20 @@ class Prefetcher:
         if self.is_paused or self._is_forgotten:
             return 0
         free = max(self.asked, self.concurrency - self.working)
-        busy = [each for each in self.lanes if each is lane or each.ready.count or each.has_backlog]
-        others = sum([each.ready.count for each in busy if each is not lane])
-        ahead_max = (FAIR_AHEAD_MAX if lane.is_fair else AHEAD_MAX) if self.looks_ahead else 0
+        busy = [each for each in self.tiers if each is tier or each.ready.count or each.has_backlog]
+        others = sum([each.ready.count for each in busy if each is not tier])
+        ahead_max = (FAIR_AHEAD_MAX if tier.is_fair else AHEAD_MAX) if self.looks_ahead else 0
         ahead = min(ahead_max, int(self._pace * AHEAD_SECONDS - 0.01))  # a single message shows no pace
-        share = lane.weight / sum([each.weight for each in busy])
-        if lane.ready.count or free <= 0 or not lane.credit:
-            lane.hungry_since = now
-        elif now - lane.hungry_since >= HUNGRY_SECONDS:
-            lane.has_backlog = False
-        if ahead * share < 1 and lane.has_backlog and lane is not self._next_lane_to_ask():
+        share = tier.weight / sum([each.weight for each in busy])
+        if tier.ready.count or free <= 0 or not tier.credit:
+            tier.hungry_since = now
+        elif now - tier.hungry_since >= HUNGRY_SECONDS:
+            tier.has_backlog = False
+        if ahead * share < 1 and tier.has_backlog and tier is not self._next_tier_to_ask():
             return 0
-        is_unknown = free > 0 and not (lane.has_backlog or lane.ready.count)
+        is_unknown = free > 0 and not (tier.has_backlog or tier.ready.count)
         window = max(is_unknown, free - others) + ceil(ahead * share)
-        room = window - lane.ready.count
+        room = window - tier.ready.count
         return room if room >= window * REFILL else 0
 
     def _update_pace(self, now: float) -> None:
@@ -378,33 +378,33 @@ class Prefetcher:
             pace = (self._taken - self._paced) / (now - self._paced_at)
             self._pace = max(pace, self._pace / 2)  # a process may be without processor time for a moment
             self._paced, self._paced_at = self._taken, now
-            self._find_overdue_lane(now)
+            self._find_overdue_tier(now)
 
-    def _find_overdue_lane(self, now: float) -> None:
-        for lane in self.lanes:
-            served = lane.taken - lane.released
-            if served != lane.served or not (lane.ready.count or lane.has_backlog):
-                lane.served, lane.served_at = served, now
-                if lane is self._overdue:
+    def _find_overdue_tier(self, now: float) -> None:
+        for tier in self.tiers:
+            served = tier.taken - tier.released
+            if served != tier.served or not (tier.ready.count or tier.has_backlog):
+                tier.served, tier.served_at = served, now
+                if tier is self._overdue:
                     self._overdue = None
-        lane, served = min(self.lanes, key=lambda each: each.served_at), sum([it.served for it in self.lanes])
+        tier, served = min(self.tiers, key=lambda each: each.served_at), sum([it.served for it in self.tiers])
         if (
             self._overdue is None
             and served >= self._overdue_from
-            and now - lane.served_at >= PATIENCE_SECONDS
+            and now - tier.served_at >= PATIENCE_SECONDS
         ):
-            self._favourite = self._overdue = lane
+            self._favourite = self._overdue = tier
             self._overdue_from = served + 2
 
-    def _next_lane_to_ask(self) -> Lane:
-        """Choose among the lanes with a backlog, by weighted round robin. There must be one."""
+    def _next_tier_to_ask(self) -> Tier:
+        """Choose among the tiers with a backlog, by weighted round robin. There must be one."""
         self._favourite = self._overdue if self._overdue and self._overdue.has_backlog else self._favourite
         if self._favourite is None or not self._favourite.has_backlog:
-            lanes = [lane for lane in self.lanes if lane.has_backlog]
-            for lane in lanes:
-                lane.ask_turn += lane.weight
-            self._favourite = max(lanes, key=lambda lane: lane.ask_turn)
-            self._favourite.ask_turn -= sum([lane.weight for lane in lanes])
+            tiers = [tier for tier in self.tiers if tier.has_backlog]
+            for tier in tiers:
+                tier.ask_turn += tier.weight
+            self._favourite = max(tiers, key=lambda tier: tier.ask_turn)
+            self._favourite.ask_turn -= sum([tier.weight for tier in tiers])
         return self._favourite
 
     @property
@@ -418,7 +418,7 @@ class Prefetcher:
         has_room = self.asked > 0 or self.working < self.concurrency
         if self.is_paused or self._is_forgotten:
             return False
-        return has_room and any(lane.is_hungry for lane in self.lanes)
+        return has_room and any(tier.is_hungry for tier in self.tiers)
 
     # --- state ----------------------------------------------------------------------------------------
 
@@ -426,10 +426,10 @@ class Prefetcher:
     def is_connected(self) -> bool:
         """Whether every partition is subscribed at a broker."""
         return all(
-            partition.broker is not None for lane in self.lanes for partition in lane.partitions.values()
+            partition.broker is not None for tier in self.tiers for partition in tier.partitions.values()
         )
 
     @property
     def is_settled(self) -> bool:
         """Whether every outcome is durable."""
-        return self.inbox.is_empty and all(lane.is_settled for lane in self.lanes)
+        return self.inbox.is_empty and all(tier.is_settled for tier in self.tiers)

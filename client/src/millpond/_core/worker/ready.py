@@ -11,7 +11,7 @@ from itertools import repeat
 from typing import Any, Final, NamedTuple
 
 from millpond._core.consumer.record_batch import RecordBatch
-from millpond._core.queue_lanes import revived
+from millpond._core.queue_topics import revived
 from millpond._core.worker.lease import Lease
 from millpond._core.worker.messages import Message
 from millpond.wire.companions import EXPIRES

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from millpond._core.queue_lanes import dead_letter, dead_letters, lanes
 from millpond._core.queue_messages import (
     Cancellation,
     MessageState,
@@ -15,6 +14,7 @@ from millpond._core.queue_messages import (
     newest,
     with_letter,
 )
+from millpond._core.queue_topics import dead_letter, dead_letters, tiers
 from millpond._core.retry import Deadline
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.work import ask_leaders, change, queue_request_fields
@@ -52,7 +52,7 @@ async def find(
     names: list[str] = []
     answers: dict[TopicPartition, pb.FindWorkResponse] = {}
     found = None
-    while names != (names := lanes(topic, connection.view.topics)):
+    while names != (names := tiers(topic, connection.view.topics)):
         answers = await _ask(connection, names, group, key, deadline)
         found = newest([_status_of(connection, *each) for each in answers.items()])
         if found is not None and found.state not in ("settled", "dead"):
@@ -73,7 +73,7 @@ async def redrive(
         letter = found.record
         if dry_run:
             return 1
-        if letter.topic not in lanes(topic, connection.view.topics):
+        if letter.topic not in tiers(topic, connection.view.topics):
             ranges = {TopicPartition(letter.topic, letter.partition): [(letter.offset, letter.offset + 1)]}
             return await change(connection, group, ranges, deadline, reopen=True)
         if connection.left_s(deadline) <= POSTING_SECONDS:

@@ -107,7 +107,7 @@ class Scheduler:
     def __init__(self, connection: Connection, transaction: Identity | None = None) -> None:
         self._connection = connection
         self._transaction = transaction
-        self._lanes: dict[int, _PartitionScheduler] = {}
+        self._tiers: dict[int, _PartitionScheduler] = {}
         self._turn = random.randrange(PARTITIONS)  # noqa: S311 - spreads messages, guards nothing
 
     async def schedule(self, topic: str, message: pb.MessageToSchedule, deadline: Deadline) -> pb.ScheduledId:
@@ -135,13 +135,13 @@ class Scheduler:
     ) -> pb.ScheduledId:
         """Like `schedule`, in the partition that `partition_for` has chosen."""
         self._connection.check()
-        lane = self._lanes.get(partition)
-        if lane is None:
-            lane = self._lanes[partition] = _PartitionScheduler(
+        tier = self._tiers.get(partition)
+        if tier is None:
+            tier = self._tiers[partition] = _PartitionScheduler(
                 self._connection, partition, self._transaction
             )
         call = _ScheduleCall(topic, message, asyncio.get_running_loop().create_future())
-        lane.add(call)
+        tier.add(call)
         try:
             async with asyncio.timeout_at(deadline.at):
                 return await call.done

@@ -17,7 +17,7 @@ from millpond._core.producer.accumulator import (
 )
 from millpond._core.producer.batch import Ack, PendingBatch
 from millpond._core.producer.keyed import IdempotencyKey
-from millpond._core.queue_lanes import check_companion
+from millpond._core.queue_topics import check_companion
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Encode, SerdeContext
 from millpond._core.timestamps import milliseconds

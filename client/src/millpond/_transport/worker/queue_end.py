@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from millpond._core.cluster_view import TopicView
-from millpond._core.queue_lanes import dead_letters_of, lanes, topics_of
+from millpond._core.queue_topics import dead_letters_of, tiers, topics_of
 from millpond._core.worker.prefetcher import Prefetcher
 from millpond._transport.admin import work
 from millpond._transport.admin.metadata import catch_up
@@ -114,7 +114,7 @@ async def queue_end(
 
     def ask() -> Questions:
         known = connection.view.topics
-        found = [known[name] for lane in prefetcher.lanes for name in topics_of(topics, lane.priority, known)]
+        found = [known[name] for tier in prefetcher.tiers for name in topics_of(topics, tier.priority, known)]
         return {TopicPartition(each.topic.name, each.partition): each for each in _offset_questions(found)}
 
     deadline = connection.deadline(None)
@@ -141,7 +141,7 @@ async def begin_at_end(connection: Connection, group: str, topics: Sequence[str]
     await catch_up(connection, deadline)
     for name in topics:
         known = connection.view.topics
-        found = [known[lane] for lane in lanes(name, known) if lane in known]
+        found = [known[tier] for tier in tiers(name, known) if tier in known]
         # The ends come first: they then lie before all that is sent after another worker has begun.
         answers = await list_offsets(connection, _offset_questions(found), deadline)
         ends = {key: answer.high_watermark for key, answer in answers.items()}

@@ -12,11 +12,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from millpond._core.queue_lanes import dead_letters_of, topics_of
-from millpond._core.worker.lane import HUNGRY_SECONDS, Lane, Leased, Partition, Request, Settled, Stream
+from millpond._core.queue_topics import dead_letters_of, topics_of
 from millpond._core.worker.messages import Verdict
 from millpond._core.worker.prefetcher import AHEAD_SECONDS, Prefetcher
 from millpond._core.worker.ready import Now
+from millpond._core.worker.tier import HUNGRY_SECONDS, Leased, Partition, Request, Settled, Stream, Tier
 from millpond._runtime.tasks import Tasks
 from millpond._streams.outlet import Messages, Outlet
 from millpond._transport.channel import Link
@@ -203,12 +203,12 @@ class WorkerStreams:
             now = self._loop.time()
             if self.pulse is not None:
                 self.pulse.beat()
-            for lane in prefetcher.lanes if may_subscribe else ():
-                for stream in lane.plan(self._connection.view, self._topics_of_lane(lane), now, self.begin):
+            for tier in prefetcher.tiers if may_subscribe else ():
+                for stream in tier.plan(self._connection.view, self._topics_of_tier(tier), now, self.begin):
                     self._outlets[stream] = Outlet(self._requests(stream))
                     running = self._tasks.start(self._run(stream), f"work-{stream.broker}")
                     running.add_done_callback(partial(self._on_stream_ended, stream))
-                if any(stream.start for stream in lane.streams.values()):
+                if any(stream.start for stream in tier.streams.values()):
                     self.hurry()
             look_at = now + self._seconds_until_next_check(now)
             with suppress(TimeoutError):
@@ -228,16 +228,16 @@ class WorkerStreams:
     def _seconds_until_next_check(self, now: float) -> float:
         if self._prefetcher.ready:
             return POLL_SECONDS
-        partitions = (each for lane in self._prefetcher.lanes for each in lane.partitions.values())
+        partitions = (each for tier in self._prefetcher.tiers for each in tier.partitions.values())
         times = [each.retry_at for each in partitions if each.broker is None and each.retry_at > now]
         if (begins_at := self._prefetcher.begins_at()) is not None:
             times.append(begins_at)
         return max(0.001, min([IDLE_POLL_SECONDS, *(at - now for at in times)]))
 
-    def _topics_of_lane(self, lane: Lane) -> dict[str, bool]:
-        """Return a lane's topic names, each with whether only its redriven dead letters are wanted."""
+    def _topics_of_tier(self, tier: Tier) -> dict[str, bool]:
+        """Return a tier's topic names, each with whether only its redriven dead letters are wanted."""
         known = self._connection.view.topics
-        names = topics_of(self._topics, lane.priority, known)
+        names = topics_of(self._topics, tier.priority, known)
         if self._wants_dead_letters:
             return dict.fromkeys(dead_letters_of(names, known), False)
         redriven = dead_letters_of((name for name in names if name in self._redriven), known)
@@ -273,7 +273,7 @@ class WorkerStreams:
     def _on_stream_ended(self, stream: Stream, _task: asyncio.Task[None]) -> None:
         del self._outlets[stream]
         self._gathering.pop(stream, None)
-        stream.lane.lost(stream, self._loop.time(), random.random())  # noqa: S311 - spreads attempts
+        stream.tier.lost(stream, self._loop.time(), random.random())  # noqa: S311 - spreads attempts
         self._wake.set()
 
     async def _run(self, stream: Stream) -> None:
@@ -305,7 +305,7 @@ class WorkerStreams:
 
     def _requests(self, stream: Stream) -> Messages:
         prefetcher, now = self._prefetcher, self._loop.time
-        self._worker.weight = stream.lane.weight
+        self._worker.weight = stream.tier.weight
         yield pb.WorkRequest(worker=self._worker).SerializeToString()
         while not self._closing:
             ready = prefetcher.ready
@@ -326,11 +326,11 @@ class WorkerStreams:
 
     def _pause_between_requests(self, stream: Stream) -> Generator[float, None, None]:
         """Pause after a request, so that the next one carries more."""
-        if stream.lane.is_ordered and stream.has_followers:
+        if stream.tier.is_ordered and stream.has_followers:
             return  # they begin only with the next request
         now, pace = self._loop.time, self._prefetcher.pace
         _, short_s, long_s = next(row for row in GATHER_SECONDS if pace >= row[0])
-        if stream.lane.is_fair:
+        if stream.tier.is_fair:
             short_s = FAIR_GATHER_SECONDS
         began = now()
         is_hurried = self._closing or self._prefetcher.inbox.is_hurried or stream.start
@@ -340,7 +340,7 @@ class WorkerStreams:
         del self._gathering[stream]
 
     def _receive(self, stream: Stream, response: pb.WorkResponse) -> None:
-        prefetcher, lane, now = self._prefetcher, stream.lane, Now(self._loop.time(), time.time() * 1000)
+        prefetcher, tier, now = self._prefetcher, stream.tier, Now(self._loop.time(), time.time() * 1000)
         stream.heard_at, stream.is_answered = now.s, True
         if response.pong and response.pong == stream.ping:
             stream.confirmed_at = stream.pinged_at
@@ -351,7 +351,7 @@ class WorkerStreams:
             if lost and (sent := stream.sent.get(settled.number)) and sent[1].verdict not in _UNDONE:
                 _log_lost_leases(sent[0], lost)
             dead = _decode_ranges(settled.dead) if settled.dead else ()
-            lane.answered(stream, Settled(settled.number, lost, dead), now.s)
+            tier.answered(stream, Settled(settled.number, lost, dead), now.s)
         ready = prefetcher.ready
         for each in response.leased:
             wait_s = each.wait_ms / 1000
@@ -377,7 +377,7 @@ class WorkerStreams:
             if wait_s:
                 self._wake.set()
         if response.returned:
-            lane.returned(stream, response.returned)
+            tier.returned(stream, response.returned)
         # Gaps and markers of transactions make no message ready, and are settled at once.
         if response.leased and (
             prefetcher.ready == ready
@@ -404,7 +404,7 @@ class WorkerStreams:
                     *(count, *partition.key, self._group),
                 )
         for ended in response.ended:
-            stream.lane.ended(stream, ended.handle, now, random.random())  # noqa: S311 - spreads attempts
+            stream.tier.ended(stream, ended.handle, now, random.random())  # noqa: S311 - spreads attempts
             self.trouble = error_of(ended.error)
             if isinstance(self.trouble, InvalidRequest | Forbidden):
                 self.refusal = self.trouble
@@ -424,7 +424,7 @@ class WorkerStreams:
 
 def _holds_up_messages(stream: Stream) -> bool:
     """Whether messages may be waiting for the stream's next request."""
-    return not stream.credit or stream.lane.is_ordered or bool(stream.lane.suspects)
+    return not stream.credit or stream.tier.is_ordered or bool(stream.tier.suspects)
 
 
 def _log_lost_leases(partition: Partition, ranges: Sequence[tuple[int, int]]) -> None:

@@ -226,7 +226,7 @@ def _drop(batch: PendingBatch, base_offset: int, error: Exception | None) -> Non
     batch.settle(base_offset, error)  # type: ignore[arg-type]  # a test's errors are ours
 
 
-def lane_with(batches: int) -> tuple[PartitionQueue, list[PendingBatch]]:
+def queue_with(batches: int) -> tuple[PartitionQueue, list[PendingBatch]]:
     """A queue whose broker knows it, with that many batches sent."""
     queue = PartitionQueue("t", b"t" * 16, 0, _drop)
     made = []
@@ -250,7 +250,7 @@ def refused_out_of_order() -> OutOfOrderSequence:
 
 def test_a_retry_keeps_its_sequence_and_goes_before_what_follows() -> None:
     """Rule 19."""
-    queue, (first, second) = lane_with(2)
+    queue, (first, second) = queue_with(2)
     queue.refused(first, StorageFull(path="/"))
     queue.refused(second, refused_out_of_order())
     assert (first.state, second.state) == (BatchState.WAITING, BatchState.WAITING)
@@ -260,7 +260,7 @@ def test_a_retry_keeps_its_sequence_and_goes_before_what_follows() -> None:
 
 
 def test_behind_a_hole_a_batch_gets_another_sequence_only_if_it_is_nowhere() -> None:
-    queue, (first, second, third) = lane_with(3)
+    queue, (first, second, third) = queue_with(3)
     queue.unanswered(second)
     queue.sent(second, 9)
     queue.refused(first, RecordTooLarge(size_bytes=2, limit_bytes=1))
@@ -274,7 +274,7 @@ def test_behind_a_hole_a_batch_gets_another_sequence_only_if_it_is_nowhere() -> 
 
 
 def test_a_batch_given_up_and_acknowledged_all_the_same_leaves_no_hole() -> None:
-    queue, (first, second) = lane_with(2)
+    queue, (first, second) = queue_with(2)
     queue.give_up(first, DeliveryTimeout(timeout=1.0))
     assert not queue.holed
     queue.acked(first, 10)
@@ -285,7 +285,7 @@ def test_a_batch_given_up_and_acknowledged_all_the_same_leaves_no_hole() -> None
 
 def test_five_are_in_flight_counted_from_the_oldest_that_is_unsettled() -> None:
     """Rule 16: a broker remembers five."""
-    queue, batches = lane_with(5)
+    queue, batches = queue_with(5)
     for batch in batches[1:]:
         queue.acked(batch, 1)
     assert not queue.can_send_new_batch(5)
@@ -295,14 +295,14 @@ def test_five_are_in_flight_counted_from_the_oldest_that_is_unsettled() -> None:
 
 def test_a_producer_that_the_broker_may_not_know_sends_one_batch_at_first() -> None:
     """Rule 18: an unknown producer id accepts any sequence."""
-    queue, _ = lane_with(1)
+    queue, _ = queue_with(1)
     queue.confirmed = False
     assert not queue.can_send_new_batch(5)
 
 
 def test_an_outcome_once_unknown_stays_unknown() -> None:
     """Rule 8."""
-    queue, (batch,) = lane_with(1)
+    queue, (batch,) = queue_with(1)
     queue.unanswered(batch)
     queue.sent(batch, 2)
     queue.refused(batch, NotEnoughReplicas(topic="t", partition=0, in_sync=1, needed=2))
@@ -311,7 +311,7 @@ def test_an_outcome_once_unknown_stays_unknown() -> None:
 
 
 def test_failures_are_counted_until_they_are_awaited() -> None:
-    queue, (batch,) = lane_with(1)
+    queue, (batch,) = queue_with(1)
     batch.count = 3
     batch.claim(0)
     batch.settle(-1, DeliveryTimeout(timeout=1.0, outcome=Outcome.UNKNOWN))

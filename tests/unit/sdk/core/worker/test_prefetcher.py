@@ -9,8 +9,8 @@ from itertools import count, islice
 import pytest
 
 from millpond._core.consumer import record_batch
-from millpond._core.worker.lane import Leased, Partition, Settled, Stream
 from millpond._core.worker.ready import Now
+from millpond._core.worker.tier import Leased, Partition, Settled, Stream
 from millpond.errors import LeaseLost, UnsupportedFormat
 from millpond.wire.batch import encode_batch
 from millpond.wire.companions import EXPIRES
@@ -67,7 +67,7 @@ async def test_an_outcome_can_be_awaited_again_after_a_time_out():
 async def test_the_messages_of_a_deleted_topic_are_lost():
     worker = Worker()
     message = worker.lease(ticket=1)
-    worker.desk.lanes[0]._drop(worker.stream.partitions[1])
+    worker.desk.tiers[0]._drop(worker.stream.partitions[1])
     async with asyncio.timeout(WAIT_SECONDS):
         with pytest.raises(LeaseLost):
             await message.ack()
@@ -116,9 +116,9 @@ async def test_what_is_not_answered_is_named_and_sent_again_after_a_broken_strea
     worker.answer()
     worker.desk.take(lambda: 0.0).ack()
     assert worker.desk.request(worker.stream, 0.0).outcomes
-    lane, partition = worker.stream.lane, worker.stream.partitions[1]
-    lane.lost(worker.stream, 1.0)
-    stream = lane.streams[2] = Stream(lane, 2, 1.0)
+    tier, partition = worker.stream.tier, worker.stream.partitions[1]
+    tier.lost(worker.stream, 1.0)
+    stream = tier.streams[2] = Stream(tier, 2, 1.0)
     partition.broker, stream.partitions[1] = 2, partition
     stream.start.append(partition)
     request = worker.desk.request(stream, 1.0)
@@ -141,11 +141,11 @@ async def test_a_message_past_its_time_to_live_reaches_no_handler():
 
 async def test_priorities_are_taken_by_their_weights_and_urgent_ones_first():
     worker = Worker("critical", "normal", "background")
-    for lane in (1, 2):
-        worker.leases(1, [b""] * 700, lane=lane)
+    for tier in (1, 2):
+        worker.leases(1, [b""] * 700, tier=tier)
     for _ in range(100):
         worker.desk.take(lambda: 0.0)
-    worker.leases(1, [b""] * 700, lane=0)
+    worker.leases(1, [b""] * 700, tier=0)
     taken = [worker.desk.take(lambda: 0.0).lease.partition.topic_id.decode() for _ in range(680)]
     assert taken[0] == "critical"
     assert Counter(taken) == {"critical": 500, "normal": 150, "background": 30}
@@ -156,13 +156,13 @@ async def test_slow_handlers_take_from_backlogs_by_weight_too():
     worker, taken, start = Worker("high", "low"), Counter(), Counter()
     for number in range(320):
         now = float(number)
-        for lane in worker.desk.lanes:
-            stream = lane.streams[1]
+        for tier in worker.desk.tiers:
+            stream = tier.streams[1]
             for _ in range(worker.desk.request(stream, now).credit):
                 worker.leases(
-                    number, [b""], lane=worker.desk.lanes.index(lane), start=start[lane], now=Now(now, 0)
+                    number, [b""], tier=worker.desk.tiers.index(tier), start=start[tier], now=Now(now, 0)
                 )
-                start[lane] += 1
+                start[tier] += 1
         message = worker.desk.take(float)
         taken[message.lease.partition.topic_id.decode()] += 1
         message.ack()
@@ -210,15 +210,15 @@ async def test_a_message_that_comes_again_before_its_failure_is_confirmed_begins
     worker.lease(1).nack()
     (sent,) = worker.desk.request(worker.stream, 0.0).outcomes
     assert worker.lease(2) is None
-    worker.stream.lane.answered(worker.stream, Settled(sent[0]), 0.0)
+    worker.stream.tier.answered(worker.stream, Settled(sent[0]), 0.0)
     assert worker.desk.take(lambda: 0.0) is not None
 
 
 async def test_a_priority_without_brokers_holds_up_no_other():
     worker = Worker("high", "normal")
-    for lane in worker.desk.lanes:
-        lane.has_backlog = True
-    high, normal = worker.desk.lanes
+    for tier in worker.desk.tiers:
+        tier.has_backlog = True
+    high, normal = worker.desk.tiers
     high.lost(high.streams[1], 0.0)
     assert worker.desk.request(normal.streams[1], 0.0).credit == 1
 
@@ -242,16 +242,16 @@ async def test_messages_that_cannot_begin_soon_are_given_back_but_not_by_a_worke
 async def test_a_busy_broker_does_not_keep_others_from_being_asked():
     """Each has a partition with a backlog."""
     worker = Worker()
-    lane = worker.stream.lane
+    tier = worker.stream.tier
     for broker in (2, 3):
-        stream = lane.streams[broker] = Stream(lane, broker, 0.0)
+        stream = tier.streams[broker] = Stream(tier, broker, 0.0)
         partition = Partition(TopicPartition("jobs", broker), b"%d" % broker * 16, broker=broker, handle=1)
-        lane.partitions[partition.topic_id, broker] = stream.partitions[1] = partition
+        tier.partitions[partition.topic_id, broker] = stream.partitions[1] = partition
     data = bytes(encode_batch([b""], 0).data)
     seen = []
     for number in range(300):
         now = number / 1000
-        for stream in lane.streams.values():
+        for stream in tier.streams.values():
             for _ in range(worker.desk.request(stream, now).credit):
                 worker.desk.leased(stream, Leased(1, number, 0, 1, 0, data), Now(now, 0))
         while (message := worker.desk.take(float)) is not None:
@@ -298,10 +298,10 @@ async def test_slow_handlers_get_priorities_by_their_weights():
     taken, tickets = Counter(), count(1)
 
     def ask(now):
-        credit = [worker.desk.request(lane.streams[1], now).credit for lane in worker.desk.lanes]
+        credit = [worker.desk.request(tier.streams[1], now).credit for tier in worker.desk.tiers]
         for index, messages in enumerate(credit):  # which come later
             for ticket in islice(tickets, messages):
-                worker.leases(ticket, [b"x"], lane=index, start=ticket, now=Now(now, NOW.ms))
+                worker.leases(ticket, [b"x"], tier=index, start=ticket, now=Now(now, NOW.ms))
 
     for number in range(130):
         now = number / 10

@@ -6,9 +6,9 @@ import asyncio
 
 from millpond._core.consumer.record_batch import Reading
 from millpond._core.worker.key_order import KeyOrder
-from millpond._core.worker.lane import Leased, Partition, Settled, Stream
 from millpond._core.worker.prefetcher import Prefetcher
 from millpond._core.worker.ready import Now
+from millpond._core.worker.tier import Leased, Partition, Settled, Stream
 from millpond.wire.batch import encode_batch
 from millpond.wire.companions import WEIGHTS
 from millpond.wire.header import HEADER_BYTES
@@ -39,25 +39,25 @@ class Worker:
             concurrency, reading, loop=Loop(), wake=lambda: None, weights=weights, order=order
         )
         self.ends = dict.fromkeys(weights, 0)
-        for lane in self.desk.lanes:
-            stream = lane.streams[1] = Stream(lane, 1, 0.0)
-            partition = Partition(TopicPartition("jobs", 0), lane.priority.encode(), broker=1, handle=1)
+        for tier in self.desk.tiers:
+            stream = tier.streams[1] = Stream(tier, 1, 0.0)
+            partition = Partition(TopicPartition("jobs", 0), tier.priority.encode(), broker=1, handle=1)
             partition.order = None if order == "none" else KeyOrder()
-            lane.partitions[partition.topic_id, 0] = stream.partitions[1] = partition
-        self.stream = self.desk.lanes[0].streams[1]
+            tier.partitions[partition.topic_id, 0] = stream.partitions[1] = partition
+        self.stream = self.desk.tiers[0].streams[1]
 
     def lease(self, ticket, **options):
         self.leases(ticket, [b"x"], **options)
         return self.desk.take(lambda: 0.0)
 
     def leases(
-        self, ticket, values, *, lane=0, start=0, wait_s=0.0, deaths=0, now=NOW, is_fresh=False, **columns
+        self, ticket, values, *, tier=0, start=0, wait_s=0.0, deaths=0, now=NOW, is_fresh=False, **columns
     ):
         header, data = encode_batch(values, 0, **columns)
         data = header._replace(base_offset=start).pack() + bytes(data)[HEADER_BYTES:]
         leased = Leased(1, ticket, start, start + len(values), 0, data, wait_s, deaths, is_fresh=is_fresh)
-        self.desk.leased(self.desk.lanes[lane].streams[1], leased, now)
+        self.desk.leased(self.desk.tiers[tier].streams[1], leased, now)
 
     def answer(self, *lost):
         (sent,) = self.desk.request(self.stream, 0.0).outcomes
-        self.stream.lane.answered(self.stream, Settled(sent[0], lost), 0.0)
+        self.stream.tier.answered(self.stream, Settled(sent[0], lost), 0.0)

@@ -9,8 +9,8 @@ import pytest
 
 from millpond._core.consumer.record_batch import Reading
 from millpond._core.worker.key_order import KeyOrder
-from millpond._core.worker.lane import Request, Stream
 from millpond._core.worker.prefetcher import Prefetcher
+from millpond._core.worker.tier import Request, Stream
 from millpond._transport.worker.streams import WorkerOptions, WorkerStreams
 
 
@@ -26,7 +26,7 @@ async def test_handlers_hear_of_messages_that_become_ready_while_there_is_nothin
     prefetcher.request = request
     connection = SimpleNamespace(loop=asyncio.get_running_loop())
     working = WorkerStreams(connection, prefetcher, ["t"], WorkerOptions("g", "w", order="strict"), told.set)
-    requests = working._requests(SimpleNamespace(lane=SimpleNamespace(weight=1.0)))
+    requests = working._requests(SimpleNamespace(tier=SimpleNamespace(weight=1.0)))
     assert isinstance(next(requests), bytes), "its name"
     assert next(requests) is None
     assert told.is_set()
@@ -39,8 +39,8 @@ async def test_handlers_hear_of_messages_that_become_ready_while_there_is_nothin
 async def test_only_outcomes_on_which_nothing_waits_gather_longer(credit, is_ordered, is_hurried, pause_s):
     prefetcher = Prefetcher(1, Reading(), loop=None, wake=lambda: None)
     prefetcher._pace = 200.0
-    stream = Stream(prefetcher.lanes[0], 1, 0.0, credit=credit)
-    stream.lane.is_ordered = is_ordered
+    stream = Stream(prefetcher.tiers[0], 1, 0.0, credit=credit)
+    stream.tier.is_ordered = is_ordered
     connection = SimpleNamespace(loop=SimpleNamespace(create_future=lambda: None, time=lambda: 0.0))
     working = WorkerStreams(connection, prefetcher, ["t"], WorkerOptions("g", "w"), lambda: None)
     woken = []
@@ -59,16 +59,16 @@ async def test_requests_do_not_pause_while_a_message_waits_behind_its_key(keys, 
     prefetcher, order = Prefetcher(1, Reading(), loop=None, wake=lambda: None), KeyOrder()
     for offset, key in enumerate(keys):
         order.add(offset, key, None)
-    stream = Stream(prefetcher.lanes[0], 1, 0.0, {1: SimpleNamespace(order=order)})
-    stream.lane.is_ordered = True
+    stream = Stream(prefetcher.tiers[0], 1, 0.0, {1: SimpleNamespace(order=order)})
+    stream.tier.is_ordered = True
     connection = SimpleNamespace(loop=SimpleNamespace(create_future=lambda: None, time=lambda: 0.0))
     working = WorkerStreams(connection, prefetcher, ["t"], WorkerOptions("g", "w"), lambda: None)
     assert (next(working._pause_between_requests(stream), None) is not None) == pauses
 
 
 def test_a_worker_waits_longer_for_a_broker_that_has_not_reached_its_last_stream():
-    lane = Prefetcher(1, Reading(), loop=None, wake=lambda: None).lanes[0]
+    tier = Prefetcher(1, Reading(), loop=None, wake=lambda: None).tiers[0]
     for is_answered, is_given_up in (False, True), (False, False), (True, True), (False, True):
-        stream = lane.streams[1] = Stream(lane, 1, 0.0, is_answered=is_answered)
+        stream = tier.streams[1] = Stream(tier, 1, 0.0, is_answered=is_answered)
         assert (stream.is_silent(10.0), stream.is_silent(60.0)) == (is_given_up, True)
-        lane.lost(stream, 60.0)
+        tier.lost(stream, 60.0)

@@ -35,7 +35,7 @@ class DeadLetter(NamedTuple):
     reason: str
 
 
-def lanes(topic: str, known: Mapping[str, TopicView]) -> list[str]:
+def tiers(topic: str, known: Mapping[str, TopicView]) -> list[str]:
     """The topics that hold a queue's messages, the most urgent first."""
     names = [companion(topic, priority) for priority in PRIORITIES]
     return [name for name in names if name == topic or _is_companion_of(name, topic, known)]
@@ -43,7 +43,7 @@ def lanes(topic: str, known: Mapping[str, TopicView]) -> list[str]:
 
 def dead_letters(topic: str, known: Mapping[str, TopicView]) -> list[str]:
     """The existing dead-letter topics of a queue, of all priorities."""
-    return dead_letters_of(lanes(topic, known), known)
+    return dead_letters_of(tiers(topic, known), known)
 
 
 def topics_of(topics: Sequence[str], priority: str, known: Mapping[str, TopicView]) -> list[str]:

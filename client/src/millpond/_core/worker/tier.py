@@ -1,6 +1,6 @@
 """One priority of a worker's topics: its streams to brokers, and the messages received on them.
 
-There is a stream to each broker that leads partitions. After a stream breaks, the lane lists its leases on
+There is a stream to each broker that leads partitions. After a stream breaks, the tier lists its leases on
 the next one and resends unanswered outcomes, so that no message is handled twice.
 """
 
@@ -194,7 +194,7 @@ class Settled(NamedTuple):
 class Stream:
     """The stream to one broker."""
 
-    lane: Lane
+    tier: Tier
     broker: int
     heard_at: float
     partitions: dict[int, Partition] = field(default_factory=dict)
@@ -239,11 +239,11 @@ class Stream:
 
     def is_silent(self, now: float) -> bool:
         """Whether the broker has not answered in time."""
-        is_patient = not self.is_answered and self.broker in self.lane.overrun
+        is_patient = not self.is_answered and self.broker in self.tier.overrun
         return now - self.heard_at >= (OVERRUN_SECONDS if is_patient else SILENT_SECONDS)
 
 
-class Lane:
+class Tier:
     """The streams, partitions and ready messages of one priority."""
 
     def __init__(
@@ -259,7 +259,7 @@ class Lane:
         self.priority = priority
         self.weight = weight
         self.turn = self.ask_turn = 0.0
-        """Weighted round-robin counters, for taking and for asking. The lane with the highest is next."""
+        """Weighted round-robin counters, for taking and for asking. The tier with the highest is next."""
         self.has_backlog = False
         """Whether brokers probably have more messages than credit."""
         self.ready: Final = Ready()
@@ -286,7 +286,7 @@ class Lane:
         """How many of `taken` were released, and reached no handler."""
         self.served = 0
         self.served_at = 0.0
-        """When the lane last had a turn or no messages, and how many had reached handlers by then."""
+        """When the tier last had a turn or no messages, and how many had reached handlers by then."""
         self._is_keyless_free = not keyless_order
         self._arrivals: deque[tuple[float, int]] = deque()
         """(time, total number of messages received by then), for each arrival."""
@@ -365,7 +365,7 @@ class Lane:
             self.overrun.add(stream.broker)
         if self.asked is stream:
             self.asked = None
-        if not self.streams:  # other priorities must not wait for this lane's turn
+        if not self.streams:  # other priorities must not wait for this tier's turn
             self.has_backlog = False
         for partition in stream.partitions.values():
             self._detach(stream, partition, now, jitter)
@@ -415,7 +415,7 @@ class Lane:
         return sum([stream.credit for stream in self.streams.values()])
 
     def request(self, stream: Stream, room: int, credit_bytes: int, now: float) -> Request:
-        """Return the next request of a stream. `room`: how many messages the lane can accept."""
+        """Return the next request of a stream. `room`: how many messages the tier can accept."""
         start, stream.start = stream.start, []
         starts = [
             WorkStart(

@@ -7,7 +7,7 @@ import hashlib
 import pytest
 
 from millpond._core.cluster_view import ClusterView, TopicView
-from millpond._core.queue_lanes import dead_letters_of, topics_of
+from millpond._core.queue_topics import dead_letters_of, topics_of
 
 OWNER = b"o" * 16
 
