@@ -322,6 +322,12 @@ PATH_IO: Final = frozenset(
 )
 """Methods of Path that reach the disk. Those the file layer has too are known by their receiver."""
 
+RUN_OTHER_TESTS: Final = (
+    "tests/property/test_metadata_world.py",
+    "tests/property/test_replication_mutants.py",
+)
+"""They plant a bug, and show that a certain test then fails."""
+
 FUNCTION_LINES_MAX: Final = 70
 LONG_FUNCTIONS: Final[Mapping[str, int]] = MappingProxyType({})
 """Functions over the limit, as "path:name", with the length they may not exceed. It only gets shorter."""
@@ -628,6 +634,17 @@ def _starts_bare_task(module: Module, called: ast.expr) -> bool:
     )
 
 
+def check_test_imports(module: Module) -> list[str]:
+    """What several tests need lies in a module of its own."""
+    return [
+        module.at(found.line, f"imports from the tests {found.target}")
+        for found in module.imports
+        if found.target.startswith("tests.")
+        and ".test_" in found.target
+        and module.path not in RUN_OTHER_TESTS
+    ]
+
+
 def check_docstring(module: Module) -> list[str]:
     """Every module begins with its job and its place."""
     return [] if ast.get_docstring(module.tree) else [module.at(1, "has no docstring")]
@@ -657,6 +674,7 @@ CHECKS: Final[tuple[Check, ...]] = (
     check_exemptions,
     check_broad_except,
     check_tasks,
+    check_test_imports,
     check_docstring,
     check_length,
 )

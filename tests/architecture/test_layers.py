@@ -171,6 +171,7 @@ PLANTED: list[tuple[Check, str, str]] = [
     (rules.check_tasks, REPLICATION, "import asyncio\nasyncio.create_task(f())"),
     (rules.check_tasks, REPLICATION, "from asyncio import ensure_future as go\nx = go(f())"),
     (rules.check_tasks, REPLICATION, "import asyncio\nasyncio.get_running_loop().create_task(f())"),
+    (rules.check_test_imports, TEST, "from tests.unit.test_y import helper"),
     (rules.check_docstring, TEST, "x = 1"),
     (rules.check_length, TEST, LONG_FUNCTION),
     (rules.check_length, TEST, "class A:\n    async " + LONG_FUNCTION.replace("\n", "\n    ")),

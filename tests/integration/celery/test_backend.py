@@ -15,6 +15,7 @@ from millpond.celery.address import Address
 from millpond.celery.chords import Chord
 from millpond.celery.session import TEMPORARY_ERRORS, session_of
 from millpond.errors import ClientClosed, ClusterUnavailable, InvalidConfig
+from tests.integration.celery.chord_bodies import bodies
 from tests.integration.celery.project import echo, make_app, run_as_worker, seven
 from tests.support.waiting import WAIT_SECONDS, block_until
 
@@ -23,13 +24,6 @@ from tests.support.waiting import WAIT_SECONDS, block_until
 def app(url):
     with make_app(url) as made:
         yield made
-
-
-def bodies(app):
-    """Take the chords' bodies that were sent, and return the argument of each."""
-    with app.connection() as connection:
-        messages = iter(lambda: connection.default_channel.basic_get("celery", no_ack=True), None)
-        return [each.payload[0][0] for each in messages]
 
 
 def report(app, index):

@@ -2,7 +2,7 @@
 
 from celery import chord
 
-from tests.integration.celery.test_workers import ask, queue_of, result, task
+from tests.integration.celery.calls import ask, queue_of, result, task
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 

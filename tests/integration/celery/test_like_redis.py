@@ -13,10 +13,10 @@ from celery import group, version_info
 from celery.app.task import Context
 from kombu import Connection, Exchange, Producer, Queue
 
+from tests.integration.celery.calls import result, task
+from tests.integration.celery.chord_bodies import bodies
 from tests.integration.celery.project import make_app
-from tests.integration.celery.test_backend import bodies
-from tests.integration.celery.test_transport import receive
-from tests.integration.celery.test_workers import result, task
+from tests.integration.celery.receiving import receive
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 SOLO = "--pool=solo", "--without-mingle", "--without-gossip"

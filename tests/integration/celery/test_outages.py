@@ -13,8 +13,8 @@ from millpond.celery import _outages, disconnect, queues
 from millpond.celery._outages import OUTAGE_SECONDS, retry_seconds
 from millpond.celery.address import Address
 from millpond.tasks.app import TIMEOUT_SECONDS
+from tests.integration.celery.calls import result, task
 from tests.integration.celery.project import make_app, run_as_worker, seven
-from tests.integration.celery.test_workers import result, task
 from tests.support.awake import awake
 from tests.support.waiting import WAIT_SECONDS, block_until
 

@@ -13,6 +13,7 @@ from millpond.errors import ClusterUnavailable, InvalidConfig, Unauthenticated
 from millpond.testing import LocalCluster
 from millpond.wire.names import check_topic_name
 from tests.integration.celery.project import make_app, run_as_worker
+from tests.integration.celery.receiving import receive
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 
@@ -20,15 +21,6 @@ from tests.support.waiting import WAIT_SECONDS, block_until
 def connection(url):
     with Connection(url, connect_timeout=WAIT_SECONDS) as made:
         yield made
-
-
-def receive(connection, queue, count, **options):
-    """Consume this many messages, without settling them."""
-    messages = []
-    with Consumer(connection, [queue], on_message=messages.append, **options):
-        while len(messages) < count:
-            connection.drain_events(timeout=WAIT_SECONDS)
-    return messages
 
 
 def test_a_sender_follows_the_bindings_that_another_connection_has_made(connection):

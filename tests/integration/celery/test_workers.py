@@ -8,27 +8,9 @@ from celery import chain, chord, group
 from celery.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded
 from kombu.exceptions import EncodeError
 
-from millpond.celery.address import Address
 from tests.integration.celery import project
+from tests.integration.celery.calls import ask, queue_of, result, task
 from tests.support.waiting import WAIT_SECONDS, block_until
-
-
-def task(app, name, *args, **options):
-    return app.signature(f"{project.__name__}.{name}", args, **options)
-
-
-def result(signature):
-    return signature.delay().get(timeout=WAIT_SECONDS)
-
-
-def queue_of(app):
-    """The topic and the group of the default queue."""
-    address = Address.parse(app.conf.broker_url)
-    return address.queue_topic("celery"), address.namespace
-
-
-def ask(app):
-    return app.control.inspect(timeout=WAIT_SECONDS, limit=1)
 
 
 @pytest.fixture(scope="module")

@@ -8,35 +8,17 @@ import signal
 import socket
 import subprocess
 import sys
-from contextlib import closing, contextmanager
-from pathlib import Path
+from contextlib import closing
 
 import pytest
 
 from millpond.errors import ClusterUnavailable, DirectoryInUse
 from millpond.tasks import App, JobFailed
+from tests.integration.tasks.programs import program
 from tests.support.waiting import WAIT_SECONDS as WAIT
 from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.interpreter
-
-PROGRAM = Path(__file__).with_name("program.py")
-
-
-@contextmanager
-def program(app, cwd, *arguments):
-    if app.directory:
-        where = {"APP": app.name, "APP_DIRECTORY": str(app.directory)}
-    else:
-        where = {"APP": app.name, "MILLPOND_BOOTSTRAP": app.connect_options["bootstrap"]}
-    command = [sys.executable, str(PROGRAM), *arguments]
-    with subprocess.Popen(
-        command, env=os.environ | where, cwd=cwd, stdout=subprocess.PIPE, text=True
-    ) as child:
-        try:
-            yield child
-        finally:
-            child.kill()
 
 
 def enqueue(app, task, **arguments):

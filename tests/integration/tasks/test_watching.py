@@ -22,7 +22,7 @@ from millpond.tasks._working import listeners
 from millpond.tasks._working.abandoned import stand_in
 from tests.integration.tasks import bodies
 from tests.integration.tasks.conftest import working
-from tests.integration.tasks.test_processes import program
+from tests.integration.tasks.programs import program
 from tests.support.waiting import WAIT_SECONDS as WAIT
 from tests.support.waiting import block_until, until
 
