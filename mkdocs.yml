@@ -114,6 +114,7 @@ nav:
           - reference/behaviour/http.md
           - reference/behaviour/kafka.md
           - reference/behaviour/equivalents.md
+          - reference/behaviour/celery.md
       - Running a cluster:
           - reference/behaviour/deploying.md
           - reference/behaviour/proxies.md
