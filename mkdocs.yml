@@ -89,6 +89,8 @@ nav:
       - The SDK in detail:
           - reference/behaviour/producing.md
           - reference/behaviour/consuming.md
+          - reference/behaviour/tasks.md
+          - reference/behaviour/watching-tasks.md
           - reference/behaviour/work-queues.md
           - reference/behaviour/scheduling.md
           - reference/behaviour/requests.md
@@ -98,6 +100,7 @@ nav:
           - reference/behaviour/types.md
           - reference/behaviour/schemas.md
           - reference/behaviour/web.md
+          - reference/behaviour/django.md
           - reference/behaviour/testing.md
           - reference/behaviour/tracing.md
           - reference/behaviour/systems.md
