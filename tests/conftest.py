@@ -3,6 +3,7 @@
 import gc
 import inspect
 import os
+import random
 import signal
 from collections import Counter
 from collections.abc import Generator
@@ -86,6 +87,19 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return None if may_select(config.option.markexpr, collection_path) else True
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(
+    collector: pytest.Collector,
+) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """Let each worker import the files of a folder in an order of its own. It then finds the bytecode that
+    the others have made. In the same order, each would compile every file of a new clone.
+    """
+    report = yield
+    if (worker := os.environ.get("PYTEST_XDIST_WORKER")) and isinstance(collector, pytest.Directory):
+        random.Random(worker).shuffle(report.result)
+    return report
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_pycollect_makeitem(collector: pytest.Module, name: str, obj: object) -> None:
     """Move an asynchronous test to a simulated loop if it or its file has the mark `virtual_time`."""
@@ -106,6 +120,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Order and group the tests for pytest-xdist, which keeps this order with `--no-loadscope-reorder`."""
     if "PYTEST_XDIST_WORKER" not in os.environ:
         return
+    items.sort(key=lambda item: item.path)  # all workers need the same order
     items.sort(
         key=lambda item: next((turn for turn, path in enumerate(FIRST) if _is_in(item, path)), len(FIRST))
     )
