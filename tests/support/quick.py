@@ -14,8 +14,16 @@ from pathlib import Path
 from subprocess import CompletedProcess, TimeoutExpired
 from tempfile import TemporaryDirectory
 
+from millpond.cli import COMMANDS, main
+
 CONTEXT = multiprocessing.get_context("forkserver")
-CONTEXT.set_forkserver_preload(["millpond.cli.app", "millpond.client", "millpond.sync"])
+CONTEXT.set_forkserver_preload(
+    [
+        *(f"millpond.{name}" for name in ("cli.app", "client", "sync", "admin", "serde", "converter")),
+        *(f"millpond.cli.commands.{name}" for name, command in COMMANDS.items() if command.extra == "cli"),
+        __name__,
+    ]
+)
 STREAMS = ("stdin", "stdout", "stderr")
 
 
@@ -49,7 +57,4 @@ def _main(directory: Path, words: list[str], environment: dict[str, str], place:
     os.environ.clear()
     os.environ.update(environment)
     sys.argv = ["millpond", *words]
-
-    from millpond.cli import main  # noqa: PLC0415 - the modules are loaded by the server
-
     sys.exit(main())
