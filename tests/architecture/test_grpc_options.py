@@ -19,6 +19,8 @@ OPTION = re.compile(r"grpc\.[a-z0-9_.]+")
 
 def options_in(source: str) -> Iterator[str]:
     """The names in pairs such as `("grpc.keepalive_time_ms", 1_000)`."""
+    if not re.search(r"[\"']grpc\.", source):  # each worker would parse all sources while it collects
+        return
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Tuple) and len(node.elts) == 2 and isinstance(node.elts[0], ast.Constant):
             name = node.elts[0].value
