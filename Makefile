@@ -126,7 +126,7 @@ proofs-real: $(VENV)/.installed-dev ## only the others
 	$(ALONE)
 
 test-python: $(VENV)/.installed-test ## what another Python can change: PYTHON=python3.13 VENV=.venv-3.13
-	$(PYTEST) -m 'interpreter and not portable and not simulated and not real' $(PYTEST_ARGS)
+	$(PYTEST) -m 'interpreter and not portable' $(PYTEST_ARGS)
 
 check-systems: $(VENV)/.installed-dev ## types as on macOS, and the client's as on Windows: a name that a system lacks is an error
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin client/src broker/src

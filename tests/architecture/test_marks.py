@@ -5,16 +5,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.marks import KINDS, kinds_of, may_select
+from tests.support.marks import KINDS, PROOFS, kinds_of, may_select
 
 TESTS = Path(__file__).parents[1]
 
 
-def test_only_files_and_folders_have_a_kind():
+def test_only_files_and_folders_have_a_kind_other_than_a_proof():
     """A mark on a single test would not be seen before its file is imported, and no target would run it."""
     for path in TESTS.rglob("test_*.py"):
         named = KINDS.intersection(re.findall(r"mark\.(\w+)", path.read_text(encoding="utf-8")))
-        assert path == Path(__file__) or named <= kinds_of(path), path
+        assert path == Path(__file__) or named <= kinds_of(path) | PROOFS, path
 
 
 @pytest.mark.parametrize(
@@ -34,3 +34,10 @@ def test_a_file_is_imported_unless_its_marks_rule_it_out(tmp_path, expression, i
     (tmp_path / "conftest.py").write_text("pytestmark = pytest.mark.interpreter\n")
     (tmp_path / "test_it.py").write_text("pytestmark = [\n    pytest.mark.real,\n]\n")
     assert may_select(expression, tmp_path / "test_it.py") == may_select(expression, tmp_path) == is_imported
+
+
+def test_a_file_with_one_proof_is_imported_for_the_proofs_and_for_the_other_tests(tmp_path):
+    (tmp_path / "test_it.py").write_text("@pytest.mark.real\ndef test_kills(): ...\n")
+    assert may_select("real and not alone", tmp_path)
+    assert may_select("not simulated and not real", tmp_path)
+    assert not may_select("simulated", tmp_path)

@@ -13,7 +13,9 @@ from pathlib import Path
 from typing import Final
 
 KINDS: Final = frozenset({"simulated", "real", "alone", "browser", "interpreter", "portable"})
-"""The marks that only a `pytestmark` may give. `pyproject.toml` describes them."""
+"""The marks that a `pytestmark` gives. `pyproject.toml` describes them."""
+PROOFS: Final = frozenset({"simulated", "real"})
+"""The kinds that a single test may have, too."""
 
 _STATEMENT: Final = re.compile(r"^pytestmark = (\[.*?\]$|[^\n]*)", re.MULTILINE | re.DOTALL)
 
@@ -36,15 +38,15 @@ def may_select(expression: str, path: Path) -> bool:
     if path.is_dir():
         return any(may_select(expression, file) for file in path.rglob("test_*.py"))
     return path.suffix == ".py" and any(
-        all(_may_hold(term, kinds_of(path)) for term in clause.split(" and "))
-        for clause in expression.split(" or ")
+        all(_may_hold(term, path) for term in clause.split(" and ")) for clause in expression.split(" or ")
     )
 
 
-def _may_hold(term: str, kinds: frozenset[str]) -> bool:
+def _may_hold(term: str, path: Path) -> bool:
+    kinds = kinds_of(path)
     match term.split():
         case [kind] if kind in KINDS:
-            return kind in kinds
+            return kind in kinds or (kind in PROOFS and f"mark.{kind}" in path.read_text(encoding="utf-8"))
         case ["not", kind] if kind in KINDS:
             return kind not in kinds
     return True
