@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
+import secrets
 import threading
 import time
 from collections import defaultdict
@@ -18,7 +19,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
-from millpond._core.queue_topics import dead_letter
+from millpond._core.queue_topics import DeadLetter, dead_letter
 from millpond.embedded._places import LETTERS, TOPIC
 from millpond.embedded._read_ahead import ReadAhead, size_of
 from millpond.embedded.commits import Commits
@@ -27,12 +28,13 @@ from millpond.embedded.settings import Settings, note_letters_expire
 from millpond.embedded.work_log import WorkLog, idle_table
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import MillpondError, OffsetOutOfRange
+from millpond.wire.header import KEYED_ID_MIN
 from millpond.wire.ranges import OffsetSet
-from millpond.wire.record import NO_HEADERS, Record
 from millpond_broker.core.queues.administration import State, locate
 from millpond_broker.core.queues.dead_letter_format import encode_dead_letters
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.pending_dead_letters import TOGETHER_MAX, Letter, Letters
+from millpond_broker.core.queues.progress import Posting, Redelivery
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.log import LogOptions
 
@@ -93,22 +95,43 @@ class DeadLetters:
     def post(self, group: str, letters: Letters, source: Partition, place: int, ahead: ReadAhead) -> None:
         """Post the next batch of `letters` durably, unless the log has it already. Their messages are in
         `source`, at `place`. Raises the errors of a read and of an append.
+
+        Unlike a broker, this stores no batch size, at which earlier versions would fail. After a crash, the
+        log itself tells which letters it has.
         """
         assert letters.posting is not None, "the caller has stored a producer id"
-        found, log = letters.next(), self.created()
-        read = partial(_message_at, ahead, place)
-        if len(found) > 1 or read(found[0][0]) is not None:
-            # The batch may be stored already, so it keeps its size even if retention has removed a message.
-            whole = [
-                (read(offset) or Record(*source.log.partition, offset, 0, None, None, NO_HEADERS), again)
-                for offset, again in found
-            ]
+        waiting, log = letters.after([], TOGETHER_MAX), self.created()
+        if (ids := self._posted_since(letters.posting)) is not None:
+            topic, number = source.log.partition
+            if found := [each for each in waiting if f"{topic}-{number}-{each[0]}" in ids]:
+                letters.posted(found)
+            else:  # retention has removed them or their messages, and their sequences are used up
+                letters.set_producer_id(new_producer_id())
+            return
+        if whole := list(_fitting(waiting, partial(_message_at, ahead, place))):
             with self.posting:
                 self._note_expiry(log.bounds()[1])
-                ticket = log.append_once(encode_dead_letters(whole, group, letters.posting, _now_ms()))
-            for failure in self._commits.wait([ticket or log.all_appended()]).values():
+                ticket = log.append([encode_dead_letters(whole, group, letters.posting, _now_ms())])
+            for failure in self._commits.wait([ticket]).values():
                 raise failure
-        letters.posted(found, _count_fitting(letters.after(found, TOGETHER_MAX), read))
+        letters.posted(waiting[: len(whole) or 1])  # a message that was removed gets no letter
+
+    def _posted_since(self, posting: Posting) -> set[str] | None:
+        """The message ids of the letters that are durable from this sequence on; None if it is unused."""
+        log = self.created()
+        with log.lock:
+            state = log.log.producers.get(posting.producer_id)
+        if state is None or state.batches[-1].last_sequence < posting.sequence:
+            return None
+        for failure in self._commits.wait([log.all_appended()]).values():
+            raise failure
+        return {
+            _facts_of(record).id
+            for batch in state.batches
+            if batch.last_sequence >= posting.sequence
+            for record in self.read(batch.base_offset, 1)
+            if record.offset <= batch.base_offset + batch.last_sequence - batch.first_sequence
+        }
 
     # --- reading --------------------------------------------------------------------------------------
 
@@ -191,6 +214,11 @@ class DeadLetters:
             _logger.warning("dead letters in %s are not deleted: %s", self.created().log.directory, reason)
 
 
+def new_producer_id() -> int:
+    """Return an id under which a group posts the letters of one log."""
+    return secrets.randbelow(KEYED_ID_MIN)
+
+
 def _message_at(ahead: ReadAhead, place: int, offset: int) -> RawRecord | None:
     """Return a message, or None if it was removed or lost."""
     with suppress(OffsetOutOfRange):
@@ -199,23 +227,28 @@ def _message_at(ahead: ReadAhead, place: int, offset: int) -> RawRecord | None:
     return None
 
 
-def _count_fitting(letters: Sequence[Letter], read: Callable[[int], RawRecord | None]) -> int:
-    """How many of these letters fit in one batch."""
+def _fitting(
+    letters: Sequence[Letter], read: Callable[[int], RawRecord | None]
+) -> Iterator[tuple[RawRecord, Redelivery]]:
+    """Yield the messages of the first letters, as far as they exist and fit in one batch."""
     size_bytes = 0
     for count, (offset, again) in enumerate(letters):
-        message = read(offset)
-        if (
-            message is None
-            or (size_bytes := size_bytes + size_of([message]) + len(again.reason)) > _TOGETHER_BYTES
-        ):
-            return count
-    return len(letters)
+        if (message := read(offset)) is None:
+            return
+        size_bytes += size_of([message]) + len(again.reason)
+        if count and size_bytes > _TOGETHER_BYTES:
+            return
+        yield message, again
+
+
+def _facts_of(record: RawRecord) -> DeadLetter:
+    letter = dead_letter(record)
+    assert letter is not None, "only `post` writes to this log"
+    return letter
 
 
 def _group_of(record: RawRecord) -> str:
-    letter = dead_letter(record)
-    assert letter is not None, "only `post` writes to this log"
-    return letter.group
+    return _facts_of(record).group
 
 
 def _now_ms() -> int:

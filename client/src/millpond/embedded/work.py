@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-import secrets
 import threading
 import time
 import uuid
@@ -28,7 +27,7 @@ from weakref import WeakValueDictionary
 from millpond._core.queue_topics import DEAD, revived
 from millpond._core.worker.messages import Message
 from millpond._core.worker.prefetcher import FAIR_AHEAD_MAX, READY_BYTES_MAX
-from millpond.embedded._letters import DeadLetters
+from millpond.embedded._letters import DeadLetters, new_producer_id
 from millpond.embedded._places import LETTERS, Places, priority_at
 from millpond.embedded._read_ahead import ReadAhead, size_of
 from millpond.embedded.partition import Partition, RawRecord
@@ -69,7 +68,6 @@ TROUBLE_SECONDS: Final = 1.0
 """The pause after a disk error, before the next attempt."""
 ASK_SECONDS: Final = 120.0
 """How long a question waits for the group's thread, which waits while the disk fails."""
-PRODUCER_ID_BITS: Final = 62
 _READ_BYTES: Final = 1 << 20
 _logger: Final = logging.getLogger("millpond.embedded")
 
@@ -644,7 +642,7 @@ class Group:
                 continue
             is_busy = True
             if table.letters.posting is None:
-                table.letters.set_producer_id(secrets.randbits(PRODUCER_ID_BITS))
+                table.letters.set_producer_id(new_producer_id())
                 continue
             # If a power loss took back the batch's sequence, other letters would pass for its repetition.
             home.log.sync_with(source := home.log_at(number))

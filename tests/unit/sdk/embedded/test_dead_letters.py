@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import shutil
 import time
 from datetime import timedelta
 
@@ -59,9 +60,32 @@ def test_many_letters_share_their_syncs_and_a_purge_frees_their_space(directory)
             # In the group's thread, so that all are dead before it posts the first.
             queue._store.work.change("g", 0, lambda _table: [each.reject("no") for each in messages])
         block_until(lambda: letters(queue) == keys)
-        assert sum(path.match("queue.dlq-*/*.log") for path in synced) in (4, 5), "1, 500, 500, 199; creation"
+        assert sum(path.match("queue.dlq-*/*.log") for path in synced) in (3, 4), "500, 500, 200; creation"
         assert queue.purge("g", state="dead") == 1200
         assert (letters(queue), stored_bytes(directory)) == ([], 0)
+
+
+@pytest.mark.parametrize("removed", [0, 3, 6])
+def test_a_kill_after_a_batch_doubles_and_loses_nothing_even_if_its_messages_go(directory, removed):
+    files, keys = WatchedFiles(syncs_really=False), [b"%d" % n for n in range(6)]
+    killed, postings = directory.with_name("killed"), []
+
+    def copy(operation, path):
+        if operation == "sync" and path.match("queue.dlq-*/*.log"):
+            shutil.copytree(directory, killed, dirs_exist_ok=True)
+            postings.append(queue._store.work._groups["g"]._tables[0].letters.posting)
+
+    with opened(directory, files=files) as queue, queue.worker("g") as worker:
+        queue.produce_many([(key, b"v") for key in keys])
+        messages, files.hook = taken(worker, len(keys)), copy
+        queue._store.work.change("g", 0, lambda _table: [each.reject("no") for each in messages])
+        block_until(lambda: letters(queue) == keys)
+        files.hook = lambda _operation, _path: None
+    assert {each.together for each in postings} == {0}, "released versions fail at a stored batch size"
+    with opened(killed) as queue:
+        queue._store.data[0].log.trim(removed)
+        fail(queue, b"next")
+        assert letters(queue) == [*keys, b"next"]
 
 
 def test_large_letters_go_in_smaller_batches(directory, monkeypatch):
