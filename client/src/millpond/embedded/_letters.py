@@ -62,13 +62,12 @@ class DeadLetters:
         settings: Settings,
         commits: Commits,
         *,
-        retention_ms: float,
         open_log: Callable[[str, LogOptions], Partition],
         exists: Callable[[str], bool],
     ) -> None:
         self._settings = settings
         self._commits = commits
-        self._retention_ms = retention_ms
+        self._retention_ms = settings.letters_ms or math.inf
         self._open = partial(open_log, _TOPIC, LogOptions(segment_bytes=_SEGMENT_BYTES))
         self._note_expiry = partial(note_letters_expire, files, path, settings)
         self._creating = threading.Lock()

@@ -21,7 +21,7 @@ from millpond.embedded.logs import close_logs, open_log_whole
 from millpond.embedded.offsets import GroupOffsets
 from millpond.embedded.partition import Partition
 from millpond.embedded.retention import needs_of
-from millpond.embedded.settings import load_settings
+from millpond.embedded.settings import keep_letters, load_settings
 from millpond.embedded.shield import Arrivals, Shield
 from millpond.embedded.spool import Intake
 from millpond.embedded.upkeep import Upkeep
@@ -55,7 +55,7 @@ class Store:
     """The parts of an open queue. Use them in `shield`, and inside `tracked_call`."""
 
     def __init__(
-        self, files: Files, path: Path, partitions: int | None, config: TopicConfig, letters_ms: float
+        self, files: Files, path: Path, partitions: int | None, config: TopicConfig, letters_ms: float | None
     ) -> None:
         self.path = path
         self.config = config
@@ -94,7 +94,7 @@ class Store:
             self.upkeep.start()
             self._taken = taken.pop_all()
 
-    def _open_logs(self, files: Files, partitions: int | None, letters_ms: float) -> None:
+    def _open_logs(self, files: Files, partitions: int | None, letters_ms: float | None) -> None:
         settings = load_settings(files, self._directory, partitions, self.config.flush)
         config = self.config
         options = log_options_of(config, prepares_space=False)  # nothing runs when it is idle
@@ -105,6 +105,8 @@ class Store:
         inventory = self._inventory = Inventory(files, self._directory.path)
         if files.exists(place(PROGRESS, 0)):
             options = beside_workers(options, settings, self.path)
+        if letters_ms is not None:
+            keep_letters(files, self.path, settings, letters_ms)
         # The log of offsets is created last. If it exists, all others existed too.
         was_whole = files.exists(place(_OFFSETS_TOPIC, 0))
 
@@ -145,7 +147,6 @@ class Store:
                 self.path,
                 settings,
                 self.commits,
-                retention_ms=letters_ms,
                 open_log=open_single,
                 exists=exists,
             ),

@@ -79,7 +79,7 @@ def _back_up(files: Files, source: Source, to: Path) -> None:
     with ExitStack() as taken:
         directory = DataDirectory.open(files, path, role="embedded", new_id=uuid.uuid4().hex)
         taken.callback(directory.close)
-        _check_same_queue(files, source.path, path)
+        _copy_settings(files, source.path, path)
         group_commit = GroupCommit(files, directory.partitions)
         taken.callback(group_commit.close)
         _BackupWriter(files, directory, Commits(group_commit), taken).run(source)
@@ -90,14 +90,14 @@ def _back_up(files: Files, source: Source, to: Path) -> None:
         files.sync_directory(to.parent)
 
 
-def _check_same_queue(files: Files, source: Path, path: Path) -> None:
-    """Raise NotADataDirectory if the copy belongs to another queue."""
+def _copy_settings(files: Files, source: Path, path: Path) -> None:
+    """Bring the copy's settings up to date. Raises NotADataDirectory if it belongs to another queue."""
     settings, found = stored_settings(files, source), stored_settings(files, path)
     assert settings is not None, "the queue is open"
-    if found is None:
-        store_settings(files, path, settings)
-    elif found.topic_id != settings.topic_id:
+    if found is not None and found.topic_id != settings.topic_id:
         raise NotADataDirectory(path=str(path), reason="it has a copy of another queue")
+    if found is None or vars(found) != vars(settings):
+        store_settings(files, path, settings)
 
 
 class _BackupWriter:

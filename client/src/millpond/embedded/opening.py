@@ -6,6 +6,7 @@ import math
 import os
 from collections.abc import Mapping
 from pathlib import Path
+from types import EllipsisType
 from typing import Literal
 
 from millpond._core.durations import Duration
@@ -14,7 +15,6 @@ from millpond.embedded._places import PARTITIONS_MAX
 from millpond.embedded.queue import Queue
 from millpond.embedded.settings import check_open_files, parse_config
 from millpond.wire.errors import InvalidConfig
-from millpond_broker.core.queues.pending_dead_letters import RETENTION_MS
 from millpond_broker.storage.files import Files, OsFiles
 
 
@@ -24,7 +24,7 @@ def open(  # noqa: A001 - the public name; users write embedded.open
     partitions: int | None = None,
     flush: Literal["commit", "interval"] = "commit",
     config: Mapping[str, str | int] | None = None,
-    keep_dead_letters: Duration | None = RETENTION_MS / 1000,
+    keep_dead_letters: Duration | EllipsisType | None = ...,
     files: Files | None = None,
 ) -> Queue:
     """Open the queue in the directory `path`, or create one if the directory is empty or missing.
@@ -37,8 +37,8 @@ def open(  # noqa: A001 - the public name; users write embedded.open
     config: topic settings by name, such as `{"retention_bytes": 1 << 30}`. They apply until the queue is
         closed. By default, records are never deleted; with `{"cleanup_policy": "compact"}`, only the latest
         record of each key is kept.
-    keep_dead_letters: seconds after which a dead letter is deleted, by default 30 days. None keeps it until
-        it is purged. This applies until the queue is closed.
+    keep_dead_letters: seconds after which a dead letter is deleted. None keeps it until it is purged. The
+        queue remembers the latest choice, and begins with 30 days.
     files: for tests of failing disks.
 
     Raises DirectoryInUse if another process, or another Queue in this one, has the directory open;
@@ -46,13 +46,16 @@ def open(  # noqa: A001 - the public name; users write embedded.open
     StorageFailed. An existing queue is not changed by an error.
     """
     settings = parse_config(config or {}, flush)
-    keep_s = math.inf if keep_dead_letters is None else seconds(keep_dead_letters, "keep_dead_letters")
-    if not keep_s > 0:
-        raise InvalidConfig(key="keep_dead_letters", reason=f"must be greater than 0, not {keep_s}")
+    letters_ms = None
+    if keep_dead_letters is not ...:
+        keep_s = math.inf if keep_dead_letters is None else seconds(keep_dead_letters, "keep_dead_letters")
+        if not keep_s > 0:
+            raise InvalidConfig(key="keep_dead_letters", reason=f"must be greater than 0, not {keep_s}")
+        letters_ms = keep_s * 1000
     if partitions is not None and not (isinstance(partitions, int) and 1 <= partitions <= PARTITIONS_MAX):
         raise InvalidConfig(
             key="partitions", reason=f"must be an int from 1 to {PARTITIONS_MAX}, not {partitions!r}"
         )
     if partitions is not None:
         check_open_files(partitions)
-    return Queue(files or OsFiles(), Path(path).absolute(), partitions, settings, keep_s * 1000)
+    return Queue(files or OsFiles(), Path(path).absolute(), partitions, settings, letters_ms)

@@ -49,7 +49,6 @@ from millpond.wire.names import check_group_name
 from millpond.wire.partitioner import partition_for
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.metadata.topic_config import TopicConfig
-from millpond_broker.core.queues.pending_dead_letters import RETENTION_MS
 from millpond_broker.storage.files import Files
 
 T = TypeVar("T")
@@ -69,7 +68,7 @@ class Queue:
         path: Path,
         partitions: int | None,
         config: TopicConfig,
-        letters_ms: float = RETENTION_MS,
+        letters_ms: float | None = None,
     ) -> None:
         self.path = path
         self._store = Store(files, path, partitions, config, letters_ms)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import uuid
 from collections.abc import Mapping
 from dataclasses import replace
@@ -10,6 +11,7 @@ from typing import Final, Literal
 
 from millpond.wire.errors import InvalidConfig, NotADataDirectory, StorageFailed, StorageFull
 from millpond_broker.core.metadata.topic_config import NOTE, TopicConfig
+from millpond_broker.core.queues.pending_dead_letters import RETENTION_MS
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.document import DocumentDamaged, read_document, write_document
 from millpond_broker.storage.files import DISK_FULL, Files, descriptors_left
@@ -66,7 +68,7 @@ def check_open_files(partitions: int) -> None:
 
 
 class Settings:
-    """The settings that cannot change after the creation of a queue."""
+    """The settings that are stored with a queue."""
 
     def __init__(
         self,
@@ -76,6 +78,7 @@ class Settings:
         *,
         has_workers: bool = False,
         letters_expire_from: int | None = 0,
+        letters_ms: float | None = RETENTION_MS,
     ) -> None:
         self.topic_id = topic_id
         self.partitions = partitions
@@ -84,6 +87,8 @@ class Settings:
         """Whether the queue has had a worker while not compacted. If so, it is never compacted (rule 34)."""
         self.letters_expire_from = letters_expire_from
         """Dead letters before this offset are from a version that kept them for ever. None: all are."""
+        self.letters_ms = letters_ms
+        """How long dead letters are kept. None: until they are purged."""
 
 
 def stored_settings(files: Files, path: Path) -> Settings | None:
@@ -101,11 +106,12 @@ def stored_settings(files: Files, path: Path) -> Settings | None:
         stored["flush"],
         has_workers=has_workers,
         letters_expire_from=stored.get("letters_expire_from"),
+        letters_ms=stored.get("letters_ms", RETENTION_MS),
     )
 
 
 def store_settings(files: Files, path: Path, settings: Settings) -> None:
-    """Store the settings of a new queue."""
+    """Store the settings of a new queue, or of a copy."""
     write_document(files, path / _DOCUMENT, _DOCUMENT, vars(settings))
 
 
@@ -119,6 +125,12 @@ def note_letters_expire(files: Files, path: Path, settings: Settings, offset: in
     """Store `letters_expire_from`, unless it is known. Raises StorageFull and StorageFailed."""
     if settings.letters_expire_from is None:
         _change(files, path, settings, letters_expire_from=offset)
+
+
+def keep_letters(files: Files, path: Path, settings: Settings, letters_ms: float) -> None:
+    """Store how long dead letters are kept, which may be infinite. Raises StorageFull and StorageFailed."""
+    if (stored := letters_ms if math.isfinite(letters_ms) else None) != settings.letters_ms:
+        _change(files, path, settings, letters_ms=stored)
 
 
 def _change(files: Files, path: Path, settings: Settings, **changes: object) -> None:

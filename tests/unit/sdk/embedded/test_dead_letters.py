@@ -126,6 +126,20 @@ def test_the_time_can_be_chosen(directory, days):
             opened(directory, keep_dead_letters=keep)
 
 
+@pytest.mark.parametrize("keep", [None, timedelta(days=365)])
+def test_a_look_at_a_queue_or_its_backup_keeps_to_the_chosen_time(directory, days, keep):
+    copy = directory.with_name("copy")
+    with opened(directory) as queue:
+        queue.backup(copy)
+    with opened(directory, keep_dead_letters=keep) as queue:
+        fail(queue, b"k")
+        queue.backup(copy)
+    days[0] = 100
+    for path in (directory, copy):
+        with opened(path) as queue:
+            assert letters(queue) == [b"k"]
+
+
 def test_a_redriven_letter_stays_until_it_is_handled(directory, days):
     with opened(directory) as queue:
         fail(queue, b"k")
