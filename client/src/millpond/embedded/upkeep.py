@@ -28,6 +28,8 @@ from millpond_broker.storage.scan import LogDamaged
 
 RETENTION_SECONDS: Final = 5.0
 """How often retention runs while records are written. Until then a queue can exceed its limits."""
+UNATTENDED_SECONDS: Final = 5.0
+"""How often a thread sees to retention, since this process may write nothing itself."""
 COMPACTION_SECONDS: Final = 5.0
 """The interval between checks for partitions that are due for compaction."""
 SOON_SECONDS: Final = 0.5
@@ -73,6 +75,7 @@ class Upkeep:
         self._inventory = inventory
         self._commits = commits
         self._keys = keys
+        self._has_limit = config.retention_ms is not None or config.retention_bytes is not None
         self._retention_due = 0.0
         self._stopping = threading.Event()
         self._is_paced = True
@@ -80,6 +83,8 @@ class Upkeep:
 
     def start(self) -> None:
         """Start the threads that the settings call for."""
+        if self._has_limit:
+            self._start(self._retain_forever, "millpond-retain")
         if self._config.flush == "interval":
             self._start(self._flush_forever, "millpond-flush")
         if self._config.cleanup_policy != "delete":
@@ -131,6 +136,10 @@ class Upkeep:
 
     # --- retention ------------------------------------------------------------------------------------
 
+    def _retain_forever(self) -> None:
+        while not self._stopping.wait(UNATTENDED_SECONDS):
+            self.retain_if_due()
+
     def retain_if_due(self) -> None:
         """Apply retention, at most every RETENTION_SECONDS. Errors are only logged, because the caller's
         records are already written.
@@ -141,9 +150,8 @@ class Upkeep:
     def retain(self) -> None:
         """Delete the records that are past the retention limits, in all logs of messages."""
         self._retention_due = time.monotonic() + RETENTION_SECONDS
-        has_limit = self._config.retention_ms is not None or self._config.retention_bytes is not None
         for place, partition in self._places.messages.items():
-            needs = self._needs(place) if has_limit else Needs({}, 0)
+            needs = self._needs(place) if self._has_limit else Needs({}, 0)
             with partition.lock:
                 log = partition.log
                 start = log.log_start

@@ -13,6 +13,8 @@ import pytest
 
 from millpond import embedded
 from millpond.embedded import _writer, opening, upkeep
+from tests.support.waiting import block_until
+from tests.unit.sdk.embedded.taking import taken
 from tests.unit.sdk.embedded.watched import WAIT_SECONDS_MAX, WatchedFiles, key_of
 
 # --- stats ----------------------------------------------------------------------------------------
@@ -118,6 +120,19 @@ def test_retention_by_size_drops_oldest_segments_but_keeps_at_least_that_much(
         assert first.offset == queue.stats().partitions[0].log_start > 100
     logs = list(directory.rglob("queue-0-*/*.log"))
     assert sum(path.stat().st_size for path in logs) < 30_000
+
+
+def test_retention_runs_for_a_worker_that_only_other_processes_feed(
+    directory: Path, clock: Iterator[list[int]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(upkeep, "UNATTENDED_SECONDS", 0.01)
+    next(clock)[0] *= 2
+    with embedded.open(directory, partitions=1, config={"segment_bytes": 4096, "retention_ms": 1}) as queue:
+        with queue.worker("g") as worker, embedded.producer(directory) as producer:
+            for _ in range(4):
+                producer.produce(b"k", bytes(5000))
+                taken(worker, 1)[0].ack().result()
+        block_until(lambda: queue._store.data[0].bounds()[0] >= 3)
 
 
 def test_retention_by_age_drops_segments_whose_newest_record_is_older(
