@@ -424,11 +424,9 @@ class BoundTopic(Generic[K, V]):
         self._thread.check()
         if timeout is None:
             timeout = inner.pipeline.delivery_timeout
-        left_s = timeout
+        began = time.monotonic()
         if not inner.view.topic_id:
-            began = time.monotonic()
             self._thread.run(lambda: inner.learn(inner.pipeline.deadline(timeout)))
-            left_s -= time.monotonic() - began
         record = inner.record(value, key, headers, timestamp)
         done = threading.Lock()
         done.acquire()
@@ -447,7 +445,7 @@ class BoundTopic(Generic[K, V]):
         try:
             with self._lock:
                 accumulator.join(waiter)
-            if not self._thread.wait(done, left_s):
+            if not self._thread.wait(done, timeout - (time.monotonic() - began)):
                 raise accumulator.no_room(timeout)
             with self._lock:
                 inner.pipeline.check_writable(writes)
