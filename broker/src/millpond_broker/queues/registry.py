@@ -120,8 +120,9 @@ class QueueRegistry:
         """
         topic = self._find_topic(name)
         defaults = new_settings(self._metadata.image.queue_defaults, topic.name)
-        put = over_fallbacks(defaults, put, fallbacks)
-        self._validate_settings(topic.queues.get(group, defaults), put, unset)
+        current = topic.queues.get(group, defaults)
+        put = over_fallbacks(defaults, current, put, unset, fallbacks)
+        self._validate_settings(current, put, unset)
         settings = sorted(put.items())
         if group not in topic.queues:
             settings.append(self._seen_today_setting)

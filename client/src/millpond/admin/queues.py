@@ -81,8 +81,8 @@ class QueueAdmin:
         sender: `new_webhook_secret` makes one. Raises UnknownTopic, InvalidConfig, which names the setting,
         and InvalidRequest if the name belongs to a group of consumers.
 
-        `fallbacks` are further settings, such as a library's own defaults. Where `set_queue_defaults` has
-        chosen a value for the topic, that is set in their place.
+        `fallbacks` are further settings, such as a library's own defaults. They yield to any value other
+        than the usual default that the queue has, or that `set_queue_defaults` has chosen for its topic.
         """
         check_group_name(group)
         config, unset = encode_settings(settings)

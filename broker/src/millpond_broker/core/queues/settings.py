@@ -137,11 +137,21 @@ def level_of(key: str) -> int:
 
 
 def over_fallbacks(
-    defaults: QueueSettings, put: Mapping[str, str], fallbacks: Sequence[str]
+    defaults: QueueSettings,
+    current: QueueSettings,
+    put: Mapping[str, str],
+    unset: Sequence[str],
+    fallbacks: Sequence[str],
 ) -> dict[str, str]:
-    """Return `put`, with the topic's defaults in place of the keys that are only fallbacks."""
-    chosen = dict(to_pairs(defaults)) | ({"order": "none"} if defaults.fair else {})
-    return {key: chosen.get(key, text) if key in fallbacks else text for key, text in put.items()}
+    """Return `put`, where the keys that are only fallbacks have yielded to the queue's `current` settings, to
+    the other keys, and to the topic's defaults.
+    """
+    given = {key: text for key, text in put.items() if key not in fallbacks}
+    taken = {key: text for key, text in to_pairs(current) if key not in unset} | given
+    if taken.get("fair") or taken.get("order", "none") != "none":  # either excludes the other
+        taken |= {"fair": "", "order": ""}
+    usual = dict(to_pairs(defaults))
+    return given | {key: usual.get(key, text) for key, text in put.items() if key not in taken}
 
 
 def to_pairs(settings: QueueSettings) -> Pairs:
