@@ -153,6 +153,43 @@ def test_a_change_undoes_one_that_came_through_another_entrance(queue):
     assert (queue.settings.rate, queue.settings.lease) == (None, 30)
 
 
+def test_order_and_fair_turns_are_judged_by_what_is_in_effect(queue):
+    assert queue.create(rate=1)
+    queue.admin.alter_queue(queue.name, queue.name, order="none")
+    assert queue.change(fair="key")
+    assert not queue.change(order="key")
+    queue.admin.alter_queue(queue.name, queue.name, fair=None)
+    assert queue.change(order="key")
+    assert (queue.settings.order, queue.settings.fair) == ("key", None)
+
+
+@pytest.mark.parametrize("queue", [ByMqtt], indirect=True)
+def test_a_queue_that_was_accepted_with_an_order_takes_workers_despite_a_default_of_fair_turns(queue):
+    queue.admin.set_queue_defaults(queue.name, fair="key")
+    assert queue.create(order="key")
+    assert (queue.settings.order, queue.settings.fair) == ("key", None)
+
+
+@pytest.mark.parametrize("queue", [BySdk], indirect=True)
+@pytest.mark.parametrize(
+    ("chosen", "fallbacks"),
+    [
+        ({"lease": 600}, {"lease": 30}),
+        ({"order": "key"}, {"fair": "key"}),
+        ({"fair": "key"}, {"order": "key"}),
+    ],
+)
+@pytest.mark.parametrize("where", ["defaults", "queue", "call"])
+def test_fallbacks_yield_to_whatever_somebody_has_chosen(queue, chosen, fallbacks, where):
+    queue.admin.create_topic(queue.name, partitions=1)
+    if where == "defaults":
+        queue.admin.set_queue_defaults(queue.name, **chosen)
+    elif where == "queue":
+        assert queue.change(**chosen)
+    assert queue.change(fallbacks=fallbacks | {"depth": 9}, **chosen if where == "call" else {})
+    assert queue.settings == QueueSettings(depth=9, **chosen)
+
+
 def test_a_wrong_setting_is_refused_and_changes_nothing(queue):
     assert queue.create(order="key")
     before = queue.settings

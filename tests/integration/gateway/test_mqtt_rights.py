@@ -169,6 +169,21 @@ def test_settings_of_a_queue_reach_only_the_topics_that_their_sender_may_use(add
     assert answer_to(address, user=user, will=Will("$admin/queue/create", forbidden[0])) is REFUSED
 
 
+@pytest.mark.parametrize(
+    "more", [{"webhook": "http://127.0.0.1:1/dead"}, {"retries": [1 / 3], "lease": 10 / 3}]
+)
+def test_declaring_a_queue_as_it_is_needs_no_right_to_change_it(secured, tokenless, admin, name, more):
+    settings = {"name": name, "partitions": 1} | more
+    with MqttClient(tokenless, user=login(secured.admin_token)) as owner:
+        assert owner.publish("$admin/queue/create", json.dumps(settings).encode()) == 0
+        assert owner.subscribe(f"$share/{name}/$queue/{name}", qos=1) == (1,)
+    for resource in ("topic:mqtt.*", f"topic:{name}*", f"group:{name}"):
+        admin.add_rule(name, "read", resource)
+    with MqttClient(tokenless, user=login(admin.create_token(name))) as worker:
+        assert worker.publish("$admin/queue/create", json.dumps(settings).encode()) == 0
+        assert worker.publish("$admin/queue/create", json.dumps(settings | {"rate": 1}).encode()) is REFUSED
+
+
 def test_there_can_be_more_devices_than_connections_to_the_cluster(address, admin, service, name):
     names = [f"{name}-{number}" for number in range(PROVEN_MAX + 20)]
     admin.add_members("role:devices", *names)

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, suppress
 from typing import Any, Final, Literal
 from weakref import WeakValueDictionary
 
 import msgspec
 
-from millpond.errors import Forbidden, UnknownTopic
+from millpond.admin.queues import QueueListing
+from millpond.errors import Forbidden, InvalidConfig, UnknownTopic
+from millpond.gateways import QUEUE_SETTINGS
 from millpond_gateway.mqtt.queues.catalog import Catalog
 from millpond_gateway.mqtt.queues.names import (
     DEFAULT_GROUP,
@@ -30,6 +33,8 @@ from millpond_gateway.mqtt.queues.settings import (
 from millpond_gateway.shared.cluster import Cluster
 
 Order = Literal["none", "key", "strict"]
+_HIDDEN: Final = ("webhook", "webhook_secret")
+"""Brokers hide these from those who may not change them, so only the stored ones can be compared."""
 
 
 class _Creation:
@@ -79,10 +84,15 @@ class QueueAdmin:
                     with suppress(Forbidden):  # it had been abandoned
                         await admin.alter_queue(topic, group, **settings.for_new_group("depth"))
                 return found.settings.order
+        wanted = {} if settings is None else settings.for_new_group()
         try:
-            made = await admin.alter_queue(
-                topic, group, **({} if settings is None else settings.for_new_group())
-            )
+            try:
+                made = await admin.alter_queue(topic, group, **wanted)
+            except InvalidConfig as error:
+                if error.key != "order":
+                    raise
+                # The chosen order beats a default of fair turns. Older brokers would refuse this key.
+                made = await admin.alter_queue(topic, group, **wanted | {"fair": None})
         except Forbidden:  # the cluster makes the group for its first worker, with its own settings
             return "none"
         return made.settings.order
@@ -153,6 +163,7 @@ class QueueAdmin:
         changes = flattened(changes, before or DEFAULTS)
         if (name := changes.pop("name", None)) is not None and topic_of(parse_queue_name(str(name))) != topic:
             raise ValueError("name: a queue cannot be renamed")
+        changes = _in_effect(groups, changes, before or DEFAULTS) | changes
         if before is None:  # the queue was not created over MQTT
             partitions = len((await admin.describe_topic(topic)).partitions)
             settings = with_changes(msgspec.structs.replace(DEFAULTS, partitions=partitions), changes)
@@ -163,9 +174,11 @@ class QueueAdmin:
         if changes.keys() & {"partitions", *SET_BY.values()}:
             await self._configure_topic(topic, settings, changes)
         wanted = {name: it for name, it in settings.group_settings().items() if name in touched_by(changes)}
+        same = {name for name in _HIDDEN if before and getattr(before, name) == getattr(settings, name)}
         for found in groups:
-            if any(getattr(found.settings, name, None) != value for name, value in wanted.items()):
-                await admin.alter_queue(topic, found.group, **wanted)
+            if differing := _differing(found, wanted):
+                with suppress(Forbidden) if differing <= same else nullcontext():
+                    await admin.alter_queue(topic, found.group, **wanted)
         stored = None if before is None else msgspec.structs.asdict(before)
         if (new := msgspec.structs.asdict(settings)) != stored:
             is_same = stored is not None and stored | {"chosen": settings.chosen} == new
@@ -197,3 +210,29 @@ class QueueAdmin:
             if owner is None and named != topic:
                 await (await self._cluster.client()).admin.list_queues(named)
             raise ValueError(f"dead_letter_topic: {chosen} belongs to the queue {owner or named}")
+
+
+def _in_effect(
+    groups: Sequence[QueueListing], changes: Mapping[str, Any], stored: Settings
+) -> dict[str, Any]:
+    """An order and fair turns exclude each other. Return the end of one that no group has any more."""
+    if groups and changes.get("fair") and all(each.settings.order == "none" for each in groups):
+        return {"order": "none"}
+    is_in_the_way = stored.more.get("fair") and changes.get("order", "none") != "none"
+    if groups and is_in_the_way and not any(each.settings.fair for each in groups):
+        return {"fair": None}
+    return {}
+
+
+def _differing(group: QueueListing, wanted: Mapping[str, Any]) -> set[str]:
+    """The wanted settings that a group does not show. Brokers keep times in whole milliseconds."""
+
+    def as_kept(name: str, value: Any) -> Any:
+        match value and QUEUE_SETTINGS[name].kind:
+            case "waits":
+                return tuple(round(1000 * each) / 1000 for each in value)
+            case "seconds":
+                return round(1000 * value) / 1000
+        return value
+
+    return {name for name, it in wanted.items() if getattr(group.settings, name, None) != as_kept(name, it)}
