@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from millpond.cli.texts import address_in, count_in, seconds_in
@@ -23,6 +24,13 @@ class Option(NamedTuple):
     @property
     def flag(self) -> str:
         return "--" + self.name.replace("_", "-")
+
+
+def _grace_in(text: str) -> float:
+    with suppress(ValueError):
+        if (seconds := float(text)) >= 0:  # "inf" waits for all jobs
+            return seconds
+    return seconds_in(text)
 
 
 WORKER_OPTIONS: Final = (
@@ -43,7 +51,7 @@ WORKER_OPTIONS: Final = (
     Option(
         "grace",
         "How long running jobs may take to finish after Ctrl-C or SIGTERM.  [default: 25]",
-        seconds_in,
+        _grace_in,
         "SECONDS",
         default="25",
     ),

@@ -11,6 +11,7 @@ import pytest
 from millpond.cli.commands.consume import patience_s
 from millpond.cli.session import CommonOptions
 from millpond.cli.values import as_time, headers_of, position_of, separator_of, settings_of, time_of
+from millpond.cli.worker_options import WORKER_OPTIONS
 
 NOW = datetime(2026, 11, 21, 12, 0, tzinfo=UTC)
 
@@ -133,3 +134,11 @@ def test_consume_with_follow_waits_for_the_cluster_unless_a_timeout_is_given(
 ) -> None:
     common = CommonOptions(bootstrap="b:1", timeout=timeout)
     assert patience_s(common, follow=follow) == expected
+
+
+def test_grace_is_any_number_of_seconds_or_a_span() -> None:
+    (parse,) = [each.parse for each in WORKER_OPTIONS if each.name == "grace"]
+    assert [parse(text) for text in ("0", "1e3", "inf", "2m")] == [0, 1000, float("inf"), 120]
+    for text in ("-1", "nan", "soon"):
+        with pytest.raises(ValueError, match="not a valid time"):
+            parse(text)
