@@ -94,6 +94,21 @@ async def test_dead_letters_are_handed_out_again_to_their_group_alone(
         await admin.redrive(topic, group, id="4")
 
 
+@pytest.mark.parametrize("purged", [0, 1])
+async def test_dead_letters_that_were_deleted_count_no_more(
+    client: Client, millpond_topic: str, purged: int
+) -> None:
+    admin, topic = client.admin, millpond_topic
+    group = await worked_on(client, topic, partitions=1)
+    if purged:
+        assert await admin.purge(topic, group, state="dead", limit=1) == 1
+    await admin.trim_topic(f"{topic}.dlq", before=1)
+    await described(client, topic, group, lambda found: found.dead == 1)
+    assert [each.dead for each in (await admin.measure()).queues if each.topic == topic] == [1]
+    assert await admin.purge(topic, group, state="dead") == 1
+    assert (await described(client, topic, group, lambda found: found.dead == 0)).ready == 3
+
+
 async def test_purged_messages_come_no_more(client: Client, millpond_topic: str) -> None:
     admin, topic = client.admin, millpond_topic
     group = await worked_on(client, topic)

@@ -33,6 +33,9 @@ class QueueFigures:
     leased: int = 0
     waiting: int = 0
     dead: int = 0
+    dead_max: int = 0
+    """A bound for `dead`, which still includes the letters that were deleted."""
+    has_deleted_letters: bool = False
     workers: int = 0
     oldest_ms: int = 0
     full: int = 0
@@ -120,7 +123,10 @@ class QueueCensus:
         figures.leased += its.leased
         figures.waiting += its.waiting
         # Dead letters that were redriven are counted as what they are now.
-        figures.dead += -(its.finished + its.ready + its.leased + its.waiting) if has_letters else its.dead
+        redriven = its.ready + its.leased + its.waiting if has_letters else 0
+        figures.dead += -(its.finished + redriven) if has_letters else its.dead
+        figures.dead_max += its.dead_here - redriven
+        figures.has_deleted_letters |= has_letters and its.is_trimmed
         figures.workers = max(figures.workers, len(its.workers))
         figures.full += its.is_full
         figures.reasons.update(its.reasons)

@@ -55,6 +55,8 @@ class ActivityService:
                     leased=its.leased,
                     waiting=its.waiting,
                     dead=its.dead,
+                    dead_max=its.dead_max,
+                    has_deleted_letters=its.has_deleted_letters,
                     workers=its.workers,
                     oldest_ms=its.oldest_ms,
                     full=its.full,

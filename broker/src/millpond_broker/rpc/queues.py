@@ -150,6 +150,8 @@ class QueueService:
             settled=found.finished,
             full=found.is_full,
             begun=found.has_begun,
+            dead_here=found.dead_here,
+            trimmed=found.is_trimmed,
         )
 
     async def _list(self, request: pb.ListWorkRequest) -> pb.ListWorkResponse:

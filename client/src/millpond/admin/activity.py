@@ -221,13 +221,16 @@ def _queue_figures(queue: QueueListing, shares: Sequence[Any]) -> QueueFigures:
     reasons: Counter[str] = Counter()
     for each in shares:
         reasons.update(each.reasons)
+    dead = sum(each.dead for each in shares)
+    if any(each.has_deleted_letters for each in shares) and all(each.HasField("dead_max") for each in shares):
+        dead = min(dead, sum(each.dead_max for each in shares))
     return QueueFigures(
         topic=queue.topic,
         group=queue.group,
         ready=sum(each.ready for each in shares),
         leased=sum(each.leased for each in shares),
         waiting=sum(each.waiting for each in shares),
-        dead=max(0, sum(each.dead for each in shares)),
+        dead=max(0, dead),
         workers=max((each.workers for each in shares), default=0),
         paused=queue.settings.paused,
         oldest_seconds=max((each.oldest_ms for each in shares), default=0) / 1000,

@@ -156,7 +156,11 @@ class QueueContents(QueueAdmin):
                 counts[name] += getattr(answer, name)
             # Those that were opened again are counted as what they are now.
             counts["dead"] += -answer.settled - _unsettled_count(answer) if key.topic in dead else answer.dead
+            counts["dead_max"] += answer.dead_here - (_unsettled_count(answer) if key.topic in dead else 0)
             reasons.update(answer.reasons)
+        has_deleted = any(answer.trimmed for key, answer in found.items() if key.topic in dead)
+        if has_deleted and all(answer.HasField("dead_here") for answer in found.values()):
+            counts["dead"] = min(counts["dead"], counts["dead_max"])  # the totals include deleted letters
         members = _merge_workers(found.values())
         return QueueDescription(
             topic=topic,

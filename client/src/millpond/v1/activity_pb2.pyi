@@ -51,7 +51,7 @@ class TopicFigures(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., messages: _Optional[int] = ..., size_bytes: _Optional[int] = ..., records_in: _Optional[float] = ..., scheduled: _Optional[int] = ..., set_aside: _Optional[int] = ..., late_ms: _Optional[int] = ...) -> None: ...
 
 class QueueFigures(_message.Message):
-    __slots__ = ("topic", "group", "ready", "leased", "waiting", "dead", "workers", "oldest_ms", "full", "reasons")
+    __slots__ = ("topic", "group", "ready", "leased", "waiting", "dead", "workers", "oldest_ms", "full", "reasons", "dead_max", "has_deleted_letters")
     class ReasonsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -69,6 +69,8 @@ class QueueFigures(_message.Message):
     OLDEST_MS_FIELD_NUMBER: _ClassVar[int]
     FULL_FIELD_NUMBER: _ClassVar[int]
     REASONS_FIELD_NUMBER: _ClassVar[int]
+    DEAD_MAX_FIELD_NUMBER: _ClassVar[int]
+    HAS_DELETED_LETTERS_FIELD_NUMBER: _ClassVar[int]
     topic: str
     group: str
     ready: int
@@ -79,7 +81,9 @@ class QueueFigures(_message.Message):
     oldest_ms: int
     full: int
     reasons: _containers.ScalarMap[str, int]
-    def __init__(self, topic: _Optional[str] = ..., group: _Optional[str] = ..., ready: _Optional[int] = ..., leased: _Optional[int] = ..., waiting: _Optional[int] = ..., dead: _Optional[int] = ..., workers: _Optional[int] = ..., oldest_ms: _Optional[int] = ..., full: _Optional[int] = ..., reasons: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    dead_max: int
+    has_deleted_letters: bool
+    def __init__(self, topic: _Optional[str] = ..., group: _Optional[str] = ..., ready: _Optional[int] = ..., leased: _Optional[int] = ..., waiting: _Optional[int] = ..., dead: _Optional[int] = ..., workers: _Optional[int] = ..., oldest_ms: _Optional[int] = ..., full: _Optional[int] = ..., reasons: _Optional[_Mapping[str, int]] = ..., dead_max: _Optional[int] = ..., has_deleted_letters: bool = ...) -> None: ...
 
 class GroupFigures(_message.Message):
     __slots__ = ("group", "topics", "stuck", "lag_records", "lag_ms")

@@ -70,6 +70,10 @@ class Description(NamedTuple):
     """Whether so many messages are open that nothing new is leased (rule Q13)."""
     has_begun: bool = False
     """Whether the group has ever had a worker in this partition."""
+    dead_here: int = 0
+    """The letters that wait to be posted; in a dead-letter topic, those of any group that are still there and
+    that this group has not finished."""
+    is_trimmed: bool = False
 
 
 class Listed(NamedTuple):
@@ -125,6 +129,7 @@ def describe(
     ready = sum(part.end - part.start - count_hidden(*part) for part in free) + shelved - blocked
     if _is_all_blocked(table, now_ms):
         ready, blocked = 0, blocked + ready
+    unfinished = progress.finished.missing(table.log_start, table.high_watermark)
     return Description(
         ready=ready,
         leased=leased,
@@ -140,6 +145,8 @@ def describe(
         finished=progress.finished.count,
         is_full=table.is_full,
         has_begun=not table.is_new,
+        dead_here=len(letters) if table.has_letters else sum(part.end - part.start for part in unfinished),
+        is_trimmed=table.log_start > 0,
     )
 
 
