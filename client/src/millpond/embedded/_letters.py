@@ -192,6 +192,8 @@ class DeadLetters:
                 if time.monotonic() >= until:
                     self._trim_due = 0.0
                     break
+            if start:  # after a power loss, letters that are gone would otherwise be posted again
+                progress.sync_with(log)
             with log.lock:
                 log.log.trim(min(start, log.log.durable_end))
         except (MillpondError, OSError) as error:
