@@ -150,6 +150,11 @@ class Taker:
         self.ready.extend(jobs)
         self.tell()
 
+    def discount_step(self, now: float) -> None:
+        """Do not take a slow disk for a slow worker, if that has quickly used up the fill of this step."""
+        if not self.ready and self.taken_at - self._filled_at < READY_SECONDS:
+            self._filled_at = now
+
     def end(self) -> None:
         """Make the worker take no more messages. May be called in a signal handler."""
         self.is_ending = True
@@ -375,6 +380,8 @@ class Group:
         self._takers = sorted(self._takers, key=served.__contains__)
         is_busy = any((self._store_progress(), self._post_dead_letters(), has_news, served))
         self._tell_cancelled()
+        for taker in served:
+            taker.discount_step(time.monotonic())
         unreadable, self._unreadable = self._unreadable, None
         if unreadable is not None:
             raise unreadable

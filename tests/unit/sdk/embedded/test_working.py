@@ -13,7 +13,10 @@ import pytest
 
 from millpond import embedded
 from millpond.embedded import work, work_log
+from millpond.embedded.work import Taker
 from millpond.errors import ClientClosed, CorruptBatch, OperationTimeout
+from millpond.wire.companions import WEIGHTS
+from millpond_broker.core.queues.leases import Terms
 from tests.support.waiting import block_until
 from tests.unit.sdk.embedded.taking import WAIT_SECONDS, taken
 
@@ -230,3 +233,14 @@ def test_a_worker_has_few_large_messages_ready_however_many_it_could_run(
             for _ in range(60):
                 next(worker).ack()
                 assert len(worker._taker.ready) <= 30
+
+
+@pytest.mark.parametrize(("taken_after", "room"), [(0.01, 64), (0.4, 1)])
+def test_on_a_slow_disk_only_a_quick_worker_gets_more_at_once(taken_after: float, room: int) -> None:
+    taker = Taker(Terms(1), WEIGHTS)
+    for now in range(1, 7):  # each step waits a second for the disk
+        taker.fill([None] * taker.room(now), 1, now)
+        taker.ready.clear()
+        taker.taken_at = now + taken_after
+        taker.discount_step(now + 1)
+    assert taker.room(7) == room
