@@ -82,6 +82,18 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+class _Folder(pytest.Package):
+    """A package without `__init__.py`. With that file, the folder `kafka` would hide the library."""
+
+    def setup(self) -> None:
+        """There is nothing to import."""
+
+
+def pytest_collect_directory(path: Path, parent: pytest.Collector) -> pytest.Collector | None:
+    """End fixtures of the scope `package` with their folder. Idle brokers would slow all later tests."""
+    return _Folder.from_parent(parent, path=path) if path.as_posix().endswith(TOGETHER) else None
+
+
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Do not import a file or folder from which `-m` selects nothing."""
     return None if may_select(config.option.markexpr, collection_path) else True

@@ -1,4 +1,4 @@
-"""A broker for the session, and the command that talks to it."""
+"""A broker for this folder, and the command that talks to it."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from millpond.testing import LocalCluster
 from tests.support.cli import Cli
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def cluster() -> Iterator[LocalCluster]:
     with LocalCluster() as running:
         yield running
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def cli(cluster: LocalCluster) -> Cli:
     return Cli(cluster.bootstrap)

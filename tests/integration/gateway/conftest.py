@@ -1,4 +1,4 @@
-"""A broker and a gateway for the session."""
+"""A broker and a gateway for this folder."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from millpond.testing import LocalCluster
 from tests.support.gateway import Gateway, running
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def cluster() -> Iterator[LocalCluster]:
     with LocalCluster() as found:
         yield found
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def gateway(cluster: LocalCluster) -> Iterator[Gateway]:
     with running(cluster.bootstrap) as found:
         yield found

@@ -1,4 +1,4 @@
-"""A broker with two Kafka gateways for the session."""
+"""A broker with two Kafka gateways for this folder."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ def _thread_names() -> Iterator[str]:
             yield name.read_text()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def kafka_cluster() -> Iterator[LocalCluster]:
     with LocalCluster() as cluster:
         yield cluster
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def gateways(kafka_cluster: LocalCluster) -> Iterator[tuple[str, str]]:
     """The addresses of two gateways."""
     with (
