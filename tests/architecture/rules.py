@@ -359,6 +359,9 @@ class Module:
         """All of the tree, which half a dozen checks look through."""
         return [*ast.walk(self.tree)]
 
+    def all_of(self, *kinds: type[ast.AST]) -> Sequence[ast.AST]:
+        return [node for node in self.nodes if type(node) in kinds]
+
     @cached_property
     def name(self) -> str:
         """The dotted name it is imported by, or "" outside the packages."""
@@ -374,20 +377,16 @@ class Module:
         return tuple(self._imports())
 
     def _imports(self) -> Iterator[Import]:
-        lazy = {
-            id(node)
-            for function in self.nodes
-            if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda)
-            for node in ast.walk(function)
-        }
-        for node in self.nodes:
+        functions = self.all_of(ast.FunctionDef, ast.AsyncFunctionDef)
+        for node in self.all_of(ast.Import, ast.ImportFrom):
+            is_lazy = any(each.lineno <= node.lineno <= each.end_lineno for each in functions)
             if isinstance(node, ast.Import):
                 for alias in node.names:
-                    yield Import(alias.name, node.lineno, id(node) in lazy)
-            elif isinstance(node, ast.ImportFrom):
+                    yield Import(alias.name, node.lineno, is_lazy)
+            else:
                 base = self._base(node)
                 for alias in node.names:
-                    yield Import(f"{base}.{alias.name}", node.lineno, id(node) in lazy)
+                    yield Import(f"{base}.{alias.name}", node.lineno, is_lazy)
 
     def _base(self, node: ast.ImportFrom) -> str:
         if not node.level:
@@ -653,9 +652,7 @@ def check_docstring(module: Module) -> list[str]:
 def check_length(module: Module) -> list[str]:
     """No function is longer than what one can hold in mind, but for the named ones."""
     findings = []
-    for node in module.nodes:
-        if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            continue
+    for node in module.all_of(ast.FunctionDef, ast.AsyncFunctionDef):
         assert node.end_lineno is not None, "parsed from source"
         lines, lines_max = node.end_lineno - node.lineno + 1, FUNCTION_LINES_MAX
         if lines > LONG_FUNCTIONS.get(f"{module.path}:{node.name}", lines_max):

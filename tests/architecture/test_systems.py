@@ -45,8 +45,8 @@ def findings(module):
     for node in module.nodes:
         match node:
             case ast.Attribute(attr=name) if not (origin := module.origin(node)).startswith(HOMES):
-                is_imported = ast.unparse(node).partition(".")[0] in module.aliases
-                if (is_imported and differs(origin)) or (is_client and name in METHODS_NOT_ON_WINDOWS):
+                is_special = differs(origin) and ast.unparse(node).partition(".")[0] in module.aliases
+                if is_special or (is_client and name in METHODS_NOT_ON_WINDOWS):
                     found[node.lineno] = origin or name
             case ast.Call(func=ast.Name(id="hasattr" | "getattr"), args=[ast.Name(id=owner), name, *_]):
                 if module.aliases.get(owner) in SYSTEM_MODULES and isinstance(name, ast.Constant):

@@ -46,7 +46,7 @@ def bare(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     venv.create(home, with_pip=False, symlinks=True)
     python = home / "bin" / "python"
     install = ["--disable-pip-version-check", "--python", str(python), "install", "--no-deps"]
-    run(Path(sys.executable), "-m", "pip", *install, "--no-index", str(wheel))
+    run(Path(sys.executable), "-m", "pip", *install, "--no-index", "--no-compile", str(wheel))
     return python.parent
 
 

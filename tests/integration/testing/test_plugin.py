@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[3]
 INI = """
 [pytest]
 filterwarnings = error
-addopts = -p no:cacheprovider --import-mode=importlib
+addopts = -p no:cacheprovider -p no:schemathesis --import-mode=importlib
 asyncio_mode = auto
 asyncio_default_fixture_loop_scope = session
 asyncio_default_test_loop_scope = session
@@ -37,7 +37,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     build = [*pip, "wheel", "--no-build-isolation", "--no-deps", "--wheel-dir", str(made), str(ROOT)]
     subprocess.run(build, check=True, capture_output=True, timeout=100)
     (wheel,) = made.glob("*.whl")
-    install = [*pip, "install", "--no-deps", "--no-index", "--target", str(where), str(wheel)]
+    install = [*pip, "install", "--no-deps", "--no-index", "--no-compile", "--target", str(where), str(wheel)]
     subprocess.run(install, check=True, capture_output=True, timeout=100)
     return where
 
