@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from millpond.wire.batch import decode_batch, encode_batch
 from millpond.wire.compression import Codec
 from millpond.wire.record import TopicPartition
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.log import Log, LogOptions
+
+pytestmark = pytest.mark.real
 
 RECORDS = 1_000_000
 BATCH_RECORDS = 5_000

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 import millpond
 from millpond._transport.backup.records import RecordReader
 from millpond.backup import back_up, list_snapshots, opened, restore
@@ -19,6 +21,7 @@ async def values(client, topic):
         return sorted([record.value async for record in consumer])
 
 
+@pytest.mark.real
 async def test_a_backup_saves_all_but_a_partition_that_is_down_and_keeps_what_it_had_of_that(tmp_path):
     where = str(tmp_path / "backup")
     with LocalCluster(brokers=3) as cluster:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from millpond_broker.rpc import server
 from millpond_broker.rpc.server import PING_ANSWER_MS_MAX, SILENCE_MS
 from tests.support.proxy import Wire
@@ -10,6 +12,7 @@ from tests.support.served_broker import serving
 from tests.support.waiting import until
 
 
+@pytest.mark.real
 async def test_the_streams_of_a_client_that_vanished_end(tmp_path, monkeypatch):
     """With a twentieth of the times in use."""
     in_use = (SILENCE_MS, PING_ANSWER_MS_MAX)

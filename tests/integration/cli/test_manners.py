@@ -66,6 +66,7 @@ def test_a_reader_that_leaves_is_noticed_although_nothing_more_comes(cli: Cli) -
         assert process.wait(DEADLINE_SECONDS) == 0
 
 
+@pytest.mark.real
 def test_a_reader_that_pauses_loses_nothing(cli: Cli) -> None:
     topic = cli.topic()
     fill(cli, topic, 100_000)
@@ -90,6 +91,7 @@ def test_following_shows_what_comes_and_ctrl_c_ends_it_quietly_with_130(cli: Cli
     assert process.returncode == 130
 
 
+@pytest.mark.real
 def test_following_waits_for_a_cluster_that_is_away_and_says_so_once() -> None:
     with LocalCluster() as cluster:
         cli = Cli(cluster.bootstrap)
@@ -216,6 +218,7 @@ def own() -> Iterator[tuple[LocalCluster, Cli]]:
         yield cluster, Cli(cluster.bootstrap)
 
 
+@pytest.mark.real
 def test_a_broker_that_restarts_is_waited_for(own: tuple[LocalCluster, Cli]) -> None:
     cluster, cli = own
     topic = cli.topic()
@@ -237,6 +240,7 @@ def test_a_broker_that_restarts_is_waited_for(own: tuple[LocalCluster, Cli]) -> 
         reader.communicate(timeout=DEADLINE_SECONDS)
 
 
+@pytest.mark.real
 def test_a_broker_that_stays_away_is_a_failure_that_says_how_far_it_came(
     own: tuple[LocalCluster, Cli],
 ) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from millpond.testing import LocalCluster
 
-pytestmark = pytest.mark.interpreter
+pytestmark = [pytest.mark.interpreter, pytest.mark.real]
 
 
 SCRIPT = Path(__file__).with_name("interrupted.py")

@@ -5,10 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 from random import Random
 
+import pytest
+
 from millpond import embedded
 from tests.integration.embedded.processes import Worker, report
 
 
+@pytest.mark.real
 def test_one_process_produces_while_others_that_work_are_killed(directory: Path) -> None:
     """What was produced is handled; what was settled never comes again."""
     random, produced, said = Random(3), list[str](), list[str]()

@@ -68,6 +68,7 @@ async def test_many_calls_share_a_connection_with_one_that_exceeds_the_brokers_w
     assert all(answer.brokers for answer in answers)
 
 
+@pytest.mark.real
 async def test_a_hung_broker_is_noticed_and_a_restarted_one_is_found_again(cluster, monkeypatch):
     monkeypatch.setattr(session, "KEEPALIVE_SECONDS", 5.0)  # the shortest that brokers allow
     async with linked(cluster.bootstrap) as describe:

@@ -19,6 +19,8 @@ from millpond_gateway.http.errors import encode
 from millpond_gateway.http.openapi import describe
 from tests.support.gateway import Gateway
 
+pytestmark = pytest.mark.real
+
 EXAMPLES = 15
 """For each route: most take a few milliseconds."""
 PARTITIONS_MAX = 3

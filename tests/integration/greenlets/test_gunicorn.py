@@ -18,6 +18,8 @@ from millpond.testing import LocalCluster
 from tests.integration.tasks.conftest import working
 from tests.support.waiting import WAIT_SECONDS, block_until
 
+pytestmark = pytest.mark.real
+
 
 @pytest.fixture(scope="module")
 def encrypted():

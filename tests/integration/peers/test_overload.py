@@ -18,6 +18,8 @@ from tests.integration.peers.voters import link_all
 from tests.support.awake import awake
 from tests.support.waiting import block_until
 
+pytestmark = pytest.mark.real
+
 
 def test_a_link_whose_receiver_has_no_room_is_broken_at_that_message_and_made_again(voter: MakeVoter) -> None:
     one, two = voter(1), voter(2)

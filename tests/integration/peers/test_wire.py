@@ -12,6 +12,8 @@ from tests.integration.peers.voters import Voter
 from tests.support.proxy import Wire
 from tests.support.waiting import block_until
 
+pytestmark = pytest.mark.real
+
 
 class Stream:
     """Numbered messages, sent as fast as they are heard or thereabouts."""

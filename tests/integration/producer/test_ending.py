@@ -28,6 +28,7 @@ async def test_a_send_that_was_told_of_its_timeout_is_not_told_again(topic: str,
         served.syncs.release()
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("how", ["kill", "pause"])
 async def test_closing_ends_in_time_with_a_broker_that_is_gone(how: str) -> None:
     async with LocalCluster() as cluster:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -20,6 +21,7 @@ def items_in(value: object) -> int:
     return max(len(parts), 1) + sum(map(items_in, parts))
 
 
+@pytest.mark.simulated
 @given(VALUES)
 @settings(derandomize=True, database=None, deadline=None)
 def test_the_count_is_that_of_the_parsed_value(value: object):

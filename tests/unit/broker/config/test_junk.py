@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 from millpond.wire.errors import InvalidConfig
 from millpond_broker.config import _FIELDS, SECTIONS, load
 
+pytestmark = pytest.mark.simulated
+
 KEYS = [*_FIELDS, "broker.x", "x.y", "x", "", "."]
 
 words = st.text(max_size=30)

@@ -95,6 +95,7 @@ def test_a_refused_append_of_several_writes_leaves_none_of_them(files: SimFiles)
         assert contents(log) == expected(0, 4)
 
 
+@pytest.mark.simulated
 @pytest.mark.parametrize("room_bytes", [0, 1, BATCH_BYTES, 2 * BATCH_BYTES - 1])
 def test_a_refused_record_is_not_there_after_a_crash_at_any_later_point(
     files: SimFiles, room_bytes: int

@@ -72,6 +72,7 @@ def test_the_bytes_of_a_push_stay_one_object() -> None:
     assert not parse_push(data).has_gaps
 
 
+@pytest.mark.simulated
 @pytest.mark.parametrize("bit", range(8 * (STORED_BYTES + VALUE_BYTES)))
 def test_a_flipped_bit_anywhere_in_a_push_is_found(bit: int) -> None:
     """Rule 15: followers verify each batch before they append it. The 4 bytes of the frame that tell the

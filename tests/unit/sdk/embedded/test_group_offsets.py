@@ -84,6 +84,7 @@ def test_the_offsets_log_stays_bounded_when_what_holds_is_larger_than_a_segment(
         assert offsets_bytes(queue) < 40 * 1000 * 10
 
 
+@pytest.mark.simulated
 @pytest.mark.parametrize("flush", ["commit", "interval"])
 def test_a_crash_at_any_operation_while_the_offsets_log_is_shortened_loses_no_commit(
     monkeypatch: pytest.MonkeyPatch, flush: Literal["commit", "interval"]

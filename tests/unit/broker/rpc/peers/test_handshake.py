@@ -147,6 +147,7 @@ def test_the_fields_that_are_altered_below_are_all_there_are() -> None:
     assert len(HANDSHAKE_FIELDS) == 8 + 5 + 2 + 3
 
 
+@pytest.mark.simulated
 @pytest.mark.parametrize(("number", "path"), HANDSHAKE_FIELDS, ids=str)
 @given(data=st.data())
 def test_a_handshake_with_any_field_altered_is_refused(
