@@ -180,11 +180,11 @@ class Gate:
         taken, since = self._inside.pop(id(message), ((), 0.0))
         for budget in taken:
             budget.release(since if has_run else None)
-        if taken and has_run:
-            was_quick = self._mean_s < self._quick_s
-            self._mean_s += (self._now() - since - self._mean_s) / 16
-            if was_quick != (self._mean_s < self._quick_s):
-                self._look_ahead(not was_quick)
+        # One that has not run was quick: a backlog that waits for its limit has to be passed at full speed.
+        was_quick = self._mean_s < self._quick_s
+        self._mean_s += ((self._now() - since if taken else 0.0) - self._mean_s) / 16
+        if was_quick != (self._mean_s < self._quick_s):
+            self._look_ahead(not was_quick)
 
     async def close(self) -> None:
         """Admit no more jobs."""
