@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 STATES: Final = ("ready", "leased", "waiting", "dead")
 LOOKED_INTO_MAX: Final = 50
 """The most queues in a list for which the workers' own settings are fetched."""
+DELAYS_SHOWN_MAX: Final = 30
 POLL_SECONDS: Final = 3.0
 VALUE_CHARACTERS: Final = 60
 """The most characters of a value shown in a table."""
@@ -218,7 +219,10 @@ def _worker_row(member: Any) -> tuple[object, ...]:
 
 
 def _format_delays(delays: Iterable[float]) -> str:
-    return ",".join(f"{delay:g}" for delay in delays) or "none"
+    texts = [f"{delay:g}" for delay in delays]
+    if len(texts) > DELAYS_SHOWN_MAX:
+        return f"{','.join(texts[:3])},… ({len(texts)} in all)"
+    return ",".join(texts) or "none"
 
 
 @command.command("alter")
