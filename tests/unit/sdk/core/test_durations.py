@@ -25,6 +25,7 @@ PUBLIC = (
 NO_DURATIONS = {"factor", "rate", "share"}
 NOT_FOR_PROGRAMS = {
     "client.py:Client.__init__",
+    "embedded/queue.py:Queue.__init__",
     "embedded/worker.py:Worker.__init__",
     "embedded/worker.py:check_options",
     "embedded/worker.py:wait_until",

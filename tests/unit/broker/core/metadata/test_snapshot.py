@@ -89,7 +89,8 @@ def test_a_snapshot_of_a_later_format_is_refused() -> None:
 
 def test_the_digest_does_not_depend_on_the_process() -> None:
     """Hashes of text differ between processes; the order of nothing may follow them."""
-    program = "from tests.unit.broker.core.metadata.full_image import *; print(digest(lived()).hex())"
+    program = f"from {lived.__module__} import lived; from {digest.__module__} import digest\n"
+    program += "print(digest(lived()).hex())"
     said = {
         subprocess.run(
             [sys.executable, "-c", program],
