@@ -260,7 +260,9 @@ def retry(common: CommonOptions, job: tuple[str | None, str]) -> None:
       millpond tasks retry shop order-17
     """
     app, name = job
-    _print_state(common, name, _with_jobs(common, app, lambda tasks: tasks.retry(name)))
+    _print_state(common, name, state := _with_jobs(common, app, lambda tasks: tasks.retry(name)))
+    if state == "failed" and not common.as_objects:
+        say("it was retried, and has failed again")
 
 
 def _print_state(common: CommonOptions, name: str, state: str) -> None:
