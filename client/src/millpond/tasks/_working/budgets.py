@@ -180,7 +180,9 @@ class Gate:
         taken, since = self._inside.pop(id(message), ((), 0.0))
         for budget in taken:
             budget.release(since if has_run else None)
-        # One that has not run was quick: a backlog that waits for its limit has to be passed at full speed.
+        # One that went back was quick: a backlog that cannot begin has to be passed at full speed.
+        if not (has_run if taken else message.is_unstarted):
+            return
         was_quick = self._mean_s < self._quick_s
         self._mean_s += ((self._now() - since if taken else 0.0) - self._mean_s) / 16
         if was_quick != (self._mean_s < self._quick_s):
