@@ -180,6 +180,13 @@ overruns.STUCK_SECONDS_MIN = overruns.LAST_SECONDS = 0
 supervising.END_SECONDS = 2
 app = App("shop", directory="jobs")
 
+def drained_and_signalled(worker, usual=supervising.Worker.block_until_drained):
+    usual(worker)
+    while not supervising.Path("signalled").exists():
+        time.sleep(0.01)
+
+supervising.Worker.block_until_drained = drained_and_signalled
+
 def wait_in_c():
     (holder := sqlite3.connect("db")).execute("BEGIN EXCLUSIVE")
     sqlite3.connect("db", timeout=600).execute("BEGIN EXCLUSIVE")
@@ -203,6 +210,7 @@ def test_sigterm_ends_the_command_although_a_body_blocks_its_event_loop(call, ti
         try:
             assert any(("a job is stuck" if time_limit else "hanging") in line for line in worker.stdout)
             worker.send_signal(signal.SIGTERM)
+            (tmp_path / "signalled").touch()
             assert worker.wait(WAIT) == 1
             assert "keeps the worker from ending" in worker.stdout.read()
         finally:
@@ -242,3 +250,36 @@ def test_threads_that_outlast_their_worker_and_die_with_its_process_count_as_los
     for job in jobs:
         with pytest.raises(JobFailed, match="WorkerLost"):
             job.result(WAIT)
+
+
+SLOW_TO_END = """
+import asyncio, os, signal
+from millpond.cli import supervising
+from millpond.tasks import App
+
+supervising.END_SECONDS, supervising.POLL_SECONDS = 0, 0.01
+app = App("shop", directory="jobs")
+app.task(name="stop")(lambda: os.kill(os.getpid(), signal.SIGTERM)).enqueue()
+
+def drained_and_told(worker, usual=supervising.Worker.block_until_drained):
+    usual(worker)
+    is_ending.wait()
+
+is_ending, supervising.Worker.block_until_drained = supervising.threading.Event(), drained_and_told
+
+@app.service
+async def slow():
+    try:
+        await asyncio.Event().wait()
+    finally:
+        is_ending.set()
+        await asyncio.sleep(0.5)
+        print("cleaned up")
+"""
+
+
+def test_sigterm_waits_for_a_service_that_is_slow_to_end(tmp_path):
+    (tmp_path / "shop.py").write_text(SLOW_TO_END)
+    command = [sys.executable, "-m", "millpond", "tasks", "run", "shop:app"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=WAIT, check=False)
+    assert (done.returncode, done.stdout) == (0, "cleaned up\n"), done.stderr

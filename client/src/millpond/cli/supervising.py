@@ -73,7 +73,9 @@ def _watch(workers: Sequence[Worker], has_ended: threading.Event, home: Path) ->
         worker.block_until_drained()
     if has_ended.wait(END_SECONDS) and is_interrupted():
         return
-    if not (is_stuck or has_signal()):  # the event loop has handled the signal
+    if not is_stuck and (
+        not has_signal() or all(each.is_interrupted for each in workers)
+    ):  # the loop is free
         return
     if is_interrupted():
         _log.error("a job keeps the worker from ending, so its process exits without cleaning up")
