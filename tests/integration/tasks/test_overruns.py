@@ -283,3 +283,19 @@ def test_sigterm_waits_for_a_service_that_is_slow_to_end(tmp_path):
     command = [sys.executable, "-m", "millpond", "tasks", "run", "shop:app"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=WAIT, check=False)
     assert (done.returncode, done.stdout) == (0, "cleaned up\n"), done.stderr
+
+
+def test_a_retry_waits_for_a_thread_that_the_failed_attempt_has_left(real, monkeypatch):
+    begun, go, seen, usual = threading.Event(), threading.Event(), [], overruns.Overruns.wait
+    monkeypatch.setattr(overruns.Overruns, "wait", lambda *given, **more: go.set() or usual(*given, **more))
+
+    @real.app.task(limit=1, retries=[0])
+    async def pay() -> list[bool]:
+        if begun.is_set():
+            return seen
+        asyncio.get_running_loop().run_in_executor(None, lambda: seen.append(begun.set() or go.wait(WAIT)))
+        await asyncio.to_thread(begun.wait)
+        raise TimeoutError
+
+    real.start()
+    assert pay.enqueue().result(WAIT) == [True]

@@ -257,7 +257,11 @@ class Dispatch:
                 return await self._threads.call((task, job, call), time_limit=limit_s)
             async with asyncio.timeout(limit_s):
                 running = body.run_async(task, job, call.arguments)
-                return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(running, self._user.loop))
+                begun = asyncio.run_coroutine_threadsafe(running, self._user.loop)
+                ending = await asyncio.wrap_future(begun)
+            # As after its own `wait_for(to_thread(…))`: the retry must not run beside that thread.
+            if not (ending.error[0] and (message.granted is not None or call.key) and is_at_work(job)):
+                return ending
         except TimeoutError:
             ending = body.time_limit_ending(task)
         except ChildProcessError as error:
