@@ -85,8 +85,11 @@ class Enqueueing(Looking):
         """As `_rival`. After a failed attempt, only the queue knows whether a body still runs."""
         (status, version), claim, _ = await self._rival(call, is_named=is_named, is_stored=is_stored)
         if status is not None and status.attempts and _is_replaceable(status):
-            found = await self.port.find(status.call.lane, status.call.message_key)
-            status = replace(status, has_begun=found is not None and found.place == "leased")
+            is_held = True
+            with suppress(Forbidden):  # the edit then waits, and a worker decides
+                found = await self.port.find(status.call.lane, status.call.message_key)
+                is_held = found is not None and found.place == "leased"
+            status = replace(status, has_begun=is_held)
         return Known(status, version), claim
 
     async def _debounce(self, given: Call, *, is_named: bool, is_stored: bool) -> Enqueued:
