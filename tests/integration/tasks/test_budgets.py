@@ -75,9 +75,13 @@ def test_a_full_pool_holds_up_no_plain_job_and_leaves_the_rest_to_others(real, q
 def test_workers_with_room_get_jobs_in_turn(real):
     mail = real.app.task(name="mail")(lambda: None)
     workers = real.start(), real.start()
+    block_until(
+        lambda: mail.enqueue().result(WAIT) or all(each.metrics.tasks["mail"].done for each in workers)
+    )  # a worker reports its start before it asks for jobs
+    before = [each.metrics.tasks["mail"].done for each in workers]
     for _ in range(6):
         mail.enqueue().result(WAIT)
-    assert [each.metrics.tasks["mail"].done for each in workers] == [3, 3]
+    assert [each.metrics.tasks["mail"].done - 3 for each in workers] == before
 
 
 def test_a_task_that_waits_for_the_pool_holds_no_place_of_its_queue(real, tmp_path, monkeypatch):
