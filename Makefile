@@ -33,6 +33,7 @@ CLUSTER = --project '$(PROJECT)' --compose '$(COMPOSE)' --port $(PORT)
 # together, and which begin first. pyproject.toml describes the marks by which the targets select tests.
 WORKERS ?= 4
 PYTEST = $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadgroup --no-loadscope-reorder
+AROUND := $(addprefix tests/integration/,backup celery cli gateway greenlets kafka systems testing)
 # Status 5 means that PYTEST_ARGS select none of them.
 ALONE = $(BIN)/python -m pytest -m alone $(PYTEST_ARGS)$(if $(PYTEST_ARGS), || [ $$? -eq 5 ])
 
@@ -63,7 +64,7 @@ CELERY_NEWEST := celery[redis]<6
 STUBS := client/src/millpond/v1 broker/src/millpond_broker/v1
 
 .DELETE_ON_ERROR:
-.PHONY: help constraints demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster sim-tasks failover upgrade bank task-kills soak stalled bench bench-kafka bench-queues bench-cloud bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems celery-check console-check console-picture console-libraries chromium wine-check clean
+.PHONY: help test-around constraints demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster sim-tasks failover upgrade bank task-kills soak stalled bench bench-kafka bench-queues bench-cloud bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems celery-check console-check console-picture console-libraries chromium wine-check clean
 
 ##@ Every day
 
@@ -86,11 +87,11 @@ check-types: $(VENV)/.installed-dev
 check-architecture: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest --quiet tests/architecture
 
-test: check-style ## all that check does, and all tests but the proofs and those in a browser
+test: check-style ## all that check does, all unit and contract tests, and the broker and the SDK together
 	@$(MAKE) --no-print-directory --jobs=2 check-types check-tests
 
 check-tests: $(VENV)/.installed-dev
-	$(PYTEST) -m 'not simulated and not real and not browser' $(PYTEST_ARGS)
+	$(PYTEST) -m 'not simulated and not real and not browser' $(addprefix --ignore=,$(AROUND)) $(PYTEST_ARGS)
 
 pytest: $(VENV)/.installed-dev ## all tests and nothing else, for a second interpreter
 	$(PYTEST) $(PYTEST_ARGS)
@@ -113,6 +114,9 @@ down: ## stop them; their data stay, but with VOLUMES=1
 	@'$(PYTHON)' deploy/docker/cluster.py down $(CLUSTER) $(if $(VOLUMES),--volumes)
 
 ##@ Further tests, which CI runs too
+
+test-around: $(VENV)/.installed-dev ## what is built on the SDK, against real brokers: gateways, commands, backups, Celery, other systems
+	$(PYTEST) -m 'not simulated and not real and not browser' $(AROUND) $(PYTEST_ARGS)
 
 proofs: $(VENV)/.installed-dev ## simulated clusters, planted bugs, crashes at every step, real clusters under faults, the manual's programs
 	$(PYTEST) -m 'simulated or real and not alone' $(PYTEST_ARGS)
@@ -196,7 +200,7 @@ mqtt-check: $(VENV)/.installed-dev .mqtt/mosquitto/.installed ## the MQTT gatewa
 django-check: $(VENV)/.installed-databases .tools/postgresql/.installed .tools/mysql/.installed ## Django and SQLAlchemy on a real PostgreSQL and MySQL; for Django 6: PYTHON=python3.12 VENV=.venv-3.12
 	POSTGRES_BIN='$(CURDIR)/.tools/postgresql/bin' MYSQL_BIN='$(CURDIR)/.tools/mysql/bin' $(BIN)/python -m pytest --quiet tests/integration/databases $(PYTEST_ARGS)
 
-# `test` and `proofs` run the other tests on the newest Celery.
+# `test-around` and `proofs` run the other tests on the newest Celery.
 celery-check: export REDIS_SERVER = $(CURDIR)/.tools/redis/bin/redis-server
 celery-check: .venv-celery-OLDEST/.ready .venv-celery-NEWEST/.ready .tools/redis/.installed ## all tests of Celery on its oldest release, and programs beside a real Redis on its newest
 	.venv-celery-OLDEST/bin/python -m pytest --quiet --numprocesses $(WORKERS) --dist loadfile tests/integration/celery -k 'not judge' $(PYTEST_ARGS)

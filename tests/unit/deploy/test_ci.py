@@ -48,6 +48,7 @@ def test_without_arguments_everything_runs(run):
     made.remove("proofs-simulated")  # they run beside the later parts
     assert [*dict.fromkeys(each for each in made if "python" not in each)] == [  # Pythons differ by machine
         "test",
+        "test-around",
         "proofs-real",
         "docs",
         "check-systems",
