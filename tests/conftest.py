@@ -4,6 +4,7 @@ import gc
 import inspect
 import os
 import random
+import re
 import signal
 from collections import Counter
 from collections.abc import Generator
@@ -143,9 +144,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Sum up the skipped tests by their reasons. `-rs` lists each."""
+    """Sum up the skipped tests by the target that runs them, or else by reason. `-rs` lists each."""
     skipped = terminalreporter.stats.get("skipped", ())
-    for reason, count in Counter(it.longrepr[2].removeprefix("Skipped: ") for it in skipped).most_common():
+    reasons = (re.sub(r".*(make [a-z]+-check).*|Skipped: ", r"\1", it.longrepr[2]) for it in skipped)
+    for reason, count in Counter(reasons).most_common():
         terminalreporter.write_line(f"{count:4} skipped: {reason}")
 
 

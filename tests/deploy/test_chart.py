@@ -45,7 +45,7 @@ EVERYTHING: dict[str, Any] = {
     "monitoring": {"serviceMonitor": True, "rules": True, "dashboard": True, "labels": {"release": "p"}},
 }
 
-pytestmark = pytest.mark.skipif(shutil.which("helm") is None, reason="helm is not installed")
+pytestmark = pytest.mark.skipif(shutil.which("helm") is None, reason="no helm: make deploy-check")
 
 
 def helm(tmp_path: Path, values: dict[str, Any], release: str = "log") -> subprocess.CompletedProcess[str]:
