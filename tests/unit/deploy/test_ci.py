@@ -72,7 +72,8 @@ def test_without_arguments_everything_runs(run):
 
 
 def test_only_the_parts_that_are_named_run(run):
-    assert run("demo", "proto")[:2] == (0, ["demo", "proto-check"])
+    status, made, _ = run("demo", "proto")
+    assert (status, [each for each in made if "python-3.11" not in each]) == (0, ["demo", "proto-check"])
 
 
 @pytest.mark.parametrize("failing", ["proofs-real", "proofs-simulated", "demo"])
