@@ -15,6 +15,8 @@ from millpond.testing import LocalCluster
 from tests.support.cluster import healed
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.alone  # the cleaner has the lowest priority, so other clusters would starve it
+
 COMPACT = {"cleanup_policy": "compact"}
 
 
