@@ -100,6 +100,12 @@ def add_signal_handler(loop: AbstractEventLoop, number: signal.Signals, call: Ca
         signal.signal(number, pass_on)
 
 
+def resume_calls_after(number: int) -> None:
+    """Let system calls go on after a signal's handler, instead of failing. Windows interrupts none."""
+    if sys.platform != "win32" and hasattr(signal, "siginterrupt"):
+        signal.siginterrupt(number, False)
+
+
 def remove_signal_handler(loop: AbstractEventLoop | None, number: signal.Signals) -> None:
     """Give a signal its default effect again."""
     if loop is not None:

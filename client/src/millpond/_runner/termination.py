@@ -11,7 +11,6 @@ import asyncio
 import os
 import signal
 import socket
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -51,8 +50,7 @@ def _note_signal_first() -> None:
             of_loop(number, frame)
 
     signal.signal(_system.TERMINATE, note)
-    if sys.platform != "win32":  # as asyncio had it: a job's system calls go on
-        signal.siginterrupt(_system.TERMINATE, False)
+    _system.resume_calls_after(_system.TERMINATE)  # as asyncio had it
 
 
 def _end_all_workers() -> None:
