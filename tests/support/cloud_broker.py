@@ -27,6 +27,8 @@ VANISH: Final = signal.SIGUSR2
 """Makes the broker drop all packets, and stand still."""
 COLD: Final = "cold.json"
 """Beside the configuration: the [inode, size] of each file at the last eviction."""
+NO_WAIT: Final = getattr(os, "RWF_NOWAIT", 8)
+"""A Python that was built against an old C library, as conda's is, lacks the name."""
 _IP_MINTTL: Final = 21
 
 
@@ -87,6 +89,7 @@ class SlowCalls:
             setattr(os, name, self.slowed(getattr(os, name)))
         for name in ("pread", "preadv", "pwritev"):
             setattr(os, name, getattr(self, name))
+        vars(os)["RWF_NOWAIT"] = NO_WAIT  # or the broker would ask the C library, and find all warm
         syncfs = staticmethod(self.slowed(ctypes.CDLL(None, use_errno=True).syncfs))
         setattr(ctypes.CDLL, "syncfs", syncfs)  # noqa: B010 - the type checker knows no such attribute
 
@@ -102,9 +105,9 @@ class SlowCalls:
         return self._pread(descriptor, size, position)
 
     def preadv(self, descriptor: int, buffers: Sequence[Any], position: int, flags: int = 0) -> int:
-        self._load(descriptor, position, sum(map(len, buffers)), may_wait=not flags & os.RWF_NOWAIT)
+        self._load(descriptor, position, sum(map(len, buffers)), may_wait=not flags & NO_WAIT)
         # What is warm here is so on any file system, also on one that does not know the flag.
-        return self._preadv(descriptor, buffers, position, flags & ~os.RWF_NOWAIT)
+        return self._preadv(descriptor, buffers, position, flags & ~NO_WAIT)
 
     def pwritev(self, descriptor: int, buffers: Sequence[Any], position: int, flags: int = 0) -> int:
         size = self._pwritev(descriptor, buffers, position, flags)

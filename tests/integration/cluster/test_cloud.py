@@ -11,7 +11,7 @@ import pytest
 
 from millpond_broker.config.address import Address
 from tests.support.cloud import FAULTS, SYNC_MS, CloudCluster
-from tests.support.cloud_broker import BLOCK_BYTES, Disk, SlowCalls
+from tests.support.cloud_broker import BLOCK_BYTES, NO_WAIT, Disk, SlowCalls
 from tests.support.cluster import controller_of, healed, led_by, values
 from tests.support.load import Load, Reading
 from tests.support.waiting import WAIT_SECONDS, until
@@ -85,7 +85,7 @@ def test_a_block_is_cold_from_an_eviction_until_it_is_read_or_written(tmp_path):
     with (tmp_path / "data" / "log").open("w+b") as file:
 
         def probe(block):
-            return calls.preadv(file.fileno(), [bytearray(1)], block * BLOCK_BYTES, os.RWF_NOWAIT)
+            return calls.preadv(file.fileno(), [bytearray(1)], block * BLOCK_BYTES, NO_WAIT)
 
         calls.pwritev(file.fileno(), [b"x" * 3 * BLOCK_BYTES], 0)
         assert probe(2) == 1
