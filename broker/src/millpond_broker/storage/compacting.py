@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 
+from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.storage.compaction import DIRTY_BYTES_MIN, Rules, is_due, is_full_compaction_due
 from millpond_broker.storage.appending import AppendingLog
 from millpond_broker.storage.checkpoint import Compacted
@@ -108,6 +109,37 @@ class CompactingLog(AppendingLog):
             segment_bytes=self.options.segment_bytes,
             index_interval_bytes=self.options.index_interval_bytes,
             is_dry=is_dry,
+            generation=self.generation,
+        )
+
+    def plan_removal(self, unwanted: OffsetSet, unique: str) -> CleaningJob:
+        """Return a job that removes some durable records from a log without replicas and transactions. Other
+        batches keep their bounds. Raises as `plan_cleaning`.
+        """
+        self.check_writable()
+        if any(unwanted.within(self._segments.last.base_offset, self.log_end)):
+            self._seal_last_segment()
+        end = self._segments.last.base_offset
+        return CleaningJob(
+            directory=self.directory,
+            output=output_directory(self.directory, unique),
+            segments=tuple(
+                info
+                for info in self._segments.infos()[:-1]
+                if any(unwanted.within(info.base_offset, info.next_offset))
+                or info.size_bytes < DIRTY_BYTES_MIN  # to be joined
+            ),
+            dirty_from=end,
+            rules=Rules(
+                clean_end=end,
+                settled_below=0,
+                now_ms=0,
+                delete_retention_ms=None,
+                remembered=self.producers.remembered(end),
+                unwanted=unwanted,
+            ),
+            segment_bytes=self.options.segment_bytes,
+            index_interval_bytes=self.options.index_interval_bytes,
             generation=self.generation,
         )
 

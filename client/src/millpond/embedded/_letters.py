@@ -1,8 +1,8 @@
 """The dead letters of an embedded queue: posts them (rule Q9), and deletes those that nobody needs.
 
 All groups share one log. A group's progress at the place LETTERS says which of its letters are redriven, and
-which are finished: purged, cancelled or handled after all. The log is only cut from its beginning, so a
-letter that has to stay keeps all later ones.
+which are finished: purged, cancelled or handled after all. The log is cut from its beginning. Behind a
+letter that stays past its time, segments are written anew without the letters whose time is over.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import cache, partial
+from itertools import product, takewhile
 from pathlib import Path
 from typing import Final
 
@@ -29,7 +30,7 @@ from millpond.embedded.work_log import WorkLog, idle_table
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import MillpondError, OffsetOutOfRange
 from millpond.wire.header import KEYED_ID_MIN
-from millpond.wire.ranges import OffsetSet
+from millpond.wire.ranges import OffsetSet, ranges_of
 from millpond_broker.core.queues.administration import State, locate
 from millpond_broker.core.queues.dead_letter_format import encode_dead_letters
 from millpond_broker.core.queues.lease_table import LeaseTable
@@ -42,6 +43,8 @@ TRIM_SECONDS: Final = 5.0
 """How often the groups' threads look for letters to delete."""
 TRIM_WORK_SECONDS: Final = 0.1
 """How long one look may keep such a thread from its workers."""
+SWEEP_SECONDS: Final = 3600.0
+"""How often they look behind a letter that stays, which may cost the copy of a segment."""
 _SEGMENT_BYTES: Final = 8 << 20
 """Deleted letters give their space back in steps of this size."""
 _TOGETHER_BYTES: Final = 4 << 20
@@ -65,6 +68,7 @@ class DeadLetters:
         open_log: Callable[[str, LogOptions], Partition],
         exists: Callable[[str], bool],
     ) -> None:
+        self._files = files
         self._settings = settings
         self._commits = commits
         self._retention_ms = settings.letters_ms or math.inf
@@ -74,9 +78,11 @@ class DeadLetters:
         self.log: Partition | None = self._open() if exists(_TOPIC) else None
         self.posting: Final = threading.Lock()
         """No letter is appended while somebody holds this."""
-        self.staying: Final = threading.Lock()
+        self._staying: Final = threading.Lock()
         """No letter is deleted while somebody holds this. It also guards the attributes below."""
-        self._trim_due = 0.0
+        self._trim_due = self._sweep_due = 0.0
+        self._swept_to = 0
+        """Where a sweep goes on that has run out of time."""
         self._warned = ""
         self._offsets: defaultdict[str, OffsetSet] = defaultdict(OffsetSet)
         """The letters of each group, before `_indexed_end`."""
@@ -144,15 +150,38 @@ class DeadLetters:
             yield from records
             offset, bytes_max = records[-1].offset + 1, _READ_BYTES
 
+    @property
+    def has_deleted(self) -> bool:
+        """Whether some letters may have left the log."""
+        return self.log is not None and bool(self.log.log.log_start or self.log.log.compacted_to)
+
     def offsets_of(self, group: str) -> OffsetSet:
         """The offsets of a group's letters that are still in the log. Each letter is read only once."""
-        with self.staying:
+        with self._staying:
             for record in self._from(self._indexed_end):
                 self._offsets[_group_of(record)].add(record.offset, record.offset + 1)
                 self._indexed_end = record.offset + 1
             for offsets in self._offsets.values():
                 offsets.discard(0, self.created().bounds()[0])
             return self._offsets.get(group, OffsetSet()).copy()
+
+    def _deleted_among(self, offsets: OffsetSet) -> OffsetSet:
+        deleted, read_to = offsets.copy(), 0
+        for start, end in offsets:
+            while read_to < end and (records := self.read(max(start, read_to), 1)):
+                for part in ranges_of(record.offset for record in records):
+                    deleted.discard(*part)
+                read_to = records[-1].offset + 1
+        return deleted
+
+    @contextmanager
+    def keeping(self, offsets: OffsetSet) -> Iterator[OffsetSet]:
+        """Yield those of these letters that still exist. None is deleted within the block."""
+        with self._staying:
+            left = offsets.copy()
+            for part in self._deleted_among(offsets) if self.has_deleted else ():
+                left.discard(*part)
+            yield left
 
     def states(self, progress: WorkLog) -> Callable[[RawRecord], State]:
         """Return a function that tells a letter's stored state: DEAD, SETTLED, or another if redriven."""
@@ -167,41 +196,69 @@ class DeadLetters:
     # --- deleting -------------------------------------------------------------------------------------
 
     def trim(self, progress: WorkLog) -> None:
-        """Delete the first letters as far as they are finished or too old. Errors are only logged."""
-        with self.staying:
+        """Delete the letters that are too old, and finished ones at the start. Errors are only logged."""
+        with self._staying:
             self._trim(progress, math.inf)
 
     def trim_if_due(self, progress: WorkLog) -> None:
         """Do some of `trim` now and then. It waits for nobody, since a holder may wait for the caller."""
-        if (now := time.monotonic()) >= self._trim_due and self.staying.acquire(blocking=False):
+        if (now := time.monotonic()) >= self._trim_due and self._staying.acquire(blocking=False):
             try:
                 self._trim_due = now + TRIM_SECONDS
                 self._trim(progress, now + TRIM_WORK_SECONDS)
             finally:
-                self.staying.release()
+                self._staying.release()
 
     def _trim(self, progress: WorkLog, until: float) -> None:
         if (log := self.log) is None:
             return
         try:
-            state_of, start = self.states(progress), 0
-            for record in self._from(0):
+            state_of, start, stays = self.states(progress), log.readable_end, None
+            for count, record in enumerate(self._from(0)):
                 if not self._may_go(record, state_of(record)):
+                    start, stays = record.offset, record
                     break
-                start = record.offset + 1
-                if time.monotonic() >= until:
-                    self._trim_due = 0.0
+                if count and time.monotonic() >= until:
+                    start, self._trim_due = record.offset, 0.0
                     break
-            if start:  # after a power loss, letters that are gone would otherwise be posted again
+            if start > log.bounds()[0]:  # after a power loss, deleted letters would otherwise be posted again
                 progress.sync_with(log)
             with log.lock:
                 log.log.trim(min(start, log.log.durable_end))
+            if stays is not None and self._is_old(stays) and time.monotonic() >= self._sweep_due:
+                self._sweep(log, progress, until)
         except (MillpondError, OSError) as error:
             self._trim_due = time.monotonic() + TRIM_SECONDS
             self._warn(str(error))
 
+    def _sweep(self, log: Partition, progress: WorkLog, until: float) -> None:
+        """Delete the old letters behind one that stays."""
+        if (first := self._settings.letters_expire_from) is None:
+            return
+        state_of, unwanted, start = self.states(progress), OffsetSet(), max(first, self._swept_to)
+        self._swept_to, self._sweep_due = 0, time.monotonic() + SWEEP_SECONDS
+        for record in takewhile(self._is_old, self._from(min(start, log.readable_end))):
+            if self._may_go(record, state_of(record)):
+                unwanted.add(record.offset, record.offset + 1)
+            if time.monotonic() >= until:
+                self._swept_to, self._sweep_due = record.offset + 1, 0.0
+                break
+        if not unwanted:
+            return
+        progress.sync_with(log)
+        with log.lock:
+            job = log.log.plan_removal(unwanted, secrets.token_hex(16))
+        try:
+            log.clean(self._files, job, lambda _size_bytes: None)
+        finally:  # on a full disk, only some are gone
+            for part, offsets in product(self._deleted_among(unwanted), self._offsets.values()):
+                offsets.discard(*part)
+
+    def _is_old(self, record: RawRecord) -> bool:
+        return record.timestamp < _now_ms() - self._retention_ms
+
     def _may_go(self, record: RawRecord, state: State) -> bool:
-        if state is not State.DEAD or record.timestamp >= _now_ms() - self._retention_ms:
+        if state is not State.DEAD or not self._is_old(record):
             return state is State.SETTLED
         first = self._settings.letters_expire_from
         if first is not None and record.offset >= first:

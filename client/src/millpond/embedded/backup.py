@@ -17,6 +17,7 @@ from millpond.embedded.commits import Commits
 from millpond.embedded.logs import open_log_whole
 from millpond.embedded.partition import Partition
 from millpond.embedded.settings import store_settings, stored_settings
+from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import InvalidConfig, NotADataDirectory, StorageFailed, StorageFull
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.files import DISK_FULL, Files
@@ -125,6 +126,7 @@ class _BackupWriter:
             if first > copy.log.log_end:  # a copy must not use the offsets of deleted records again
                 copy.log.restart_at(first)
             for piece in _batches_from(each, copy.log.log_end, ends[each]):
+                copy.log.adopt_compacted(_swept_to(each.log))
                 _append(copy, piece)
         self._sync([copy for _, copy in records])
         for (_, copy), pieces in zip(positions, read, strict=True):
@@ -156,13 +158,18 @@ class _BackupWriter:
                 raise copy.log.failure
 
 
+def _swept_to(log: Log) -> int:
+    """The offset below which single dead letters may have been deleted; 0 for any other log."""
+    return log.compacted_to if log.partition.topic.endswith(DEAD_LETTERS) else 0
+
+
 def _is_continuation_of(partition: Partition, copy: Log) -> bool:
-    """Whether the last batch of a copy matches the log, or lies before the log's start."""
+    """Whether the last batch of a copy matches the log, or may have been deleted there."""
     with partition.lock:
         log, end = partition.log, copy.log_end
         if end > log.log_end:
             return False
-        if not copy.size_bytes or end <= log.log_start:
+        if not copy.size_bytes or end <= max(log.log_start, _swept_to(log)):
             return True
         (theirs, *_), (ours, *_) = copy.read(end - 1, 1, end), log.read(end - 1, 1, end)
         return theirs.batch.header.crc == ours.batch.header.crc

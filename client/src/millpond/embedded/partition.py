@@ -10,8 +10,11 @@ from millpond._core.consumer.record_batch import PackedBatch
 from millpond.wire.batch import Batch, decode_batch
 from millpond.wire.errors import CorruptBatch, OffsetOutOfRange, Outcome, OutOfOrderSequence, StorageFailed
 from millpond.wire.record import Record
+from millpond_broker.storage.cleaning import CleaningJob, CleaningReport, Pace, clean
+from millpond_broker.storage.files import Files
 from millpond_broker.storage.log import Log
-from millpond_broker.storage.scan import StoredBatch
+from millpond_broker.storage.replacing import remove_outputs
+from millpond_broker.storage.scan import LogDamaged, StoredBatch
 
 LEADER_EPOCH: Final = 0
 """A log without replicas never changes its leader."""
@@ -135,6 +138,26 @@ class Partition:
         with self.lock:
             stored = self.log.read(max(offset, self.log.log_start), bytes_max, self.readable_end)
         return [PackedBatch(self.log.partition, item.batch) for item in stored]
+
+    def clean(self, files: Files, job: CleaningJob, pace: Pace) -> None:
+        """Do a job that the log has planned, while others use the log. Raises OSError, and as an append."""
+        log = self.log
+        try:
+            for result in clean(files, job, pace):
+                with self.lock:
+                    if not log.is_current(job, self.readable_end):
+                        return
+                    if isinstance(result, CleaningReport):
+                        log.note_cleaned(result)
+                    elif not log.put_cleaned(job, result):
+                        return
+        except FileNotFoundError:
+            pass  # retention has deleted a segment meanwhile
+        except LogDamaged as found:
+            with self.lock:  # the log finds the damage as well, and remembers it
+                log.read_framed(max(found.offset, log.first_offset), 1, log.log_end)
+        finally:
+            remove_outputs(files, log.directory)
 
     def _decode_records(self, stored: Sequence[StoredBatch]) -> list[RawRecord]:
         topic, number = self.log.partition

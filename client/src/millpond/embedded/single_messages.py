@@ -165,8 +165,8 @@ class SingleMessages:
         return sum(offsets.count if dry_run else self._reopen(group, offsets) for offsets in found)
 
     def _reopen(self, group: str, offsets: OffsetSet) -> int:
-        with self._work.letters.staying:
-            return self._change(group, LETTERS, offsets, reopens=True)
+        with self._work.letters.keeping(offsets) as left:
+            return self._change(group, LETTERS, left, reopens=True)
 
     def purge(self, group: str, state: MessageState | None, wanted: Filter, dry_run: bool) -> int:
         """Settle the messages that match, and return how many that were."""
@@ -208,7 +208,7 @@ class SingleMessages:
         dead = sum(each.dead for each in found.values())
         if (letters := found.get(LETTERS)) is not None:  # redriven ones count as what they are now
             dead -= letters.finished
-            if self._work.sources()[LETTERS].bounds()[0]:  # the totals include letters that were deleted
+            if self._work.letters.has_deleted:  # the totals include letters that were deleted
                 dead = min(dead, self._count_remaining_letters(group))
             dead -= letters.ready + letters.leased + letters.waiting
         return WorkCounts(
@@ -266,12 +266,15 @@ class SingleMessages:
         listing = partial(listing, end=partition.readable_end)  # a purge must not follow producers for ever
         while page := self._work.read(group, place, partial(listing, start=start, limit=min(size, PAGE))):
             for listed in page:
-                if listed.offset not in records and listed.offset >= partition.bounds()[0]:
+                if listed.offset not in records and listed.offset >= start:
                     records = {each.offset: each for each in partition.read_remaining(listed.offset, 1)}
+                    if not records:
+                        return
+                    start = min(records)  # those before it were deleted
                 record = records.get(listed.offset)
                 if record is not None and (place != LETTERS or _is_letter_of(record, group)):
                     yield _status_of(record, Located(state, listed), place)
-            start, size = page[-1].offset + 1, PAGE
+            start, size = max(start, page[-1].offset + 1), PAGE
 
 
 def _read(partition: Partition, offset: int, bytes_max: int) -> list[Batch]:

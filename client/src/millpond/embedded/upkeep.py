@@ -19,12 +19,9 @@ from millpond.embedded.partition import Partition
 from millpond.embedded.retention import Needs
 from millpond.wire.errors import MillpondError
 from millpond_broker.core.metadata.topic_config import TopicConfig
-from millpond_broker.storage.cleaning import CleaningJob, CleaningReport, clean
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.inventory import Inventory
 from millpond_broker.storage.missing import inventory_entry_of
-from millpond_broker.storage.replacing import remove_outputs
-from millpond_broker.storage.scan import LogDamaged
 
 RETENTION_SECONDS: Final = 5.0
 """How often retention runs while records are written. Until then a queue can exceed its limits."""
@@ -204,28 +201,8 @@ class Upkeep:
                 unique=uuid.uuid4().hex,
                 is_forced=is_forced,
             )
-        if job is None:
-            return
-        try:
-            self._clean(partition, replace(job, slots_max=SLOTS_MAX))
-        except FileNotFoundError:
-            pass  # retention has deleted a segment meanwhile
-        except LogDamaged as found:
-            with partition.lock:  # the log finds the damage as well, and remembers it
-                log.read_framed(max(found.offset, log.first_offset), 1, log.log_end)
-        finally:
-            remove_outputs(self._files, log.directory)
-
-    def _clean(self, partition: Partition, job: CleaningJob) -> None:
-        log = partition.log
-        for result in clean(self._files, job, self._throttle):
-            with partition.lock:
-                if not log.is_current(job, partition.readable_end):
-                    return
-                if isinstance(result, CleaningReport):
-                    log.note_cleaned(result)
-                elif not log.put_cleaned(job, result):
-                    return
+        if job is not None:
+            partition.clean(self._files, replace(job, slots_max=SLOTS_MAX), self._throttle)
 
     def _throttle(self, size_bytes: int) -> None:
         if self._is_paced and self._stopping.wait(size_bytes / BYTES_PER_SECOND):

@@ -14,6 +14,7 @@ from millpond import embedded
 from millpond.embedded import _letters
 from millpond.errors import InvalidConfig
 from millpond.tasks import App
+from millpond.wire.ranges import OffsetSet
 from millpond_broker.storage.document import read_document, write_document
 from millpond_broker.storage.files import OsFiles
 from tests.support.waiting import block_until, until
@@ -27,6 +28,7 @@ def days(monkeypatch):
     passed = [0]
     monkeypatch.setattr(_letters, "_now_ms", lambda: round(1000 * (time.time() + passed[0] * 86_400)))
     monkeypatch.setattr(_letters, "TRIM_SECONDS", 0.0)
+    monkeypatch.setattr(_letters, "SWEEP_SECONDS", 0.0)
     return passed
 
 
@@ -153,20 +155,90 @@ def test_a_redriven_letter_stays_until_it_is_handled(directory, days):
 
 
 def test_letters_of_an_earlier_version_stay_until_they_are_purged(directory, days, caplog):
+    with with_a_letter_that_stays(directory, days) as queue:
+        fail(queue, b"later")
+    days[0] = 62
     with opened(directory) as queue:
-        fail(queue, b"earlier")
+        assert letters(queue) == [b"stays"]
+        assert "group g has some from an earlier version" in caplog.text
+        assert queue.purge("g", state="dead", limit=1) == 1
+        assert (letters(queue), stored_bytes(directory)) == ([], 0)
+
+
+def with_a_letter_that_stays(directory, days):
+    """The letter is from an earlier version, and past its time."""
+    with opened(directory) as queue:
+        fail(queue, b"stays")
     settings = read_document(OsFiles(), directory / "queue", "queue")
     del settings["letters_expire_from"]
     write_document(OsFiles(), directory / "queue", "queue", settings)
     days[0] = 31
+    return opened(directory)
+
+
+@pytest.mark.parametrize("work_seconds", [0.0, 10.0])
+def test_a_letter_that_stays_keeps_no_others_on_the_disk(directory, days, monkeypatch, work_seconds):
+    monkeypatch.setattr(_letters, "_SEGMENT_BYTES", 30_000)
+    monkeypatch.setattr(_letters, "TRIM_WORK_SECONDS", work_seconds)
+    copy, kept = directory.with_name("copy"), [b"stays", b"young"]
+    with with_a_letter_that_stays(directory, days) as queue:
+        for number in range(8):
+            fail(queue, b"%d" % number, value=bytes(10_000))
+            if number == 1:
+                queue.backup(copy)
+        days[0] += 20
+        fail(queue, b"young")
+        assert (queue.describe("g").dead, stored_bytes(directory) > 80_000) == (10, True)
+        days[0] += 20
+        block_until(lambda: letters(queue) == kept)
+        assert (queue.describe("g").dead, stored_bytes(directory) < 2000) == (2, True)
+        queue.backup(copy)
+    for path in (directory, copy):
+        with opened(path) as queue:
+            assert [each.record.key for each in queue.peek("g", state="dead")] == kept
+            assert (queue.describe("g").dead, queue.redrive("g", key=b"3"), queue.redrive("g")) == (2, 0, 2)
+            with queue.worker("g") as worker:
+                assert sorted(each.key for each in taken(worker, 2)) == kept
+
+
+def test_only_the_redriven_letters_of_a_batch_stay_even_without_keys_and_values(directory, days):
+    copy = directory.with_name("copy")
     with opened(directory) as queue:
-        fail(queue, b"later")
-    days[0] = 62
+        queue.produce_many([(None, None)] * 5)
+        with queue.worker("g") as worker:
+            messages = taken(worker, 5)
+            queue._store.work.change("g", 0, lambda _table: [each.reject("no") for each in messages])
+        assert [queue.redrive("g", id=f"queue-0-{offset}") for offset in (0, 3)] == [1, 1]
+    days[0] = 31
     with opened(directory) as queue:
-        assert letters(queue) == [b"earlier", b"later"]
-        assert "group g has some from an earlier version" in caplog.text
-        assert queue.purge("g", state="dead", limit=1) == 1
-        assert (letters(queue), stored_bytes(directory)) == ([], 0)
+        with queue._store.work.letters.keeping(OffsetSet([(0, 2), (3, 5)])) as left:
+            assert list(left) == [(0, 1), (3, 4)], "a redrive that chose more before does not count those"
+        queue.backup(copy)
+    for path in (directory, copy):
+        with opened(path) as queue:
+            assert (queue.describe("g").dead, queue.describe("g").ready) == (0, 2)
+            with queue.worker("g") as worker:
+                assert sorted(each.offset for each in taken(worker, 2)) == [0, 3]
+
+
+def test_a_kill_at_any_step_of_deleting_behind_a_letter_loses_no_other(directory, days):
+    with with_a_letter_that_stays(directory, days) as queue:
+        fail(queue, b"old")
+        days[0] += 20
+        fail(queue, b"young")
+    days[0] += 20
+    files, kills = WatchedFiles(syncs_really=False), []
+
+    def kill(operation, path):
+        if operation != "read" and "queue.dlq-" in str(path):
+            kills.append(shutil.copytree(directory, directory.with_name(f"killed-{len(kills)}")))
+
+    files.hook = kill
+    opened(directory, files=files).close()
+    assert any(any(killed.glob("**/*.cleaned")) for killed in kills)
+    for killed in kills:
+        with opened(killed) as queue:
+            assert letters(queue) == [b"stays", b"young"]
 
 
 @pytest.mark.parametrize("is_first", [True, False])

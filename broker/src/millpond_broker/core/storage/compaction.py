@@ -85,6 +85,8 @@ class Rules:
     """The same holds for the batches with an idempotency key from this offset on (rule 71)."""
     aborted: Sequence[tuple[int, int]] = ()
     """The offsets of aborted batches, as ranges."""
+    unwanted: OffsetSet | None = None
+    """If given, exactly these records are removed, and keys do not matter."""
 
 
 class _Remainder(NamedTuple):
@@ -190,6 +192,9 @@ class Compaction:
         if not header.record_count:
             return _Remainder(None, None)
         keys, valueless, offsets = keys_of(batch)
+        if (unwanted := self._rules.unwanted) is not None:
+            kept = [index for index, offset in enumerate(offsets) if offset not in unwanted]
+            return _Remainder(None if len(kept) == len(offsets) else kept, None)
         if keys is None:
             return _Remainder(None, None)
         kept = self._latest_record_indexes(keys, offsets)
