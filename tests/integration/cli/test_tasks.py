@@ -118,6 +118,15 @@ def test_an_app_with_a_directory_is_named_by_its_module(cli: Cli, name, tmp_path
     assert "result     3" in finish(cli, tmp_path, "show", "shop:app", "first")
 
 
+def test_the_failed_jobs_of_a_directory_are_purged(cli: Cli, name, tmp_path):
+    write_shop(tmp_path, name, options=", directory='jobs'")
+    with (tmp_path / "shop.py").open("a") as file:
+        file.write("add.using(id='first').enqueue(1, 2)\n")
+    (tmp_path / "broken").touch()
+    finish(cli, tmp_path, "run", "shop:app", "--burst")
+    assert finish(cli, tmp_path, "purge-failed", "shop:app") == "purged 1 job\n"
+
+
 def test_a_module_that_needs_django_points_to_its_command(cli: Cli, tmp_path):
     (tmp_path / "shop.py").write_text("from django.contrib.auth.models import User")
     with cli.start("tasks", "run", "shop:app", directory=tmp_path) as process:

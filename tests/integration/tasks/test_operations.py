@@ -13,12 +13,13 @@ import millpond
 import millpond.sync
 from millpond.admin import Admin
 from millpond.backup import back_up, opened, restore
-from millpond.errors import Forbidden, InvalidRequest
+from millpond.errors import Forbidden, InvalidConfig, InvalidRequest
 from millpond.tasks import App, Fail, JobFailed, current
 from millpond.tasks.backends.cluster import ClusterPort
 from millpond.testing import LocalCluster
 from tests.support.served_broker import serving
 from tests.support.waiting import WAIT_SECONDS as WAIT
+from tests.support.waiting import block_until
 
 HOUR = timedelta(hours=1)
 
@@ -193,3 +194,28 @@ def test_a_queue_whose_creation_has_failed_is_created_with_the_next_job(millpond
         echo.enqueue(2)
         echo.enqueue(3)
     assert len(tried) == 2
+
+
+def test_failed_jobs_are_purged_from_outside_while_the_worker_runs(world):
+    @world.app.task
+    def broken() -> None:
+        raise Fail("no")
+
+    outside = world.app if world.memory else world.another()
+
+    def purge(**only):
+        return asyncio.run(outside.call_admin(lambda tasks: tasks.purge_failed(**only)))
+
+    def listed(state):
+        return {job.id for job in world.app.jobs(state=state)}
+
+    first, other = broken.enqueue(), broken.using(queue="other").enqueue()
+    later = broken.using(delay=1000 * HOUR).enqueue()
+    world.start(queues=["default", "other"])
+    world.until(lambda: listed("failed") == {first.id, other.id})
+    with pytest.raises(InvalidConfig, match="no queue 'otter'"):
+        purge(queue="otter")
+    # A job's status says "failed" a moment before its dead letter exists.
+    assert (block_until(lambda: purge(queue="other")), listed("failed")) == (1, {first.id})
+    assert (block_until(purge), purge(), listed("failed"), listed("scheduled")) == (1, 0, set(), {later.id})
+    assert first.info().state == "failed"

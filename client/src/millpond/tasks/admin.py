@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from millpond._core.durations import Duration
 from millpond._core.scans import Cursor, Scan
-from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, checked_arguments
+from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, checked_arguments, queue_of
 from millpond._core.tasks.enqueueing import Enqueued
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.listing import count_jobs, list_jobs
@@ -30,6 +30,7 @@ from millpond.tasks.options import ScheduleOptions, schedule_of
 from millpond.tasks.scans import Action, JobScans, ScannedJob
 from millpond.tasks.session import Session
 from millpond.wire.companions import Priority
+from millpond.wire.errors import InvalidConfig
 
 if TYPE_CHECKING:
     from millpond.client import Client
@@ -104,6 +105,16 @@ class JobCalls:
     async def retry(self, id: str) -> State:  # noqa: A002 - as above
         """Run a job again, as `Job.retry` does."""
         return (await self._jobs.retry(id)).state
+
+    async def purge_failed(self, *, queue: str | None = None) -> int:
+        """Discard the dead letters of failed jobs, in all queues or in one, and return how many there were.
+        Raises InvalidConfig if the app has no such queue.
+        """
+        port = self._jobs.port
+        lanes = [lane for lane in await port.lanes() if queue in (None, queue_of(lane))]
+        if queue is not None and not lanes:
+            raise InvalidConfig(key="queue", reason=f"the app has no queue {queue!r}")
+        return sum([await port.purge(lane) for lane in lanes])
 
     async def enqueue(
         self,

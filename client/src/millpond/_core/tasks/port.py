@@ -127,6 +127,9 @@ class Port(Protocol):
     async def redrive(self, lane: str, key: str) -> bool:
         """Hand out a dead letter again. Returns False if there is none."""
 
+    async def purge(self, lane: str) -> int:
+        """Discard the dead letters, and return how many there were."""
+
     async def lanes(self) -> list[str]:
         """Return the lanes that exist."""
 

@@ -1,4 +1,4 @@
-"""`millpond tasks`: run an app's worker, and list, show, cancel and retry its jobs."""
+"""`millpond tasks`: run an app's worker, and list, show, cancel, retry and purge its jobs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from millpond.cli import reloading
 from millpond.cli.app import CommandGroup
 from millpond.cli.hints import is_default_cluster
 from millpond.cli.importing import import_named
-from millpond.cli.output import print_table, printable, say
+from millpond.cli.output import counted, print_table, printable, say
 from millpond.cli.session import CommonOptions, common, log_beside_program, with_client
 from millpond.cli.values import seconds_of, worker_options
 
@@ -263,6 +263,23 @@ def retry(common: CommonOptions, job: tuple[str | None, str]) -> None:
     _print_state(common, name, state := _with_jobs(common, app, lambda tasks: tasks.retry(name)))
     if state == "failed" and not common.as_objects:
         say("it was retried, and has failed again")
+
+
+@command.command("purge-failed")
+@click.argument("app", required=False)
+@click.option("--queue", metavar="QUEUE", help="Only jobs of this queue.")
+@common
+def purge_failed(common: CommonOptions, app: str | None, queue: str | None) -> None:
+    """Discard the jobs of APP that `list --state failed` shows.
+
+    Examples:
+      millpond tasks purge-failed shop --queue images
+    """
+    count = _with_jobs(common, app, lambda tasks: tasks.purge_failed(queue=queue))
+    if common.as_objects:
+        common.print_object({"purged": count})
+    else:
+        print(f"purged {counted(count, 'job')}")
 
 
 def _print_state(common: CommonOptions, name: str, state: str) -> None:

@@ -209,6 +209,12 @@ class ClusterPort(RealPort):
             return await self._client.admin.redrive(topic, topic, key=key.encode()) > 0
         return False
 
+    async def purge(self, lane: str) -> int:
+        with suppress(UnknownTopic, UnknownGroup):
+            topic = self._topic(lane)
+            return await self._client.admin.purge(topic, topic, state="dead")
+        return 0
+
     async def lanes(self) -> list[str]:
         names = [it.name for it in await self._client.admin.list_topics() if it.name.startswith(self._prefix)]
         return [lane for name in names if (lane := lane_in(name.removeprefix(self._prefix))) is not None]

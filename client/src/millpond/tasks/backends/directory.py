@@ -142,6 +142,10 @@ class DirectoryPort(RealPort):
         queue = self._queue(lane)
         return await self._in_thread(lambda: bool(queue.redrive(GROUP, key=key.encode())))
 
+    async def purge(self, lane: str) -> int:
+        queue = self._queue(lane)
+        return await self._in_thread(lambda: int(queue.purge(GROUP, state="dead")))
+
     async def lanes(self) -> list[str]:
         return [lane for each in sorted(self._path.iterdir()) if (lane := lane_in(each.name)) is not None]
 

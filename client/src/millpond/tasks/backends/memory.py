@@ -215,6 +215,12 @@ class MemoryPort:
         self.move(message, "ready")
         return True
 
+    async def purge(self, lane: str) -> int:
+        dead = [it for it in self.messages.values() if (it.sent.lane, it.place) == (lane, "dead")]
+        for message in dead:
+            message.place = "settled"
+        return len(dead)
+
     async def lanes(self) -> list[str]:
         return sorted({lane for lane, _ in self.messages})
 

@@ -56,7 +56,7 @@ CALLS_MAX: Final = 64
 """The most calls that a process has at the holder, waits aside. Each takes a descriptor."""
 
 _CALLS: Final = frozenset(
-    "append repeat unschedule find withdraw redrive lanes peek count get put wait history".split()
+    "append repeat unschedule find withdraw redrive purge lanes peek count get put wait history".split()
 )
 _HAND_OVER: Final = "hand_over"
 _GREETING: Final = b"1"
