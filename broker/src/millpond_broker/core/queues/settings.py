@@ -111,7 +111,7 @@ def day_of(now_ms: int) -> int:
 
 
 def changed(
-    base: QueueSettings, put: Pairs, unset: Sequence[str] = (), level: int = FAIR_LEVEL
+    base: QueueSettings, put: Pairs, unset: Sequence[str] = (), level: float = math.inf
 ) -> QueueSettings:
     """Return `base` with the settings in `put` applied, and those in `unset` reset to their defaults. Raises
     InvalidConfig, which names the key. Keys of a later feature level than `level` are unknown.
@@ -200,7 +200,7 @@ class _Setting(NamedTuple):
     """Below this feature level, older brokers may propose the key, and refuse it as unknown."""
 
 
-def _find_setting(key: str, level: int) -> _Setting:
+def _find_setting(key: str, level: float) -> _Setting:
     if key not in _SETTINGS or level < _SETTINGS[key].level:
         close = get_close_matches(key, _GUESSED, n=1)
         guess = f"; did you mean {close[0]}?" if close else ""
@@ -294,7 +294,7 @@ _SETTINGS: Final[Mapping[str, _Setting]] = {
     "fair": _Setting("fair", _parse_fair, level=FAIR_LEVEL),
 }
 """The settings, by the key used in commands, snapshots and errors."""
-_GUESSED: Final = tuple(key for key in _SETTINGS if key not in ("webhook_secret", "fair"))
+_GUESSED: Final = tuple(key for key in _SETTINGS if key != "webhook_secret" and not level_of(key))
 """The keys suggested for an unknown one. Brokers of all versions have to refuse it with the same words."""
 SECRETS: Final = ("webhook_secret",)
 """Keys whose values are never shown."""
