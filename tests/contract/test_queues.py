@@ -138,8 +138,9 @@ def test_what_a_closed_worker_had_not_begun_goes_to_another_without_a_failure(qu
 def test_a_value_that_cannot_be_read_comes_with_its_error(queue):
     queue.send_many([(None, b"0"), (None, b"1")])
     worker = queue.worker(value_deserializer=lambda data: 1 // int(data))
-    (unread := take(worker)).ack()
-    (read := take(worker)).ack()
+    unread, read = sorted([take(worker), take(worker)], key=lambda each: each.offset)
+    unread.ack()
+    read.ack()
     assert "ZeroDivisionError" in str(unread.error)
     assert (unread.value, read.value, read.error) == (b"0", 1, None)
 
@@ -219,11 +220,11 @@ def test_a_message_that_waits_is_cancelled_and_one_that_has_ended_is_not(queue):
     fill(queue, b"first", b"done", b"dead", b"failed")
     assert cancel(queue, b"first") == ("cancelled", False)
     worker = queue.worker()
-    done = take(worker)
-    assert (done.key, done.is_cancelled) == (b"done", False)
-    done.ack().result()
-    take(worker).reject("no").result()
-    take(worker).nack(delay=3600).result()
+    held = {each.key: each for each in (take(worker) for _ in range(3))}
+    assert (held.keys(), held[b"done"].is_cancelled) == ({b"done", b"dead", b"failed"}, False)
+    held[b"done"].ack().result()
+    held[b"dead"].reject("no").result()
+    held[b"failed"].nack(delay=3600).result()
     worker.close()
     assert cancel(queue, b"done") == ("settled", True)
     assert cancel(queue, b"dead") == ("dead", True)
@@ -245,9 +246,10 @@ def test_a_message_that_is_cancelled_in_work_learns_it_and_makes_no_dead_letter(
 
 def test_each_group_has_its_own_outcomes_and_dead_letters(queue):
     other = f"{queue.group}-other"
-    fill(queue, b"a", b"b")
-    reject(queue, 2, other)
+    fill(queue, b"a")
     reject(queue, 1)
+    fill(queue, b"b")
+    reject(queue, 2, other)
     take(queue.worker()).ack().result()
     assert [queue.find_message(each, key=b"b").state for each in (queue.group, other)] == ["settled", "dead"]
     assert queue.purge(other, state="dead") == 2
@@ -258,8 +260,9 @@ def test_each_group_has_its_own_outcomes_and_dead_letters(queue):
 
 
 def test_a_listing_is_read_in_pages_and_takes_nothing(queue):
-    fill(queue, b"dead", b"a", b"b", b"c")
+    fill(queue, b"dead")
     reject(queue, 1)
+    fill(queue, b"a", b"b", b"c")
     assert keys_in(queue, "ready", limit=2) == [b"a", b"b"]
     assert keys_in(queue, "ready", after={(queue.topic, 0): 3}) == [b"c"]
     assert counts(queue) == {"ready": 3, "dead": 1}
@@ -270,8 +273,10 @@ def test_dead_letters_are_chosen_by_id_reason_time_and_number(queue, verb):
     def change(**options):
         return queue.purge(state="dead", **options) if verb == "purge" else queue.redrive(**options)
 
-    fill(queue, b"a", b"b", b"c", b"d", b"e")
-    ids, now = reject(queue, 5), datetime.now(UTC)
+    fill(queue, b"a")
+    reject(queue, 1)
+    fill(queue, b"b", b"c", b"d", b"e")
+    ids, now = reject(queue, 4), datetime.now(UTC)
     assert keys_in(queue, "dead", reason="bad c") == [b"c"]
     assert keys_in(queue, "dead", since=now + timedelta(hours=1)) == []
     assert (change(dry_run=True), change(since=now + timedelta(hours=1))) == (5, 0)

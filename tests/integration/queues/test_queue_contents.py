@@ -13,6 +13,7 @@ from millpond.admin.queue_contents import QueueDescription
 from millpond.client import Client
 from millpond.errors import GroupNotEmpty, InvalidConfig, InvalidRequest, OffsetOutOfRange, UnknownGroup
 from millpond.wire.record import TopicPartition
+from tests.support.waiting import until
 
 WAIT_SECONDS = 60
 
@@ -104,7 +105,11 @@ async def test_dead_letters_that_were_deleted_count_no_more(
         assert await admin.purge(topic, group, state="dead", limit=1) == 1
     await admin.trim_topic(f"{topic}.dlq", before=1)
     await described(client, topic, group, lambda found: found.dead == 1)
-    assert [each.dead for each in (await admin.measure()).queues if each.topic == topic] == [1]
+
+    async def all_queues():
+        return (figures := await admin.measure()).complete and figures.queues
+
+    assert [each.dead for each in await until(all_queues) if each.topic == topic] == [1]
     assert await admin.purge(topic, group, state="dead") == 1
     assert (await described(client, topic, group, lambda found: found.dead == 0)).ready == 3
 
