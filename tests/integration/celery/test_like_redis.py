@@ -80,6 +80,9 @@ def test_rpc_shows_states_to_a_caller_that_polls(rpc, tmp_path):
     block_until(lambda: running.state == "WAITING")
     assert running.state == "WAITING"
     (tmp_path / "go").touch()
+    # On Redis, a poll that meets the result puts the older state back behind it, and the result is lost.
+    task(rpc, "touch", str(tmp_path / "done")).apply_async(ignore_result=True)
+    block_until((tmp_path / "done").exists)
     block_until(running.ready)
     assert running.get(timeout=WAIT_SECONDS) == "seen"
 

@@ -75,9 +75,12 @@ def test_a_connection_that_nobody_has_closed_is_collected(connection):
     block_until(lambda: gc.collect() >= 0 and channel() is None)
 
 
-def test_a_deleted_topic_is_told_to_those_who_wait_and_is_made_again(connection, admin, name):
+def test_a_deleted_topic_is_told_to_those_who_wait_and_is_made_again(connection, admin, name, replies):
     with Consumer(connection, [fill(connection, 0)]):
         admin.delete_topic(f"{name}.exchange-")
+        block_until(lambda: not replies.is_reading)  # a wait at that very moment would just read on
+        with replies._lock:  # under which the waiters are told
+            pass
         with pytest.raises(UnknownTopic):
             connection.drain_events(timeout=WAIT_SECONDS)
     assert fill(connection, 1).get().payload == 0

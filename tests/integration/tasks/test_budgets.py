@@ -104,14 +104,17 @@ def test_only_quick_jobs_are_prefetched_since_a_death_counts_against_them(real, 
     monkeypatch.setattr("millpond._core.worker.prefetcher.Prefetcher._update_pace", lambda *_: None)
     if is_quick:
         monkeypatch.setattr("millpond.tasks._working.budgets.QUICK_WITHOUT_RETRIES_SECONDS", WAIT)
-    waiting = []
+    waiting, sent = [], threading.Event()
 
     @real.app.task(retries=0)
     def pay() -> None:
+        assert sent.wait(WAIT)
         time.sleep(0.02)
         waiting.append(prefetcher.ready)
 
     prefetcher = real.start(concurrency=2)._takers["default"].pause.__self__._prefetcher
     prefetcher._pace = 1000
-    pay.enqueue_many([()] * 40).results(WAIT)
+    batch = pay.enqueue_many([()] * 40)
+    sent.set()
+    batch.results(WAIT)
     assert (max(waiting) > 10) == is_quick

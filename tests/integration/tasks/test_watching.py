@@ -54,7 +54,7 @@ def test_each_failure_reaches_the_log_and_every_hook_once(world, caplog):
 
     jobs = invoice.enqueue_many([(number,) for number in range(20)]).jobs
     world.start()
-    world.until(lambda: len(states) == 20)
+    world.until(lambda: (len(states), len(heard)) >= (20, 40))
     world.stack.close()
     assert set(states) == {"failed"}
     assert sorted(
@@ -114,8 +114,9 @@ def test_a_final_failure_is_told_once_if_its_worker_loses_the_lease(real, return
 
     monkeypatch.setattr(Attempts, "_settle", cut_off)
     job = real.app.task(name="divide", retries=0)(lambda: 1 / 0).enqueue()
-    with working(real.app):
+    with working(real.app, grace=WAIT):
         real.until_state(job, "failed")
+        block_until(lambda: heard)
     job.retry()
     with working(real.app):
         real.until_state(job, "failed")
