@@ -141,6 +141,7 @@ class CompactingLog(AppendingLog):
             segment_bytes=self.options.segment_bytes,
             index_interval_bytes=self.options.index_interval_bytes,
             generation=self.generation,
+            spare_bytes=0,
         )
 
     def _sweep_if_due(self, options: CompactionOptions, now_ms: int, *, is_forced: bool) -> None:

@@ -72,7 +72,7 @@ class DeadLetters:
         self._settings = settings
         self._commits = commits
         self._retention_ms = settings.letters_ms or math.inf
-        self._open = partial(open_log, _TOPIC, LogOptions(segment_bytes=_SEGMENT_BYTES))
+        self._open_log = partial(open_log, _TOPIC, LogOptions(segment_bytes=_SEGMENT_BYTES))
         self._note_expiry = partial(note_letters_expire, files, path, settings)
         self._creating = threading.Lock()
         self.log: Partition | None = self._open() if exists(_TOPIC) else None
@@ -81,12 +81,18 @@ class DeadLetters:
         self._staying: Final = threading.Lock()
         """No letter is deleted while somebody holds this. It also guards the attributes below."""
         self._trim_due = self._sweep_due = 0.0
+        self._copies = 0
         self._swept_to = 0
         """Where a sweep goes on that has run out of time."""
         self._warned = ""
         self._offsets: defaultdict[str, OffsetSet] = defaultdict(OffsetSet)
         """The letters of each group, before `_indexed_end`."""
         self._indexed_end = 0
+
+    def _open(self) -> Partition:
+        log = self._open_log()
+        log.waits_for_sync = True  # as `post` does with any `flush`, so the log can go on after a failure
+        return log
 
     def created(self) -> Partition:
         """Return the log, creating it if needed. Raises the errors of `Log.open`."""
@@ -195,6 +201,17 @@ class DeadLetters:
 
     # --- deleting -------------------------------------------------------------------------------------
 
+    @contextmanager
+    def being_copied(self) -> Iterator[None]:
+        """Keep the batches behind the log's start. A copy that ended in a gap would use its offsets again."""
+        with self._staying:
+            self._copies += 1
+        try:
+            yield
+        finally:
+            with self._staying:
+                self._copies -= 1
+
     def trim(self, progress: WorkLog) -> None:
         """Delete the letters that are too old, and finished ones at the start. Errors are only logged."""
         with self._staying:
@@ -213,6 +230,7 @@ class DeadLetters:
         if (log := self.log) is None:
             return
         try:
+            log.check_takes_appends()
             state_of, start, stays = self.states(progress), log.readable_end, None
             for count, record in enumerate(self._from(0)):
                 if not self._may_go(record, state_of(record)):
@@ -225,7 +243,7 @@ class DeadLetters:
                 progress.sync_with(log)
             with log.lock:
                 log.log.trim(min(start, log.log.durable_end))
-            if stays is not None and self._is_old(stays) and time.monotonic() >= self._sweep_due:
+            if stays is not None and self._is_out_of_time(stays) and time.monotonic() >= self._sweep_due:
                 self._sweep(log, progress, until)
         except (MillpondError, OSError) as error:
             self._trim_due = time.monotonic() + TRIM_SECONDS
@@ -233,11 +251,11 @@ class DeadLetters:
 
     def _sweep(self, log: Partition, progress: WorkLog, until: float) -> None:
         """Delete the old letters behind one that stays."""
-        if (first := self._settings.letters_expire_from) is None:
+        if (first := self._settings.letters_expire_from) is None or self._copies:
             return
         state_of, unwanted, start = self.states(progress), OffsetSet(), max(first, self._swept_to)
         self._swept_to, self._sweep_due = 0, time.monotonic() + SWEEP_SECONDS
-        for record in takewhile(self._is_old, self._from(min(start, log.readable_end))):
+        for record in takewhile(self._is_out_of_time, self._from(min(start, log.readable_end))):
             if self._may_go(record, state_of(record)):
                 unwanted.add(record.offset, record.offset + 1)
             if time.monotonic() >= until:
@@ -253,6 +271,10 @@ class DeadLetters:
         finally:  # on a full disk, only some are gone
             for part, offsets in product(self._deleted_among(unwanted), self._offsets.values()):
                 offsets.discard(*part)
+
+    def _is_out_of_time(self, record: RawRecord) -> bool:
+        """Whether old letters may follow this one: it is old itself, or a wrong clock has dated it."""
+        return self._is_old(record) or record.timestamp > _now_ms()
 
     def _is_old(self, record: RawRecord) -> bool:
         return record.timestamp < _now_ms() - self._retention_ms

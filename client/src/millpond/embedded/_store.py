@@ -207,7 +207,7 @@ class Store:
 
     def backup(self, to: Path) -> None:
         """Copy all logs to another directory. Raises as `Queue.backup`."""
-        with self.tracked_call():
+        with self.tracked_call(), self.work.letters.being_copied():
             self.intake.take_in()
             progress, _ = self.work.logs()
             scheduled = [] if self.places.scheduled is None else [self.places.scheduled]

@@ -19,6 +19,7 @@ from millpond.embedded.partition import Partition
 from millpond.embedded.settings import store_settings, stored_settings
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import InvalidConfig, NotADataDirectory, StorageFailed, StorageFull
+from millpond.wire.ranges import OffsetSet, ranges_of
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.files import DISK_FULL, Files
 from millpond_broker.storage.group_commit import GroupCommit
@@ -136,9 +137,21 @@ class _BackupWriter:
         for each, copy in (*records, *positions):
             log = copy.log
             log.trim(min(starts.get(each, each.bounds()[0]), log.log_end))
+            self._sweep_like(each, copy)
             log.close(broker_epoch=0)
             self._inventory.note(log.directory.name, inventory_entry_of(log))
         self._inventory.close()
+
+    def _sweep_like(self, partition: Partition, copy: Partition) -> None:
+        """Delete the dead letters that the queue has deleted behind one that stays."""
+        end = _swept_to(partition.log)
+        unwanted = OffsetSet(_stored_ranges(copy, end))
+        for part in _stored_ranges(partition, end):
+            unwanted.discard(*part)
+        if unwanted:
+            copy.clean(
+                self._files, copy.log.plan_removal(unwanted, uuid.uuid4().hex), lambda _size_bytes: None
+            )
 
     def _open(self, partition: Partition, source: Source) -> Partition:
         path = self._directory.partitions / partition.log.directory.name
@@ -161,6 +174,14 @@ class _BackupWriter:
 def _swept_to(log: Log) -> int:
     """The offset below which single dead letters may have been deleted; 0 for any other log."""
     return log.compacted_to if log.partition.topic.endswith(DEAD_LETTERS) else 0
+
+
+def _stored_ranges(partition: Partition, end: int) -> Iterator[tuple[int, int]]:
+    """Yield the offsets below `end` that have records."""
+    offset = 0
+    while offset < end and (records := partition.read_remaining(offset, _READ_BYTES)):
+        yield from ranges_of(record.offset for record in records if record.offset < end)
+        offset = records[-1].offset + 1
 
 
 def _is_continuation_of(partition: Partition, copy: Log) -> bool:

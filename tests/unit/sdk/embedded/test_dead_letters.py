@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import math
 import shutil
 import time
@@ -193,6 +194,7 @@ def test_a_letter_that_stays_keeps_no_others_on_the_disk(directory, days, monkey
         block_until(lambda: letters(queue) == kept)
         assert (queue.describe("g").dead, stored_bytes(directory) < 2000) == (2, True)
         queue.backup(copy)
+    assert stored_bytes(copy) < 2000
     for path in (directory, copy):
         with opened(path) as queue:
             assert [each.record.key for each in queue.peek("g", state="dead")] == kept
@@ -239,6 +241,48 @@ def test_a_kill_at_any_step_of_deleting_behind_a_letter_loses_no_other(directory
     for killed in kills:
         with opened(killed) as queue:
             assert letters(queue) == [b"stays", b"young"]
+
+
+@pytest.mark.parametrize("flush", ["commit", "interval"])
+def test_letters_go_behind_one_from_the_future_and_on_a_nearly_full_disk(directory, days, flush):
+    files, errors = WatchedFiles(syncs_really=False), [OSError(errno.ENOSPC, "full")]
+    rename = files.rename
+
+    def rename_but_once(old, new):
+        if new.suffix == ".cleaned" and errors:
+            raise errors.pop()
+        rename(old, new)
+
+    files.rename, files.free_bytes = rename_but_once, lambda _path: 1 << 20
+    days[0] = 3650
+    with opened(directory, flush=flush) as queue:
+        fail(queue, b"future")
+        days[0] = 0
+        fail(queue, b"old")
+    days[0] = 31
+    with opened(directory, flush=flush, files=files) as queue:
+        assert not errors
+        fail(queue, b"new")
+        block_until(lambda: letters(queue) == [b"future", b"new"])
+
+
+def test_no_letter_goes_from_the_middle_of_the_log_during_a_backup(directory, days):
+    with with_a_letter_that_stays(directory, days) as queue:
+        fail(queue, b"old")
+    files, copy, seen = WatchedFiles(syncs_really=False), directory.with_name("copy"), []
+
+    def let_time_pass(_operation, path):
+        if path.is_relative_to(copy) and not seen:
+            days[0] += 31
+            queue._store.work.trim_letters()
+            seen.extend(each.key for each in queue._store.work.letters.read(0))
+
+    with opened(directory, files=files) as queue:
+        queue.backup(copy)
+        files.hook = let_time_pass
+        queue.backup(copy)
+        queue._store.work.trim_letters()
+        assert (seen, letters(queue)) == ([b"stays", b"old"], [b"stays"])
 
 
 @pytest.mark.parametrize("is_first", [True, False])
