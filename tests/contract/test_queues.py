@@ -12,6 +12,8 @@ import pytest
 
 import millpond
 from millpond import embedded
+from millpond.admin import Admin
+from millpond.embedded.single_messages import SingleMessages
 from millpond.errors import ClientClosed, InvalidGroupName
 from tests.contract.differences import expected
 from tests.contract.forms import outcome, take
@@ -284,6 +286,27 @@ def test_dead_letters_are_chosen_by_id_reason_time_and_number(queue, verb):
     assert (keys_in(queue, "dead"), counts(queue)["dead"]) == ([b"c", b"e"], 2)
     assert (change(since=now - timedelta(hours=1)), change(), queue.redrive(key=b"a")) == (2, 0, 0)
     assert counts(queue) == ({} if verb == "purge" else {"ready": 5})
+
+
+def test_a_purge_of_dead_letters_spares_one_that_is_redriven_while_it_lists_them(queue, monkeypatch):
+    find, select, redriven = Admin._find_messages, SingleMessages._select, []
+
+    async def find_and_redrive(admin, *given):
+        found = await find(admin, *given)
+        redriven.append(await admin.redrive(queue.topic, queue.group, key=b"b"))
+        return found
+
+    def select_and_redrive(messages, *given):
+        found = select(messages, *given)
+        redriven.append(messages.redrive(queue.group, b"b", dry_run=False))
+        return found
+
+    fill(queue, b"a", b"b", b"c")
+    reject(queue, 3)
+    monkeypatch.setattr(Admin, "_find_messages", find_and_redrive)
+    monkeypatch.setattr(SingleMessages, "_select", select_and_redrive)
+    assert (queue.purge(state="dead"), redriven) == (2, [1])
+    assert take(queue.worker()).key == b"b"
 
 
 def test_a_redriven_message_that_fails_again_is_still_one_dead_letter(queue):

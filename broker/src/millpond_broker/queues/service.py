@@ -33,6 +33,7 @@ from millpond_broker.core.queues.administration import (
     describe,
     list_records,
     listing_ends,
+    without_redriven,
 )
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Settled, Settlement, Verdict
@@ -228,7 +229,9 @@ class WorkQueues:
         if self._metadata.image.feature_level < SINGLE_MESSAGES_LEVEL:
             raise UnsupportedFormat(what="this is available once all brokers have been upgraded")
 
-    async def change(self, queue: Queue, settle: Sequence[Range], reopen: Sequence[Range]) -> Changed:
+    async def change(
+        self, queue: Queue, settle: Sequence[Range], reopen: Sequence[Range], *, spares_redriven: bool = False
+    ) -> Changed:
         """Settle messages, and reopen settled ones. The change is durable when this returns."""
         self._check_feature_level()
         if len(settle) + len(reopen) > RANGES_MAX:
@@ -238,7 +241,9 @@ class WorkQueues:
             await call.wait_for_table()  # loading claims the name for the group
             if reopen and is_dead_letter_topic(self._metadata.image, queue.topic_id):
                 await self._register_on_dead_letter_topic(queue.group, queue.topic_id)
-            change(await call.wait_for_table(), call.caller, settle, reopen, self._clock.monotonic())
+            table = await call.wait_for_table()
+            settle = without_redriven(table, settle) if spares_redriven else settle
+            change(table, call.caller, settle, reopen, self._clock.monotonic())
             found.interrupt()
             (answer,) = await call.answers()
             assert isinstance(answer, Changed), "it was a change"

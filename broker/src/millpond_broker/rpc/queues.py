@@ -200,7 +200,9 @@ class QueueService:
 
     async def _change(self, request: pb.ChangeWorkRequest) -> pb.ChangeWorkResponse:
         settle, reopen = map(_decode_ranges, (request.settle, request.reopen))
-        found = await self._broker.queues().change(_queue_of(request), settle, reopen)
+        found = await self._broker.queues().change(
+            _queue_of(request), settle, reopen, spares_redriven=request.spares_redriven
+        )
         return pb.ChangeWorkResponse(settled=found.settled, reopened=found.reopened)
 
     # --- receipts -------------------------------------------------------------------------------------

@@ -343,7 +343,10 @@ class QueueContents(QueueAdmin):
         if dry_run:
             return sum(map(len, offsets.values()))
         ranges = {key: ranges_of(of_it) for key, of_it in offsets.items()}
-        return await calls.change(self._connection, wanted.group, ranges, wanted.deadline, reopen=reopen)
+        are_dead = all(each.state == "dead" for each in found)
+        return await calls.change(
+            self._connection, wanted.group, ranges, wanted.deadline, reopen=reopen, spares_redriven=are_dead
+        )
 
     async def _check_order_allows(self, topic: str, partitions: int, deadline: Deadline) -> None:
         """Raise InvalidRequest if messages in new partitions could overtake earlier ones of the same key

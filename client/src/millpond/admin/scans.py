@@ -113,9 +113,12 @@ class ScanAdmin(QueueContents):
         records: Iterable[Stored],
         action: Literal["redrive", "purge"],
         *,
+        spare_redriven: bool = False,
         timeout: Duration | None = None,
     ) -> int:
-        """Redrive or purge the messages whose `record` a scan has found. Returns how many were changed."""
+        """Redrive or purge the messages whose `record` a scan has found. Returns how many were changed.
+        With `spare_redriven`, a purge skips the dead letters that somebody has redriven since.
+        """
         if action not in ("redrive", "purge"):
             raise InvalidConfig(key="action", reason=f"{action!r} is neither 'redrive' nor 'purge'")
         offsets: dict[TopicPartition, set[int]] = {}
@@ -123,7 +126,14 @@ class ScanAdmin(QueueContents):
             offsets.setdefault(TopicPartition(record.topic, record.partition), set()).add(record.offset)
         ranges = {key: ranges_of(of_it) for key, of_it in offsets.items()}
         deadline = self._connection.deadline(timeout)
-        return await calls.change(self._connection, group, ranges, deadline, reopen=action == "redrive")
+        return await calls.change(
+            self._connection,
+            group,
+            ranges,
+            deadline,
+            reopen=action == "redrive",
+            spares_redriven=spare_redriven,
+        )
 
     async def _spans_from(
         self, starts: Mapping[TopicPartition, int], deadline: Deadline

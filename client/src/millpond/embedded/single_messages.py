@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from itertools import islice
-from typing import Final, NamedTuple, Self
+from typing import Final, Literal, NamedTuple, Self
 
 from millpond._core.queue_messages import (
     Cancellation,
@@ -42,6 +42,7 @@ POSTING_SECONDS: Final = 10.0
 PAGE: Final = 1000
 """How many messages are listed at once."""
 
+_Action = Literal["reopen", "settle", "settle if dead"]
 _NAMES: Final[Mapping[State, MessageState]] = {
     State.READY: "ready",
     State.LEASED: "leased",
@@ -166,21 +167,22 @@ class SingleMessages:
 
     def _reopen(self, group: str, offsets: OffsetSet) -> int:
         with self._work.letters.keeping(offsets) as left:
-            return self._change(group, LETTERS, left, reopens=True)
+            return self._change(group, LETTERS, left, "reopen")
 
     def purge(self, group: str, state: MessageState | None, wanted: Filter, dry_run: bool) -> int:
         """Settle the messages that match, and return how many that were."""
         found = self._select(group, ["ready", "leased", "waiting"] if state is None else [state], wanted)
         if dry_run:
             return sum(offsets.count for offsets in found.values())
-        count = sum(self._change(group, place, offsets, reopens=False) for place, offsets in found.items())
+        action: _Action = "settle if dead" if state == "dead" else "settle"
+        count = sum(self._change(group, place, offsets, action) for place, offsets in found.items())
         self._work.trim_letters()
         return count
 
-    def _change(self, group: str, place: int, offsets: OffsetSet, *, reopens: bool) -> int:
+    def _change(self, group: str, place: int, offsets: OffsetSet, action: _Action) -> int:
         count, left = 0, iter(offsets)
         while page := list(islice(left, PAGE)):
-            count += self._work.change(group, place, partial(_change, page, reopens=reopens))
+            count += self._work.change(group, place, partial(_change, page, action))
         return count
 
     def _select(self, group: str, states: Sequence[MessageState], wanted: Filter) -> dict[int, OffsetSet]:
@@ -288,7 +290,10 @@ def _cancel(offset: int, table: LeaseTable) -> tuple[MessageState, bool, bool]:
     return _NAMES[state], has_effect, offset in table.changes.never_ran
 
 
-def _change(records: Sequence[Range], table: LeaseTable, *, reopens: bool) -> int:
+def _change(records: Sequence[Range], action: _Action, table: LeaseTable) -> int:
+    reopens = action == "reopen"
+    if action == "settle if dead":
+        records = administration.without_redriven(table, records)
     administration.change(
         table, None, [] if reopens else records, records if reopens else [], time.monotonic()
     )

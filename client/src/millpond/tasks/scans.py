@@ -217,7 +217,7 @@ class JobScans:
         count = 0
         for topic, records in letters.items():
             count += await self._admin.change_messages(
-                topic, records, "purge" if action == "purge" else "redrive"
+                topic, records, "purge" if action == "purge" else "redrive", spare_redriven=True
             )
         for start in range(0, len(others), TOGETHER):
             part = others[start : start + TOGETHER]

@@ -435,18 +435,20 @@ class CancelWorkResponse(_message.Message):
     def __init__(self, state: _Optional[_Union[WorkState, str]] = ..., cancelled: bool = ..., never_ran: bool = ..., settled: _Optional[_Mapping[int, bool]] = ...) -> None: ...
 
 class ChangeWorkRequest(_message.Message):
-    __slots__ = ("group", "topic_id", "partition", "settle", "reopen")
+    __slots__ = ("group", "topic_id", "partition", "settle", "reopen", "spares_redriven")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     SETTLE_FIELD_NUMBER: _ClassVar[int]
     REOPEN_FIELD_NUMBER: _ClassVar[int]
+    SPARES_REDRIVEN_FIELD_NUMBER: _ClassVar[int]
     group: str
     topic_id: bytes
     partition: int
     settle: _containers.RepeatedCompositeFieldContainer[OffsetRange]
     reopen: _containers.RepeatedCompositeFieldContainer[OffsetRange]
-    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., settle: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., reopen: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ...) -> None: ...
+    spares_redriven: bool
+    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., settle: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., reopen: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., spares_redriven: bool = ...) -> None: ...
 
 class ChangeWorkResponse(_message.Message):
     __slots__ = ("settled", "reopened")

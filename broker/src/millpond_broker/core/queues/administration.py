@@ -231,6 +231,19 @@ def change(
     table.look_ahead(now)
 
 
+def without_redriven(table: LeaseTable, records: Sequence[Range]) -> Sequence[Range]:
+    """Leave out the dead letters that are redriven, which may have happened since they were chosen."""
+    if not table.is_closed:
+        return records
+    ended = OffsetSet(records)
+    ended.discard(0, table.next_offset)
+    for part in (each for asked in records for each in table.changes.settled_in(asked)):
+        ended.add(*part)
+    for part in (each for step in table.changes.unstored_steps() for each in step.reopened):
+        ended.discard(*part)
+    return list(ended)
+
+
 def begin(table: LeaseTable, caller: object, offset: int) -> None:
     """Make a new group begin at this offset, whenever its first worker connects (rule Q11). `Changed` reports
     when this is stored.

@@ -173,7 +173,8 @@ async def change_queue(gateway: Gateway, call: Call) -> Affected:
         if wanted.dry_run and is_whole and wanted.limit is None:
             return await _count_all(gateway, call.path.topic, group, wanted.state or "dead")
         async for messages in walk.all():
-            records = [each.record for each in await _matching(gateway, wanted, messages)]
+            matching = await _matching(gateway, wanted, messages)
+            records = [each.record for each in matching]
             if wanted.counted is not None and not wanted.dry_run:
                 records = list(filter(reach.has, records))
             if wanted.limit is not None:
@@ -183,8 +184,12 @@ async def change_queue(gateway: Gateway, call: Call) -> Affected:
                 for record in records:
                     reach.add(record)
             else:
+                are_dead = all(each.state == "dead" for each in matching)
                 count += await admin.change_messages(
-                    group, records, "purge" if wanted.action == "purge" else "redrive"
+                    group,
+                    records,
+                    "purge" if wanted.action == "purge" else "redrive",
+                    spare_redriven=are_dead,
                 )
             if count == wanted.limit or (records and wanted.id is not None):
                 walk.cursor = None

@@ -86,6 +86,7 @@ async def change(
     deadline: Deadline,
     *,
     reopen: bool,
+    spares_redriven: bool = False,
 ) -> int:
     """Settle the messages in these offset ranges, or with `reopen` redrive them. Returns their number."""
     changed = 0
@@ -94,7 +95,10 @@ async def change(
         requests = {}
         for key, parts in waiting.items():
             some = [pb.OffsetRange(start=start, end=end) for start, end in parts[:RANGES_MAX]]
-            named: dict[str, Any] = {"reopen" if reopen else "settle": some}
+            named: dict[str, Any] = {
+                "reopen" if reopen else "settle": some,
+                "spares_redriven": spares_redriven,
+            }
             requests[key] = pb.ChangeWorkRequest(**queue_request_fields(connection, group, key), **named)
         answers = await ask_leaders(connection, "Change", requests, deadline)
         changed += sum(answer.reopened if reopen else answer.settled for answer in answers.values())
