@@ -22,7 +22,7 @@ from typing import Final
 
 from millpond._core.queue_topics import DeadLetter, dead_letter
 from millpond.embedded._places import LETTERS, TOPIC
-from millpond.embedded._read_ahead import ReadAhead, size_of
+from millpond.embedded._read_ahead import RECORD_BYTES, ReadAhead, size_of
 from millpond.embedded.commits import Commits
 from millpond.embedded.partition import Partition, RawRecord
 from millpond.embedded.settings import Settings, note_letters_expire
@@ -50,6 +50,8 @@ _SEGMENT_BYTES: Final = 8 << 20
 _TOGETHER_BYTES: Final = 4 << 20
 """The most in one batch of several letters. It is more than in a broker, where a batch holds up the loop."""
 _READ_BYTES: Final = 1 << 20
+_LOOK_BYTES: Final = 64 << 10
+"""Decoding so much leaves most of TRIM_WORK_SECONDS."""
 _TOPIC: Final = TOPIC + DEAD_LETTERS
 
 _logger = logging.getLogger("millpond.embedded")
@@ -84,6 +86,8 @@ class DeadLetters:
         self._copies = 0
         self._swept_to = 0
         """Where a sweep goes on that has run out of time."""
+        self._unwanted, self._unwanted_bytes = OffsetSet(), 0
+        """What it has found so far. That is deleted once it is worth the copy of a segment."""
         self._warned = ""
         self._offsets: defaultdict[str, OffsetSet] = defaultdict(OffsetSet)
         """The letters of each group, before `_indexed_end`."""
@@ -154,7 +158,7 @@ class DeadLetters:
         bytes_max = 1  # most looks end at the first letter
         while records := self.read(offset, bytes_max):
             yield from records
-            offset, bytes_max = records[-1].offset + 1, _READ_BYTES
+            offset, bytes_max = records[-1].offset + 1, _LOOK_BYTES
 
     @property
     def has_deleted(self) -> bool:
@@ -182,8 +186,10 @@ class DeadLetters:
 
     @contextmanager
     def keeping(self, offsets: OffsetSet) -> Iterator[OffsetSet]:
-        """Yield those of these letters that still exist. None is deleted within the block."""
+        """Yield those of these letters that still exist. They can be redriven within the block."""
         with self._staying:
+            for part in offsets:
+                self._unwanted.discard(*part)
             left = offsets.copy()
             for part in self._deleted_among(offsets) if self.has_deleted else ():
                 left.discard(*part)
@@ -253,16 +259,18 @@ class DeadLetters:
         """Delete the old letters behind one that stays."""
         if (first := self._settings.letters_expire_from) is None or self._copies:
             return
-        state_of, unwanted, start = self.states(progress), OffsetSet(), max(first, self._swept_to)
+        state_of, unwanted, start = self.states(progress), self._unwanted, max(first, self._swept_to)
         self._swept_to, self._sweep_due = 0, time.monotonic() + SWEEP_SECONDS
         for record in takewhile(self._is_out_of_time, self._from(min(start, log.readable_end))):
             if self._may_go(record, state_of(record)):
                 unwanted.add(record.offset, record.offset + 1)
+                self._unwanted_bytes += len(record.key or b"") + len(record.value or b"") + RECORD_BYTES
             if time.monotonic() >= until:
                 self._swept_to, self._sweep_due = record.offset + 1, 0.0
                 break
-        if not unwanted:
+        if not unwanted or (self._swept_to and self._unwanted_bytes < _SEGMENT_BYTES):
             return
+        self._unwanted, self._unwanted_bytes = OffsetSet(), 0
         progress.sync_with(log)
         with log.lock:
             job = log.log.plan_removal(unwanted, secrets.token_hex(16))

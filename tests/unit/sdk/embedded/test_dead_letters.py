@@ -285,6 +285,20 @@ def test_no_letter_goes_from_the_middle_of_the_log_during_a_backup(directory, da
         assert (seen, letters(queue)) == ([b"stays", b"old"], [b"stays"])
 
 
+def test_many_short_looks_share_one_rewrite_which_spares_a_letter_redriven_since(
+    directory, days, monkeypatch
+):
+    with with_a_letter_that_stays(directory, days) as queue:
+        fail(queue, b"a", b"b", b"c")
+    monkeypatch.setattr(_letters, "TRIM_WORK_SECONDS", 0.0)
+    with opened(directory) as queue:
+        days[0] += 31
+        for _ in range(3):
+            queue._store.work.letters.trim_if_due(queue._store.work._progress_of_letters())
+        assert (len(letters(queue)), queue.redrive("g", key=b"a")) == (4, 1)
+        block_until(lambda: letters(queue) == [b"stays", b"a"])
+
+
 @pytest.mark.parametrize("is_first", [True, False])
 def test_a_backup_after_a_purge_takes_no_new_letter_for_a_purged_one(directory, is_first):
     copy = directory.with_name("copy")
