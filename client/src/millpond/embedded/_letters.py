@@ -107,6 +107,11 @@ class DeadLetters:
 
     # --- posting --------------------------------------------------------------------------------------
 
+    @property
+    def is_damaged(self) -> bool:
+        """Whether the log takes no more letters. The next look for old ones reports it."""
+        return self.log is not None and self.log.log.corruption is not None
+
     def post(self, group: str, letters: Letters, source: Partition, place: int, ahead: ReadAhead) -> None:
         """Post the next batch of `letters` durably, unless the log has it already. Their messages are in
         `source`, at `place`. Raises the errors of a read and of an append.

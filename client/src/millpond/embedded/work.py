@@ -644,7 +644,8 @@ class Group:
     def _post_dead_letters(self) -> bool:
         """Post the next batch of dead letters of each partition, and delete old ones."""
         home, is_busy = self._home, False
-        for number, table in self._tables.items():
+        # While their log is damaged, the letters stay in the progress, and other jobs go on.
+        for number, table in () if home.letters.is_damaged else self._tables.items():
             if not table.letters.has_next or number in self._damaged:
                 continue
             is_busy = True

@@ -299,6 +299,28 @@ def test_many_short_looks_share_one_rewrite_which_spares_a_letter_redriven_since
         block_until(lambda: letters(queue) == [b"stays", b"a"])
 
 
+def test_a_damaged_letter_holds_up_no_job_and_loses_no_later_letter(directory, days, monkeypatch, caplog):
+    monkeypatch.setattr(_letters, "_SEGMENT_BYTES", 30_000)
+    with with_a_letter_that_stays(directory, days) as queue:
+        for number in range(8):
+            fail(queue, b"%d" % number, value=bytes(10_000))
+    segment = sorted(directory.glob("**/queue.dlq-*/*.log"))[1]
+    with segment.open("r+b") as file:
+        file.seek(15_000)
+        file.write(b"damage")
+    days[0] += 31
+    with opened(directory) as queue, queue.worker("g") as worker:
+        for key in (b"bad", b"good", b"good"):
+            queue.produce(key, b"v")
+            (message,) = taken(worker, 1)
+            (message.reject("no") if key == b"bad" else message.ack()).result()
+        assert queue._store.work.letters.is_damaged
+    assert "work queue g waits" not in caplog.text
+    shutil.rmtree(segment.parent)
+    with opened(directory) as queue, queue.worker("g"):
+        block_until(lambda: letters(queue) == [b"bad"])
+
+
 @pytest.mark.parametrize("is_first", [True, False])
 def test_a_backup_after_a_purge_takes_no_new_letter_for_a_purged_one(directory, is_first):
     copy = directory.with_name("copy")
