@@ -272,13 +272,23 @@ def _finish_dead_letters(table: LeaseTable, records: OffsetSet) -> int:
     """Mark dead letters as finished, whether or not they were reopened. Return how many."""
     changes = table.changes
     records.discard(0, table.log_start)
-    found = OffsetSet(part for each in records for part in changes.progress.finished.missing(*each))
+    found = _unfinished(table, records)
+    for part in found:  # within one step, reopening would come last
+        changes.pending.reopened.discard(*part)
     if found:
         _settle_up_to(table, max(part.end for part in found))
         changes.pending.settled += found
         changes.pending.finished += found
         table.drop(found)
     return found.count
+
+
+def _unfinished(table: LeaseTable, records: OffsetSet) -> OffsetSet:
+    """Leave out the dead letters that are finished, even if that is not stored yet."""
+    found = OffsetSet(part for each in records for part in table.changes.progress.finished.missing(*each))
+    for part in (each for step in table.changes.unstored_steps() for each in step.finished):
+        found.discard(*part)
+    return found
 
 
 def _reopen(table: LeaseTable, records: OffsetSet) -> int:
@@ -290,8 +300,8 @@ def _reopen(table: LeaseTable, records: OffsetSet) -> int:
         return 0
     if table.is_closed:
         _settle_up_to(table, max(part.end for part in records))
-    found = OffsetSet(part for each in records for part in progress.settled_in(*each))
-    already = [progress.finished, *(step.reopened for step in changes.unstored_steps())]
+    found = OffsetSet(part for each in _unfinished(table, records) for part in progress.settled_in(*each))
+    already = [step.reopened for step in changes.unstored_steps()]
     for part in [part for each in found for there in already for part in there.within(*each)]:
         found.discard(*part)
     for part in found:
