@@ -116,6 +116,7 @@ class CompactingLog(AppendingLog):
         """Return a job that removes some durable records from a log without replicas and transactions. Other
         batches keep their bounds. Raises as `plan_cleaning`.
         """
+        assert unwanted, "without any, the job would compare keys"
         self.check_writable()
         if any(unwanted.within(self._segments.last.base_offset, self.log_end)):
             self._seal_last_segment()
@@ -136,7 +137,7 @@ class CompactingLog(AppendingLog):
                 now_ms=0,
                 delete_retention_ms=None,
                 remembered=self.producers.remembered(end),
-                unwanted=unwanted,
+                unwanted=tuple(unwanted),
             ),
             segment_bytes=self.options.segment_bytes,
             index_interval_bytes=self.options.index_interval_bytes,

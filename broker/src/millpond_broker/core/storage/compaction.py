@@ -85,8 +85,8 @@ class Rules:
     """The same holds for the batches with an idempotency key from this offset on (rule 71)."""
     aborted: Sequence[tuple[int, int]] = ()
     """The offsets of aborted batches, as ranges."""
-    unwanted: OffsetSet | None = None
-    """If given, exactly these records are removed, and keys do not matter."""
+    unwanted: Sequence[tuple[int, int]] = ()
+    """If there are any, exactly these ranges are removed, and keys do not matter."""
 
 
 class _Remainder(NamedTuple):
@@ -107,6 +107,7 @@ class Compaction:
         self._latest = latest
         self._rules = rules
         self._aborted = OffsetSet(rules.aborted)
+        self._unwanted = OffsetSet(rules.unwanted)
         # The offset up to which batches were yielded, or are covered by `_joining`.
         self._end = start
         # The batches that are being joined, and what is left of them.
@@ -192,8 +193,8 @@ class Compaction:
         if not header.record_count:
             return _Remainder(None, None)
         keys, valueless, offsets = keys_of(batch)
-        if (unwanted := self._rules.unwanted) is not None:
-            kept = [index for index, offset in enumerate(offsets) if offset not in unwanted]
+        if self._unwanted:
+            kept = [index for index, offset in enumerate(offsets) if offset not in self._unwanted]
             return _Remainder(None if len(kept) == len(offsets) else kept, None)
         if keys is None:
             return _Remainder(None, None)
