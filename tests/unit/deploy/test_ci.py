@@ -20,6 +20,7 @@ def run(tmp_path):
     (tmp_path / "bin").mkdir()
     make = 'echo "$1" >> "$MADE"; [ "$1" != "$FAILING" ]'
     commands = {"make": make, "docker": "exit 1", "pyenv": "exit 1", "java": "", "mvn": ""}
+    commands |= {"python3.13": "", "python3.15": "exit 1"}
     for name, body in commands.items():
         command = tmp_path / "bin" / name
         command.write_text(f"#!/bin/sh\n{body}\n")
@@ -45,13 +46,15 @@ def run(tmp_path):
 def test_without_arguments_everything_runs(run):
     status, made, _ = run()
     assert status == 0
-    made.remove("proofs-simulated")  # they run beside the later parts
+    made.remove("proofs-simulated")  # these two run beside the later parts
+    made.remove("check-systems")
     assert [*dict.fromkeys(each for each in made if "python" not in each)] == [  # Pythons differ by machine
         "test",
         "test-around",
+        ".tools/uv/.installed",
+        ".venv/.installed-dev",
         "proofs-real",
         "docs",
-        "check-systems",
         "install-check",
         "proto-check",
         "grpc-check",
@@ -76,9 +79,11 @@ def test_only_the_parts_that_are_named_run(run):
     assert (status, [each for each in made if "python-3.11" not in each]) == (0, ["demo", "proto-check"])
 
 
-@pytest.mark.parametrize("failing", ["proofs-real", "proofs-simulated", "demo"])
+@pytest.mark.parametrize(
+    "failing", ["proofs-real", "proofs-simulated", "check-systems", "test-python", "demo"]
+)
 def test_a_failure_counts_in_the_background_and_beside_it(run, failing):
-    assert run("proofs", "demo", failing=failing)[0] == 1
+    assert run("pythons", "systems", "proofs", "demo", failing=failing)[0] == 1
 
 
 def test_an_unknown_part_is_refused_before_anything_runs(run):
