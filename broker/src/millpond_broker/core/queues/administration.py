@@ -235,9 +235,9 @@ def without_redriven(table: LeaseTable, records: Sequence[Range]) -> Sequence[Ra
     """Leave out the dead letters that are redriven, which may have happened since they were chosen."""
     if not table.is_closed:
         return records
-    ended = OffsetSet(records)
+    ended, settled = OffsetSet(records), OffsetSet(table.changes.settled_in(Range(0, table.next_offset)))
     ended.discard(0, table.next_offset)
-    for part in (each for asked in records for each in table.changes.settled_in(asked)):
+    for part in (each for asked in records for each in settled.within(*asked)):
         ended.add(*part)
     for part in (each for step in table.changes.unstored_steps() for each in step.reopened):
         ended.discard(*part)
