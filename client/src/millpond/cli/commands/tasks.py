@@ -270,7 +270,7 @@ def retry(common: CommonOptions, job: tuple[str | None, str]) -> None:
 @click.option("--queue", metavar="QUEUE", help="Only jobs of this queue.")
 @common
 def purge_failed(common: CommonOptions, app: str | None, queue: str | None) -> None:
-    """Discard the jobs of APP that `list --state failed` shows.
+    """Discard all failed jobs of APP.
 
     Examples:
       millpond tasks purge-failed shop --queue images
