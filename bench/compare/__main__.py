@@ -20,7 +20,7 @@ from typing import Any, Final
 from rich.console import Console
 
 from bench.compare.report import table
-from bench.compare.settings import QUICK, SETTINGS, WORKS, Setting
+from bench.compare.settings import ORDINARY_DISK, QUICK, SETTINGS, WORKS, Setting
 from bench.compare.systems import MODULES
 from bench.compare.turns import Measured, measure
 
@@ -51,11 +51,15 @@ def main() -> None:
     add("--works", nargs="+", choices=WORKS, default=list(WORKS), help="only these")
     add("--systems", nargs="+", choices=MODULES, default=list(MODULES), help="only these")
     add("--setting", default="", help='only settings whose title has this text, such as "3 nodes"')
+    add("--sync-ms", type=float, help="only the settings with slower syncs, which then take so much longer")
     arguments = parser.parse_args()
     console = Console(record=True, width=190)
     skipped: dict[str, str] = {}
     everything: list[Measured] = []
-    for whole in QUICK if arguments.quick else SETTINGS:
+    settings = QUICK if arguments.quick else SETTINGS
+    if arguments.sync_ms is not None:
+        settings = tuple(replace(each, sync_ms=arguments.sync_ms) for each in ORDINARY_DISK)
+    for whole in settings:
         setting = replace(whole, works=tuple(work for work in whole.works if work in arguments.works))
         if setting.works and arguments.setting in str(setting):
             is_plain = setting == Setting(nodes=setting.nodes, works=setting.works)

@@ -54,6 +54,8 @@ class Setting:
     """Whether a record is on disk before it is acknowledged. Otherwise each system is set up as its own
     documentation recommends for throughput.
     """
+    sync_ms: float = 0.0
+    """How much longer each sync takes than on this machine's disk."""
     size: int = 100
     producers: int = 1
     partitions: int = 1
@@ -65,13 +67,20 @@ class Setting:
         parts = [nodes, f"acknowledged {when}", f"{self.size:,} bytes"]
         parts += [f"{self.producers} producers"] if self.producers > 1 else []
         parts += [f"{self.partitions:,} partitions"] if self.partitions > 1 else []
+        parts += [f"syncs of {self.sync_ms:g} ms"] if self.sync_ms else []
         return ", ".join(parts)
 
 
 QUICK: Final = tuple(Setting(nodes=nodes, works=("await", "each", "columns", "read")) for nodes in (1, 3))
+SYNC_MS: Final = 2.0
+"""The quickest sync of the cloud profile."""
+ORDINARY_DISK: Final = tuple(
+    Setting(nodes=nodes, sync_ms=SYNC_MS, works=("await", "each", "handle-200")) for nodes in (1, 3)
+)
 SETTINGS: Final = (
     Setting(works=tuple(WORKS)),
     Setting(nodes=3, works=tuple(WORKS)),
+    *ORDINARY_DISK,
     Setting(sync=False, works=("await", "each", "columns")),
     Setting(nodes=3, sync=False, works=("await", "each", "columns")),
     Setting(size=1024),

@@ -70,6 +70,8 @@ class System(NamedTuple):
     client: type[Client]
     needs_warming: bool = False
     """Whether it compiles itself while it runs, and so gets a long round that does not count."""
+    can_be_slowed: bool = True
+    """Whether it syncs through the C library (`slow_disk`)."""
 
 
 def key_of(value: bytes) -> bytes:

@@ -23,6 +23,7 @@ from typing import Any, Final
 from bench.compare import processes
 from bench.compare.client import WARM_SECONDS, Found, Order
 from bench.compare.settings import MEMBERS, WORKS, Setting, Work
+from bench.compare.slow_disk import slowed
 from bench.compare.system import Skipped
 from bench.compare.systems import load
 
@@ -73,7 +74,10 @@ class Contender:
         self.name, self.system, self._setting = name, load(name), setting
         before = processes.children(os.getpid())
         directory.mkdir()
-        self.server = self.system.serve(directory, setting, stack)
+        if setting.sync_ms and not self.system.can_be_slowed:
+            raise Skipped("its syncs do not pass the C library, so they cannot be slowed alike")
+        with slowed(directory, setting.sync_ms) as self.disk:
+            self.server = self.system.serve(directory, setting, stack)
         self._started = processes.children(os.getpid()) - before
         self._filled: dict[str, int] = {}
         self._numbers = count()
@@ -171,7 +175,10 @@ def measure(
                     try:
                         if each.system.needs_warming and not its:
                             each.round(work, SECONDS if work.rate else WARMING_SECONDS)
+                        syncs = each.disk.syncs
                         its.append(each.round(work, SECONDS))
+                        if setting.sync_ms and work.is_latency and each.disk.syncs == syncs:
+                            raise Failed("none of its syncs was slowed")
                     except Failed as reason:  # what the others have measured is worth keeping
                         skipped[f"{each.name} ({setting}, {name})"] = f"FAILED: {reason}"
                         del found[each]

@@ -23,7 +23,7 @@ from bench.compare.system import Skipped
 from bench.targets import two_digits
 from bench.tasks import memory
 from bench.tasks.caller import MANY, WORKS, Found
-from bench.tasks.contenders import CONTENDERS, Started, start
+from bench.tasks.contenders import CONTENDERS, YARDSTICKS, Started, start
 
 PARTS: Final = ("servers", "workers", "caller")
 
@@ -64,13 +64,17 @@ class Turns:
         return [processes.cpu_seconds(processes.with_descendants(pids)) for pids in self._pids]
 
 
-def compare(names: Sequence[str], works: Sequence[str], rounds: int, seconds: float) -> Iterator[str]:
+def compare(
+    names: Sequence[str], works: Sequence[str], rounds: int, seconds: float, sync_ms: float
+) -> Iterator[str]:
     """Measure, and yield the lines of the table."""
     all_turns = {}
     with tempfile.TemporaryDirectory(prefix="bench-", dir=Path.cwd()) as directory, ExitStack() as stack:
         for name in names:
             try:
-                all_turns[name] = Turns(start(CONTENDERS[name], Path(directory), stack), stack)
+                all_turns[name] = Turns(
+                    start((CONTENDERS | YARDSTICKS)[name], Path(directory), stack, sync_ms), stack
+                )
             except Skipped as reason:
                 print(f"SKIPPED {name}: {reason}")
         for work in works:
@@ -83,13 +87,14 @@ def compare(names: Sequence[str], works: Sequence[str], rounds: int, seconds: fl
     yield (
         f"| | jobs a second, {MANY:,} in a call | jobs a second, a call for each | ms from `enqueue` "
         "to result; median, p99 | µs of processor time for a job of the first column; "
-        f"{', '.join(PARTS)} |"
+        f"{', '.join(PARTS)} | the same for a job that is alone |"
     )
-    yield "| --- | --- | --- | --- | --- |"
+    yield "| --- | --- | --- | --- | --- | --- |"
     for name, turns in all_turns.items():
         rates = f"{turns.figure('many', 'rate')} | {turns.figure('each', 'rate')}"
         latency = turns.figure("alone", "median_ms", "p99_ms")
-        yield f"| {name} | {rates} | {latency} | {turns.figure('many', *PARTS)} |"
+        used = f"{turns.figure('many', *PARTS)} | {turns.figure('alone', *PARTS)}"
+        yield f"| {name} | {rates} | {latency} | {used} |"
     versions = {name: version for turns in all_turns.values() for name, version in turns.versions.items()}
     yield f"\nVersions: {', '.join(map(' '.join, versions.items()))}.\n"
 
@@ -98,14 +103,19 @@ def main() -> None:
     """The command."""
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
-    add("--systems", nargs="*", choices=CONTENDERS, default=list(CONTENDERS), help="only these")
+    add("--systems", nargs="*", choices=CONTENDERS | YARDSTICKS, default=list(CONTENDERS), help="only these")
     add("--works", nargs="+", choices=WORKS, default=list(WORKS), help="only these")
     add("--rounds", type=int, default=3)
     add("--seconds", type=float, default=2.0, help="for which a round enqueues")
+    add("--sync-ms", type=float, default=0.0, help="how much longer each sync of the servers takes")
     add("--kept", type=int, default=1_000_000, help="results to measure memory with; 0 leaves that out")
     given = parser.parse_args()
     if given.systems:
-        print(*compare(given.systems, given.works, given.rounds, given.seconds), sep="\n", flush=True)
+        print(
+            *compare(given.systems, given.works, given.rounds, given.seconds, given.sync_ms),
+            sep="\n",
+            flush=True,
+        )
     if given.kept:
         print(*memory.measure(given.kept), sep="\n")
 

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from bench.compare import processes, systems
 from bench.compare.settings import Setting
+from bench.compare.slow_disk import slowed
 from bench.compare.system import Server, Skipped
 
 Environment = dict[str, str]
@@ -25,11 +26,13 @@ class Servers:
 
     def __init__(self, directory: Path, stack: ExitStack) -> None:
         self.versions: dict[str, str] = {}
+        self.python_path = [str(Path(__file__).parents[2])]
+        """Where callers and workers find their libraries, before the installed ones."""
         self._directory = directory
         self._stack = stack
 
-    def millpond(self, brokers: int = 1) -> str:
-        return self._start("millpond", brokers).address["bootstrap"]
+    def millpond(self, brokers: int = 1, name: str = "millpond") -> str:
+        return self._start(name, brokers).address["bootstrap"]
 
     def redis(self) -> str:
         return f"redis://127.0.0.1:{self._start('Redis').address['port']}"
@@ -41,6 +44,7 @@ class Servers:
         place = Path(tempfile.mkdtemp(dir=self._directory))
         server = systems.load(name).serve(place, Setting(nodes=nodes), self._stack)
         self.versions[name] = server.version
+        self.python_path += server.python_path
         return server
 
 
@@ -71,15 +75,16 @@ class Started(NamedTuple):
     worker_pids: set[int]
 
 
-def start(contender: Contender, directory: Path, stack: ExitStack) -> Started:
+def start(contender: Contender, directory: Path, stack: ExitStack, sync_ms: float = 0.0) -> Started:
     """Start its servers and workers, which end with the stack. Raises Skipped."""
     try:
         version = metadata.version(contender.framework)
     except metadata.PackageNotFoundError:
         raise Skipped(f"{contender.framework} is not installed: make bench-tasks installs it") from None
     servers, before = Servers(directory, stack), processes.children(os.getpid())
-    search_path = os.pathsep.join(filter(None, (str(Path(__file__).parents[2]), os.getenv("PYTHONPATH"))))
-    environment = contender.serve(servers) | {"PYTHONPATH": search_path}
+    with slowed(Path(tempfile.mkdtemp(dir=directory)), sync_ms):
+        environment = contender.serve(servers)
+    environment["PYTHONPATH"] = os.pathsep.join(filter(None, (*servers.python_path, os.getenv("PYTHONPATH"))))
     server_pids = processes.children(os.getpid()) - before
     for _ in range(contender.workers):
         log = Path(tempfile.mkdtemp(dir=directory), "worker.log")
@@ -91,8 +96,8 @@ def start(contender: Contender, directory: Path, stack: ExitStack) -> Started:
     return Started(contender.app, environment, versions, server_pids, worker_pids)
 
 
-def _on_millpond(servers: Servers, brokers: int = 1) -> Environment:
-    return {"MILLPOND_BOOTSTRAP": servers.millpond(brokers)}
+def _on_millpond(servers: Servers, brokers: int = 1, name: str = "millpond") -> Environment:
+    return {"MILLPOND_BOOTSTRAP": servers.millpond(brokers, name)}
 
 
 def _on_our_transport(servers: Servers) -> Environment:
@@ -125,3 +130,10 @@ CONTENDERS: Final = {
     "Dramatiq on Redis": Contender("dramatiq", _on_redis, _DRAMATIQ),
     "millpond, three brokers": Contender("millpond", partial(_on_millpond, brokers=3), _MILLPOND),
 }
+YARDSTICKS: Final = {
+    "earlier": Contender("millpond", partial(_on_millpond, name="earlier"), _MILLPOND),
+    "earlier, three brokers": Contender(
+        "millpond", partial(_on_millpond, brokers=3, name="earlier"), _MILLPOND
+    ),
+}
+"""The last release of this product. They take part only when they are named."""

@@ -126,4 +126,4 @@ async def _fetch(subscription: Any, count: int) -> list[Any]:
     return []
 
 
-SYSTEM = System(serve, Nats)
+SYSTEM = System(serve, Nats, can_be_slowed=False)
