@@ -460,7 +460,10 @@ class Segments:
 
     def rest(self, *, keeps_last: bool) -> None:
         """Close files until their next use. With `keeps_last`, the one that takes appends stays open."""
-        if not self._lent:
+        if self._lent:
+            for segment in self._recently_read:
+                self._retire(segment)
+        else:
             for segment in self._recently_read if keeps_last else (*self._recently_read, self.last):
                 segment.rest()
 
