@@ -2,8 +2,8 @@
 
 The method depends on the number of files, by measurement (docs/internals/decisions.md, "Storage"): up to
 FILES_SYNCED_ONE_BY_ONE_MAX files are synced one by one; for more, one sync covers all files of a file system.
-If the file system does not report errors, its files are always synced one by one. A broker syncs them
-side by side instead, also if other programs have left much for a whole sync to write.
+If the file system does not report errors, or has reported one, its files are always synced one by one. A
+broker syncs them side by side instead, also if other programs have left much for a whole sync to write.
 """
 
 from __future__ import annotations
@@ -67,7 +67,8 @@ class Synced(NamedTuple):
 
 
 class GroupCommit:
-    """Syncs the logs in one directory. `sync` blocks and may run in any thread, one call at a time.
+    """Syncs the logs in one directory. `sync` blocks and may run in any thread. Calls for a single log may
+    run side by side, and beside one call for several.
 
     A log directory may be a symbolic link or a mount point, and so lie on another device. Each device that
     holds a log at startup gets a handle of its own. Files on other devices are synced one by one, because a
@@ -107,6 +108,11 @@ class GroupCommit:
             if file_system is not None and count > self._one_by_one_max:
                 # The error does not say which file is affected, so none on that device counts as durable.
                 errors[device] = _error_of(file_system.sync)
+                if errors[device] is not None:
+                    # It is reported once, and may concern a log that is not among these. Only a sync of that
+                    # log's own file would still report it.
+                    self._file_systems[device] = None
+                    file_system.close()
         placed = list(zip(pending, devices, strict=True))
         rest = iter(self._map(_sync_one, [part for part, device in placed if device not in errors]))
         return [
