@@ -83,9 +83,9 @@ OpenMetadata = Callable[[DataDirectory], Awaitable[MetadataLog]]
 name of another proposer: if two proposers numbered their proposals under one name, they would be mixed up."""
 
 ROLE: Final = "broker"
-LOGS_AT_ONCE: Final = 8
-"""How many logs are opened, truncated or closed concurrently. Most of that time is spent on syncs, which the
-file system combines; more concurrency gains nothing (docs/internals/decisions.md)."""
+LOGS_AT_ONCE: Final = 16
+"""How many logs are opened, truncated or closed concurrently. Most of that time is spent on syncs, which a
+disk does side by side. The topics of a new app fit into one turn."""
 REGAIN_SECONDS_MAX: Final = 5.0
 """How long a broker with a new disk waits for its vote before it is ready. A rolling restart should not go on
 with one voter less, but clients must not wait for long."""

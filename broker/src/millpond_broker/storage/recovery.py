@@ -40,6 +40,7 @@ from millpond_broker.storage.sidecars import (
     completed_epochs,
     load_epochs,
     save_epochs,
+    stored_epochs,
 )
 
 
@@ -99,6 +100,8 @@ def recover(files: Files, directory: Path, index_interval_bytes: int) -> Recover
     replacing.remove_outputs(files, directory)
     checkpoint = Checkpoint.read(files, directory)
     bases = segment_bases(files, directory)
+    if checkpoint is None and not bases and stored_epochs(files, directory) is None:
+        return _begin(files, directory, index_interval_bytes)
     was_sealing = checkpoint is not None and len(bases) > 1 and _may_follow_unsealed(max(bases), checkpoint)
     if checkpoint is not None and was_sealing:
         checkpoint = _finish_sealing(files, directory, index_interval_bytes, checkpoint)
@@ -117,6 +120,20 @@ def recover(files: Files, directory: Path, index_interval_bytes: int) -> Recover
                 with suppress(OSError):  # a log must open on a full disk
                     ProducerFiles(files, directory).saving(log.producers, log.durable_end, for_older=True)()
             return log
+
+
+def _begin(files: Files, directory: Path, index_interval_bytes: int) -> Recovered:
+    """Make the files of a new log. The checkpoint's sync of the directory also covers the segment's name."""
+    segment, checkpoint = Segment.planned(files, directory, 0, index_interval_bytes).create(), Checkpoint()
+    try:
+        checkpoint.write(files, directory)
+        producers = ProducerFiles(files, directory).load([segment], 0)
+    except BaseException:  # closes the file in every case; re-raised
+        segment.close()
+        raise
+    return Recovered(
+        [segment], checkpoint, 0, LeaderEpochs(), producers, Recovery(None), are_epochs_due=False
+    )
 
 
 def corruptions(files: Files, directory: Path) -> Iterator[Corruption]:

@@ -247,3 +247,29 @@ def test_records_appended_during_a_sync_wait_for_the_next(files: CountingFiles, 
         result.settle()
     assert (log.durable_end, log.log_end, log.is_dirty) == (3, 5, True)
     log.abandon()
+
+
+def test_a_failure_that_another_round_was_told_still_hits_the_log_that_lost_its_bytes(
+    files: CountingFiles, group: GroupCommit
+) -> None:
+    """Rule 40: a sync of the whole file system also writes the logs that are not in its round."""
+    assert isinstance(files.inner, SimFiles)
+    logs = dirty(files, 2 * MANY)
+    files.inner.fail_next_sync(Path(f"/log-{MANY}/00000000000000000000.log"))
+    for in_round in logs[:MANY], logs[MANY:]:
+        for result in group.sync([begun(log) for log in in_round]):
+            result.settle()
+    assert [log.durable_end for log in logs[MANY:]] == [0] + [3] * FEW
+    for log in logs:
+        log.abandon()
+
+
+def test_a_new_log_takes_three_syncs(files: CountingFiles) -> None:
+    """They stand in a row before the first write to a topic."""
+    assert isinstance(files.inner, SimFiles)
+    synced: list[Path] = []
+    files.inner.on_sync = synced.append
+    Log.open(files, Path("/log"), TopicPartition("orders", 0), tiny()).abandon()
+    assert len(synced) == 3
+    files.inner.crash()
+    assert {"checkpoint", "00000000000000000000.log"} <= files.list(Path("/log")).keys()
