@@ -41,6 +41,7 @@ from millpond_broker.observe.metrics import BrokerMetrics, render
 from millpond_broker.options import BrokerOptions
 from millpond_broker.platforms import can_signal_end, raise_descriptor_limit
 from millpond_broker.replication.cleaning_process import ProcessCleaning
+from millpond_broker.replication.group_sync import SYNC_THREADS
 from millpond_broker.replication.scrubber import ScrubOptions
 from millpond_broker.rpc.encryption import Encryption
 from millpond_broker.rpc.server import RpcOptions, RpcServer
@@ -153,7 +154,8 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
     use, and the errors that keep a broker from starting (`Broker.run`).
     """
     metrics = BrokerMetrics()
-    syncs, disk, logs = DiskThread("syncs"), DiskThread("disk"), DiskThread("logs", LOGS_AT_ONCE)
+    syncs, disk = DiskThread("syncs", SYNC_THREADS), DiskThread("disk")
+    logs = DiskThread("logs", LOGS_AT_ONCE)
     files = WatchedFiles(OsFiles(), _descriptors_max())
     tls = _tls_setup(config)
     setup = _cluster_setup(config, disk, files, Encryption() if tls is None else tls.peers, alone)

@@ -39,6 +39,39 @@ def booted_ms() -> int:
     return int((time.time() - time.clock_gettime(COUNTS_SUSPEND)) * 1000)
 
 
+_write_with_gil: Final = ctypes.PyDLL(None).write
+_write_with_gil.argtypes = ctypes.c_int, ctypes.c_char_p, ctypes.c_size_t
+
+
+class Bell:
+    """Makes a descriptor readable from any thread, to wake an event loop.
+
+    Ringing keeps the interpreter's lock. A thread that gave it up here would take it back from the loop that
+    it has just woken, only to fall asleep.
+    """
+
+    def __init__(self) -> None:
+        self.descriptor, self._other_end = os.pipe()
+        os.set_blocking(self.descriptor, False)
+        os.set_blocking(self._other_end, False)
+
+    def ring(self) -> None:
+        """Make the descriptor readable. If the pipe is full, it already is."""
+        _write_with_gil(self._other_end, b".", 1)
+
+    def clear(self) -> None:
+        """Take back the rings so far."""
+        try:  # noqa: SIM105 - it runs for every sync, and `suppress` costs three calls
+            os.read(self.descriptor, 4096)
+        except BlockingIOError:
+            pass
+
+    def close(self) -> None:
+        """Close the descriptors."""
+        os.close(self.descriptor)
+        os.close(self._other_end)
+
+
 # --- files -----------------------------------------------------------------------------------------------
 
 _FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)

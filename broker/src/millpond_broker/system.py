@@ -6,13 +6,14 @@ import asyncio
 import queue
 import threading
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextvars import Context
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
 from millpond_broker.core.cluster.clocks import SKEW_MS_MAX, ClockReport, ClusterTime, Correction
-from millpond_broker.platforms import COUNTS_SUSPEND
+from millpond_broker.platforms import COUNTS_SUSPEND, Bell
 
 T = TypeVar("T")
 
@@ -115,7 +116,7 @@ class ClusterClock:
 
 
 class Blocking(Protocol):
-    """Runs blocking calls off the event loop, one after another."""
+    """Runs blocking calls off the event loop, as many at a time as it has threads."""
 
     async def run(self, call: Callable[[], T]) -> T:
         """Return or raise what `call()` does. If the caller is cancelled, the cancellation is delivered only
@@ -132,91 +133,102 @@ class DiskThread:
     def __init__(self, name: str, threads: int = 1) -> None:
         self._name = name
         self._threads_max = threads
-        self._threads: list[threading.Thread] = []
-        self._calls: queue.SimpleQueue[_ThreadCall | None] = queue.SimpleQueue()
-        """None ends a thread."""
-        self._running = 0
+        self._threads: dict[threading.Thread, _Inbox] = {}
+        self._lock = threading.Lock()
+        """Guards the next two, of which at least one is empty."""
+        self._idle: list[_Inbox] = []
+        """The last one gets the next call, since its memory is still in the processor's cache."""
+        self._waiting: deque[_ThreadCall] = deque()
+        self._ended: deque[_ThreadCall] = deque()
+        self._bell = Bell()
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._is_closed = False
 
-    async def run(
-        self, call: Callable[[], T], then: Callable[[T], None] | None = None, block_seconds: float = 0.0
-    ) -> T:
-        """Run `call` in a thread and return its result, as `Blocking.run`. For the other arguments see
-        `run_then`.
-        """
-        assert not self._is_closed, "whoever needs the disk ends before this"
-        if self._running >= len(self._threads) < self._threads_max:
-            thread = threading.Thread(target=self._work, name=f"{self._name}_{self._running}", daemon=True)
-            self._threads.append(thread)
-            thread.start()
-        made = _ThreadCall(call, then, asyncio.get_running_loop(), is_blocking=block_seconds > 0)
-        self._running += 1
-        self._calls.put(made)
-        try:
-            if not (block_seconds and made.block(block_seconds)):
-                await made.over()
-        finally:
-            self._running -= 1
+    async def run(self, call: Callable[[], T]) -> T:
+        """Run `call` in a thread and return its result, as `Blocking.run`."""
+        ended = asyncio.Event()
+        made = self.start(call, lambda _: ended.set())
+        await _despite_cancellation(ended)
         if made.error is not None:
             raise made.error
         return made.result  # type: ignore[no-any-return]  # it is what `call` returned
 
+    def start(
+        self, call: Callable[[], object], then: Callable[[_ThreadCall], None], block_seconds: float = 0.0
+    ) -> _ThreadCall:
+        """Run `call` in a thread, and then `then` on the event loop, which must not raise. See `Calls`."""
+        assert not self._is_closed, "whoever needs the disk ends before this"
+        if (loop := asyncio.get_running_loop()) is not self._loop:
+            self._loop = loop
+            Context().run(loop.add_reader, self._bell.descriptor, self._answer_bell)
+        made = _ThreadCall(call, then, is_blocking=block_seconds > 0)
+        if not self._idle and len(self._threads) < self._threads_max:
+            self._add_thread()
+        with self._lock:
+            if self._idle:
+                self._idle.pop().put(made)
+            else:
+                self._waiting.append(made)
+        if block_seconds and made.block(block_seconds):
+            then(made)
+        return made
+
+    def _add_thread(self) -> None:
+        inbox, name = _Inbox(), f"{self._name}_{len(self._threads)}"
+        thread = threading.Thread(target=self._work, args=(inbox,), name=name, daemon=True)
+        thread.start()
+        self._threads[thread] = inbox
+        self._idle.append(inbox)
+
+    def _answer_bell(self) -> None:
+        self._bell.clear()
+        for _ in range(len(self._ended)):
+            made = self._ended.popleft()
+            made.then(made)
+
     def close(self) -> None:
         """Wait for running calls and end the threads."""
+        if self._is_closed:
+            return
         self._is_closed = True
-        for _ in self._threads:
-            self._calls.put(None)
+        for inbox in self._threads.values():
+            inbox.put(None)
         for thread in self._threads:
             thread.join()
+        if self._loop is not None and not self._loop.is_closed():
+            self._loop.remove_reader(self._bell.descriptor)
+            self._answer_bell()
+        self._bell.close()
 
-    def _work(self) -> None:
-        while (call := self._calls.get()) is not None:
-            call.carry_out()
-            del call  # do not keep its objects alive until the next call
-
-
-async def run_then(
-    blocking: Blocking, call: Callable[[], T], then: Callable[[T], None], block_seconds: float = 0.0
-) -> None:
-    """Run `call` off the event loop, and then run `then` on the event loop with the result, also if the
-    caller is cancelled meanwhile. Raises what either raises.
-
-    For up to `block_seconds`, the event loop may stand still and wait for the call, which costs less than
-    being woken. A call that hangs holds it up no longer.
-    """
-    if isinstance(blocking, DiskThread):
-        await blocking.run(call, then, block_seconds)  # one event loop iteration earlier than the code below
-        return
-    results: list[T] = []
-    try:
-        await blocking.run(lambda: results.append(call()))
-    finally:
-        for result in results:
-            then(result)
+    def _work(self, inbox: _Inbox) -> None:
+        made = inbox.get()
+        while made is not None:
+            made.carry_out()
+            with self._lock:
+                if (following := self._waiting.popleft() if self._waiting else None) is None:
+                    self._idle.append(inbox)
+            if not made.unblock():
+                self._ended.append(made)
+                self._bell.ring()
+            del made  # do not keep its objects alive until the next call
+            made = following or inbox.get()
+            del following
 
 
 class _ThreadCall:
-    """A call that a thread carries out, and the task that waits for it."""
+    """A call that a thread carries out."""
 
-    __slots__ = ("_call", "_done", "_is_over", "_loop", "_then", "_token", "_waiter", "error", "result")
+    __slots__ = ("_call", "_done", "_token", "error", "result", "then")
 
     def __init__(
-        self,
-        call: Callable[[], object],
-        then: Callable[[Any], None] | None,
-        loop: asyncio.AbstractEventLoop,
-        *,
-        is_blocking: bool,
+        self, call: Callable[[], object], then: Callable[[_ThreadCall], None], *, is_blocking: bool
     ) -> None:
         self._call = call
-        self._then = then
-        self._loop = loop
-        self._is_over = False
+        self.then = then
         self._token = {True: True} if is_blocking else {}
         """Whoever pops it decides: the thread that `block` gets the result, `block` that it has given up."""
         self._done = threading.Lock()
         self._done.acquire()
-        self._waiter: asyncio.Future[None] | None = None
         self.result: Any = None
         self.error: BaseException | None = None
 
@@ -226,40 +238,95 @@ class _ThreadCall:
             self.result = self._call()
         except BaseException as error:  # raised where the call was made
             self.error = error
-        if self._token.pop(True, False):
+
+    def unblock(self) -> bool:
+        """End `block`, on the disk thread. Return False if nobody blocks."""
+        if is_blocking := self._token.pop(True, False):
             self._done.release()
-            return
-        with suppress(RuntimeError):  # the event loop is closed, so nobody waits
-            self._loop.call_soon_threadsafe(self._finish)
+        return is_blocking
 
     def block(self, seconds: float) -> bool:
         """Wait for the call without the event loop. Return whether it has ended within `seconds`."""
-        if not self._done.acquire(timeout=seconds) and self._token.pop(True, False):
-            return False
-        self._finish()
-        return True
+        return self._done.acquire(timeout=seconds) or not self._token.pop(True, False)
 
-    def _finish(self) -> None:
-        if self._then is not None and self.error is None:
-            try:
-                self._then(self.result)
-            except Exception as error:  # raised where the call was made
-                self.error = error
-        self._is_over = True
-        if self._waiter is not None and not self._waiter.done():
-            self._waiter.set_result(None)
 
-    async def over(self) -> None:
-        """Wait for the end of the call, even if the waiting task is cancelled meanwhile."""
-        cancelled: asyncio.CancelledError | None = None
-        while not self._is_over:
-            self._waiter = self._loop.create_future()
-            try:
-                await self._waiter
-            except asyncio.CancelledError as error:
-                cancelled = error
-        if cancelled is not None:
-            raise cancelled
+_Inbox = queue.SimpleQueue[_ThreadCall | None]
+"""Gives a thread its next call. None ends it."""
+
+
+async def _despite_cancellation(event: asyncio.Event) -> None:
+    """Wait for the event. A cancellation is delivered only afterwards."""
+    cancelled: asyncio.CancelledError | None = None
+    while not event.is_set():
+        try:
+            await event.wait()
+        except asyncio.CancelledError as error:
+            cancelled = error
+    if cancelled is not None:
+        raise cancelled
+
+
+class Calls:
+    """Blocking calls that callbacks start, so that none needs a task. `run` owns them."""
+
+    def __init__(self, blocking: Blocking) -> None:
+        self.blocking = blocking
+        self._tasks: asyncio.TaskGroup | None = None
+        self._failure: asyncio.Future[None]
+        self._running = 0
+        self._all_ended: asyncio.Event | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether calls may be started."""
+        return self._tasks is not None and not self._failure.done()
+
+    async def run(self) -> None:
+        """Take calls until cancelled, or until one raises or `fail` is called. Running calls are finished."""
+        self._failure = asyncio.get_running_loop().create_future()
+        try:
+            async with asyncio.TaskGroup() as self._tasks:
+                await self._failure
+        finally:
+            self._tasks = None
+            if self._running:
+                self._all_ended = asyncio.Event()
+                await _despite_cancellation(self._all_ended)
+
+    def start(self, call: Callable[[], T], then: Callable[[T], None], block_seconds: float = 0.0) -> None:
+        """Run `call` off the event loop, and then `then` on the event loop with the result.
+
+        For up to `block_seconds`, the event loop may stand still and wait for the call, which costs less than
+        being woken. A call that hangs holds it up no longer.
+        """
+        assert self._tasks is not None, "it is open"
+        if isinstance(self.blocking, DiskThread):
+            self._running += 1
+            self.blocking.start(call, partial(self._ended, then), block_seconds)
+        else:
+            self._tasks.create_task(self._in_task(call, then))
+
+    def fail(self, error: BaseException) -> None:
+        """Let `run` raise this error of a callback."""
+        if not self._failure.done():
+            self._failure.set_exception(error)
+
+    def _ended(self, then: Callable[[Any], None], made: _ThreadCall) -> None:
+        self._running -= 1
+        try:
+            then(made.result) if made.error is None else self.fail(made.error)
+        except Exception as error:  # a callback of the event loop: raised by `run`, in the owner's task
+            self.fail(error)
+        if self._all_ended is not None and not self._running:
+            self._all_ended.set()
+
+    async def _in_task(self, call: Callable[[], T], then: Callable[[T], None]) -> None:
+        results: list[T] = []
+        try:
+            await self.blocking.run(lambda: results.append(call()))
+        finally:
+            for result in results:
+                then(result)
 
 
 async def until_stopped(stopping: asyncio.Event, waiting: Awaitable[T]) -> T | None:

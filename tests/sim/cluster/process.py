@@ -24,6 +24,7 @@ from millpond_broker.core.replication.leader import Acks
 from millpond_broker.metadata.log import MetadataLog
 from millpond_broker.metadata.member_log import MemberLog, MemberOptions, VoterLog
 from millpond_broker.observe.metrics import BrokerMetrics
+from millpond_broker.replication.group_sync import SYNC_THREADS
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.space import WatchedFiles
 from tests.sim.cluster.calls import CALL, Seen, client_address_of, methods_of, serve_calls, unseen
@@ -163,7 +164,7 @@ class BrokerHost:
         broker = self.broker = assemble(
             config_of(self.broker_id, world.scrub_pause_ms),
             _Crowded(files) if world.seed % CROWDED_EVERY == 1 else files,
-            syncs=SimBlocking(loop, owner, random, self.speed),
+            syncs=SimBlocking(loop, owner, random, self.speed, threads=SYNC_THREADS),
             disk=disk,
             logs=SimBlocking(loop, owner, random, self.speed, threads=LOGS_AT_ONCE),
             clock=self.clock,

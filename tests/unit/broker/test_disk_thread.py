@@ -9,7 +9,8 @@ from typing import TypeVar
 
 import pytest
 
-from millpond_broker.system import Blocking, DiskThread, run_then
+from millpond_broker.system import Blocking, Calls, DiskThread
+from tests.support.waiting import until
 
 T = TypeVar("T")
 
@@ -31,6 +32,19 @@ def blocking(request: pytest.FixtureRequest) -> Iterator[Blocking]:
     thread.close()
 
 
+async def opened(blocking: Blocking) -> tuple[Calls, asyncio.Task[None]]:
+    calls = Calls(blocking)
+    running = asyncio.create_task(calls.run())
+    await until(lambda: calls.is_open)
+    return calls, running
+
+
+async def ended(running: asyncio.Task[None]) -> None:
+    running.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await running
+
+
 async def test_what_follows_a_call_is_done_on_the_event_loop_also_if_the_caller_is_cancelled(
     blocking: Blocking,
 ) -> None:
@@ -42,39 +56,52 @@ async def test_what_follows_a_call_is_done_on_the_event_loop_also_if_the_caller_
         assert may_end.wait(60)
         return 7
 
-    running = asyncio.create_task(
-        run_then(blocking, call, lambda result: done.append((result, threading.current_thread())))
-    )
+    calls, running = await opened(blocking)
+    calls.start(call, lambda result: done.append((result, threading.current_thread())))
     assert await asyncio.to_thread(began.wait, 60)
     running.cancel()
-    may_end.set()
-    with pytest.raises(asyncio.CancelledError):
-        await running
+    assert not calls.is_open
+    asyncio.get_running_loop().call_soon(may_end.set)
+    await ended(running)
     assert done == [(7, threading.current_thread())]
 
 
-async def test_errors_of_a_call_and_of_what_follows_reach_the_caller(blocking: Blocking) -> None:
+async def test_errors_of_a_call_and_of_what_follows_reach_the_owner(blocking: Blocking) -> None:
     done: list[int] = []
-    with pytest.raises(ZeroDivisionError):
-        await run_then(blocking, lambda: 1 // 0, done.append)
+    for call, then in (lambda: 1 // 0, done.append), (lambda: 0, lambda result: done.append(1 // result)):
+        calls, running = await opened(blocking)
+        calls.start(call, then)
+        with pytest.RaisesGroup(ZeroDivisionError):
+            await running
     assert not done, "nothing follows a call that has failed"
-    with pytest.raises(ZeroDivisionError):
-        await run_then(blocking, lambda: 0, lambda result: done.append(1 // result))
-    await run_then(blocking, lambda: 1, done.append)
-    assert done == [1]
 
 
 async def test_a_quick_call_is_waited_for_without_a_turn_of_the_loop() -> None:
     thread, done = DiskThread("test"), []
-    asyncio.get_running_loop().call_soon(done.append, "another callback")
-    await run_then(thread, lambda: 1, done.append, block_seconds=60)
+    calls, running = await opened(thread)
+    calls.start(lambda: 1, done.append, block_seconds=60)
     assert done == [1]
+    await ended(running)
     thread.close()
 
 
 async def test_a_call_that_hangs_lets_the_loop_go_on() -> None:
     thread, done, may_end = DiskThread("test"), [], threading.Event()
+    calls, running = await opened(thread)
     asyncio.get_running_loop().call_soon(may_end.set)
-    await run_then(thread, lambda: may_end.wait(60), done.append, block_seconds=0.001)
+    calls.start(lambda: may_end.wait(60), done.append, block_seconds=0.001)
+    await until(lambda: done)
     assert done == [True]
+    await ended(running)
+    thread.close()
+
+
+async def test_calls_beyond_the_threads_wait_for_their_turn_and_all_end() -> None:
+    thread, together = DiskThread("test", 3), threading.Barrier(3)
+
+    def call() -> threading.Thread:
+        together.wait(60)
+        return threading.current_thread()
+
+    assert len({*await asyncio.gather(*(thread.run(call) for _ in range(30)))}) == 3
     thread.close()

@@ -1,10 +1,13 @@
 """Group commit on the event loop: the only place in the broker where appended bytes become durable.
 
-Partitions request a sync when they have appended something. One sync at a time covers all partitions that are
-due, in another thread; its results are applied on the event loop, where the partitions then send their
-acknowledgements. While a sync is running, further partitions gather for the next one, so load makes syncs
-larger, not more frequent. With flush=interval, a log is synced `flush_interval_ms` after its first unsynced
-byte.
+Partitions request a sync when they have appended something. A *round* syncs some of them in another thread;
+its results are applied on the event loop, where the partitions then send their acknowledgements. A log is in
+one round at a time, and what it takes meanwhile shares its next one, so load makes syncs larger, not more
+frequent. With flush=interval, a log is synced `flush_interval_ms` after its first unsynced byte.
+
+Each log gets a round of its own at once, so that no write waits for the sync of another file. Logs share a
+round only if there are more than threads, or if the disk is so quick that waking threads would cost more.
+One shared round runs at a time.
 
 When a few records are all that waits and the last sync was quick, the event loop stands still for the sync
 instead of being woken by it. The sync still runs in the thread, so a disk that hangs stalls no heartbeat.
@@ -16,7 +19,8 @@ reopened (rule 40; `replica_manager` sees to that).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextvars import copy_context
 from functools import partial
 from typing import Final
 
@@ -24,8 +28,12 @@ from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.replication.partition import Partition
 from millpond_broker.storage.group_commit import GroupCommit, Synced
 from millpond_broker.storage.log import PendingSync
-from millpond_broker.system import Blocking, Clock, run_then
+from millpond_broker.system import Blocking, Calls, Clock
 
+OWN_ROUNDS_MAX: Final = 16
+"""How many logs are synced side by side, each by itself."""
+SYNC_THREADS: Final = OWN_ROUNDS_MAX + 1
+"""One more is for the shared round."""
 QUICK_SECONDS: Final = 0.001
 """The event loop waits for a sync only if the one before took no longer than this."""
 BLOCK_SECONDS_MAX: Final = 0.002
@@ -37,7 +45,7 @@ FEW_RECORDS: Final = 4
 
 
 class Syncer:
-    """Syncs the partitions that request it. `run` is its task; `failed` is called for partitions whose log
+    """Syncs the partitions that request it. `run` owns the syncs; `failed` is called for partitions whose log
     failed.
     """
 
@@ -50,21 +58,22 @@ class Syncer:
         failed: Callable[[Partition], None],
     ) -> None:
         self._group_commit = group_commit
-        self._disk = disk
+        self._calls = Calls(disk)
         self._clock = clock
         self._metrics = metrics
         self._failed = failed
-        # The partitions to sync next, each once; at most those of this broker.
+        # The partitions to sync next, each once; at most those of this broker. None of them is in a round.
         self._due: dict[Partition, None] = {}
         self._timers: dict[Partition, asyncio.TimerHandle] = {}
-        # What `run` waits for while nothing is due.
-        self._idle: asyncio.Future[None] | None = None
-        # Logs that are being synced: they must not be closed or reopened.
-        self._syncing: dict[Partition, PendingSync] = {}
-        # Set when the current sync has ended; None unless somebody waits for that.
+        # Logs that are being synced, with whether they are due again. They must not be closed or reopened.
+        self._syncing: dict[Partition, bool] = {}
+        # The monotonic time at which each running round began, by its first partition, oldest first.
+        self._began: dict[Partition, float] = {}
+        self._has_shared_round = False
+        self._is_beginning = False
+        self._call_soon: Callable[[Callable[[], None]], object] | None = None
+        # Set when a round has ended; None unless somebody waits for that.
         self._synced: asyncio.Event | None = None
-        # The monotonic time at which the current sync began; None if there is none.
-        self._began: float | None = None
         self._was_quick = False
         self.on_synced: Callable[[float], None] = lambda _seconds: None
         """Is told how long each sync took."""
@@ -90,15 +99,25 @@ class Syncer:
     def _make_due(self, partition: Partition) -> None:
         if partition in self._timers:
             self._timers.pop(partition).cancel()
-        self._due[partition] = None
-        idle, self._idle = self._idle, None
-        if idle is not None and not idle.cancelled():
-            idle.set_result(None)
+        if partition in self._syncing:
+            self._syncing[partition] = True
+        else:
+            self._due[partition] = None
+            self._begin_soon()
+
+    def _begin_soon(self) -> None:
+        """Begin rounds when the caller has returned to the event loop, so that the batches of one message
+        share a sync, and the loop never stands still twice in a row.
+        """
+        if not self._is_beginning and self._call_soon is not None:
+            self._is_beginning = True
+            self._call_soon(self._begin_rounds)
 
     @property
     def pending_seconds(self) -> float:
-        """How long the current sync has been running; 0 if there is none."""
-        return 0.0 if self._began is None else self._clock.monotonic() - self._began
+        """How long the oldest round has been running; 0 if there is none."""
+        began = next(iter(self._began.values()), None)
+        return 0.0 if began is None else self._clock.monotonic() - began
 
     async def forget(self, partition: Partition) -> None:
         """Cancel requests for the partition and wait for its sync, so that its log may be closed or
@@ -116,38 +135,41 @@ class Syncer:
         await self._synced.wait()
 
     async def run(self) -> None:
-        """Sync until cancelled. A running sync is finished and its results are applied before this
+        """Sync until cancelled. Running syncs are finished and their results are applied before this
         returns.
         """
-        block_seconds, new_future = 0.0, asyncio.get_running_loop().create_future
-        while True:
-            if not self._due:
-                self._idle = new_future()
-                await self._idle
-            elif block_seconds:
-                await asyncio.sleep(0)  # the event loop never stands still twice in a row
-            records = self._begin_due_syncs()
-            if not self._syncing:
-                self._end_round()
-                continue
-            block_seconds = BLOCK_SECONDS_MAX if self._was_quick and records <= FEW_RECORDS else 0.0
-            self._began = self._clock.monotonic()
-            try:
-                sync = partial(self._group_commit.sync, [*self._syncing.values()])
-                await run_then(self._disk, sync, self._apply_sync_results, block_seconds)
-            finally:
-                self._began, self._syncing = None, {}
-                self._end_round()
+        self._call_soon = partial(asyncio.get_running_loop().call_soon, context=copy_context())
+        self._begin_soon()
+        try:
+            await self._calls.run()
+        finally:
+            self._call_soon, self._syncing, self._began = None, {}, {}
+            self._tell_synced()
 
-    def _end_round(self) -> None:
+    def _tell_synced(self) -> None:
         if self._synced is not None:
             self._synced.set()
             self._synced = None
 
-    def _begin_due_syncs(self) -> int:
-        """Move the partitions that are due to `_syncing`. Return the number of their unsynced records."""
-        due, records = self._due, 0
+    def _begin_rounds(self) -> None:
+        self._is_beginning, due = False, self._due
+        if not (due and self._calls.is_open):
+            return
+        is_idle = not self._began
+        free = OWN_ROUNDS_MAX - len(self._began) + self._has_shared_round
+        is_shared = len(due) > free or (is_idle and self._was_quick)
+        if is_shared and self._has_shared_round:
+            return  # its end begins the next
         self._due = {}
+        try:
+            for partitions in (due,) if is_shared else zip(due):
+                self._begin_round(partitions, is_shared=is_shared, may_block=is_idle and self._was_quick)
+        except Exception as error:  # a callback of the event loop: raised by `run`, in the owner's task
+            self._calls.fail(error)
+
+    def _begin_round(self, due: Iterable[Partition], *, is_shared: bool, may_block: bool) -> None:
+        parts: dict[Partition, PendingSync] = {}
+        records = 0
         for partition in due:
             log = partition.log
             if log is None:
@@ -155,20 +177,40 @@ class Syncer:
             if log.failure is not None:
                 self._failed(partition)
             elif (part := log.begin_sync()) is not None:
-                self._syncing[partition] = part
+                parts[partition] = part
+                self._syncing[partition] = False
+                self._due.pop(partition, None)  # the `advance` of another may have appended to it
                 records += part.next_offset - log.durable_end
             else:
                 partition.advance()  # the log has synced itself: it does so to remove a refused append
-        return records
+        if not parts:
+            self._tell_synced()
+            return
+        self._began[next(iter(parts))] = self._clock.monotonic()
+        self._has_shared_round |= is_shared
+        self._calls.start(
+            partial(self._group_commit.sync, [*parts.values()]),
+            partial(self._end_round, parts, is_shared),
+            BLOCK_SECONDS_MAX if may_block and records <= FEW_RECORDS else 0.0,
+        )
 
-    def _apply_sync_results(self, results: Sequence[Synced]) -> None:
-        assert self._began is not None, "a sync is running"
-        seconds, self._began = self._clock.monotonic() - self._began, None
+    def _end_round(self, parts: Collection[Partition], is_shared: bool, results: Sequence[Synced]) -> None:
+        seconds = self._clock.monotonic() - self._began.pop(next(iter(parts)))
+        self._has_shared_round &= not is_shared
         self._was_quick = seconds <= QUICK_SECONDS
+        self._apply_sync_results(parts, results)
         self._metrics.sync_seconds.observe(seconds)
         self._metrics.syncs += 1
         self.on_synced(seconds)
-        for partition, result in zip(self._syncing, results, strict=True):
+        for partition in parts:
+            if self._syncing.pop(partition):
+                self._due[partition] = None
+        if self._due:
+            self._begin_soon()
+        self._tell_synced()
+
+    def _apply_sync_results(self, parts: Collection[Partition], results: Sequence[Synced]) -> None:
+        for partition, result in zip(parts, results, strict=True):
             result.settle()
             log = partition.log
             if log is None:

@@ -27,7 +27,7 @@ class Hanging:
 
     def __init__(self, node: Node) -> None:
         self.goes_on = asyncio.Event()
-        node.partitions.syncer._disk = self
+        node.partitions.syncer._calls.blocking = self
 
     async def run(self, call: Callable[[], T]) -> T:
         await self.goes_on.wait()
@@ -107,7 +107,7 @@ async def test_a_follower_that_meets_a_new_leader_while_its_disk_hangs_leaves_it
         # The first leader does not hear what it says: it is still in the ISR when the next one is elected.
         node.hold_streams()
         hanging = Hanging(node)
-        node.partitions.syncer._began = node.partitions._clock.monotonic() - 1.0
+        node.partitions.syncer._began["long ago"] = node.partitions._clock.monotonic() - 1.0
         node.partitions._stalls.tick()
         following = node.partition().following
         assert following is not None
@@ -115,10 +115,10 @@ async def test_a_follower_that_meets_a_new_leader_while_its_disk_hangs_leaves_it
         assert 3 in cluster.state().isr
         await first.crash()
         await cluster.led()
-        node.partitions.syncer._began = node.partitions._clock.monotonic() - 1.0
+        node.partitions.syncer._began["long ago"] = node.partitions._clock.monotonic() - 1.0
         await until(lambda: 3 not in cluster.state().isr, seconds=3.0)
         hanging.goes_on.set()
-        node.partitions.syncer._began = None
+        del node.partitions.syncer._began["long ago"]
         await until(lambda: 3 in cluster.state().isr)
 
 
