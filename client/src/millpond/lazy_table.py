@@ -182,12 +182,20 @@ class LazyTable(Openable, Generic[K, V]):
             raise result
         return result
 
-    async def _write(self, writes: list[Write[K, V]], deadline: Deadline) -> list[int | MillpondError]:
+    async def _set_both(self, first: Write[K, V], second: Write[K, V]) -> list[int | VersionConflict]:
+        """As `set_many`, but the second write is a conflict unless the first is written in the same step."""
+        return outcomes_of(await self._write([first, second], self._connection.deadline(None), is_pair=True))
+
+    async def _write(
+        self, writes: list[Write[K, V]], deadline: Deadline, *, is_pair: bool = False
+    ) -> list[int | MillpondError]:
         topic = await self._topic(deadline)
         bytes_max, partition_of = topic.record_bytes_max, topic.partition_for
         calls = [
             Call(each.key, None, each) for each in [self._coding.write(write, bytes_max) for write in writes]
         ]
+        if is_pair:
+            calls[1].after = calls[0]
         await self._streams.run(topic, calls, deadline, "writing a key")
         return [
             self._coding.outcome(write, call.key, call.result, partition_of)

@@ -125,9 +125,10 @@ def _decode_write(write: pb.KeyWrite) -> KeyWrite:
     if write.ttl_ms > TTL_MS_MAX:
         raise InvalidRequest(reason=f"a time to live of {write.ttl_ms} ms is more than a hundred years")
     value = write.value if write.HasField("value") else None
-    return KeyWrite(
-        write.key, value, write.if_version if write.HasField("if_version") else None, write.ttl_ms
-    )
+    if not write.HasField("if_version"):
+        return KeyWrite(write.key, value, None, write.ttl_ms)
+    after_write = write.if_version_after_write if write.HasField("if_version_after_write") else None
+    return KeyWrite(write.key, value, write.if_version, write.ttl_ms, after_write)
 
 
 def _responses(session: KeySession, its_gate: Gate | None) -> Messages:

@@ -225,8 +225,10 @@ def _encode(message: Message) -> bytes:
             round=each.round,
             lost=each.lost,
         ).writes.add
-        for key, value, if_version, ttl_ms in each.writes:
-            add_write(key=key, value=value, if_version=if_version, ttl_ms=ttl_ms)
+        for key, value, if_version, ttl_ms, after in each.writes:
+            add_write(
+                key=key, value=value, if_version=if_version, ttl_ms=ttl_ms, if_version_after_write=after
+            )
     return request.SerializeToString()
 
 

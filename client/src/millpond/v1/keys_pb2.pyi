@@ -74,16 +74,18 @@ class KeyWrites(_message.Message):
     def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., first_id: _Optional[int] = ..., writer_id: _Optional[int] = ..., round: _Optional[int] = ..., writes: _Optional[_Iterable[_Union[KeyWrite, _Mapping]]] = ..., lost: _Optional[int] = ...) -> None: ...
 
 class KeyWrite(_message.Message):
-    __slots__ = ("key", "value", "if_version", "ttl_ms")
+    __slots__ = ("key", "value", "if_version", "ttl_ms", "if_version_after_write")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     IF_VERSION_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    IF_VERSION_AFTER_WRITE_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     value: bytes
     if_version: int
     ttl_ms: int
-    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., if_version: _Optional[int] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
+    if_version_after_write: int
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., if_version: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., if_version_after_write: _Optional[int] = ...) -> None: ...
 
 class KeyResponse(_message.Message):
     __slots__ = ("results",)

@@ -9,6 +9,8 @@ from millpond.wire.errors import MillpondError
 
 ABSENT: Final = 0
 """The version of a key that does not exist. Any other version is the offset of the key's record plus one."""
+NO_VERSION: Final = (1 << 63) - 1
+"""A version that no key ever has."""
 ROUND_WRITES_MAX: Final = 1000
 """The most writes that one round of a writer may have (rule K4)."""
 ROUNDS_MAX: Final = 1 << 21
@@ -35,6 +37,8 @@ class KeyWrite(NamedTuple):
     value: bytes | None
     if_version: int | None = None
     ttl_ms: int = 0
+    if_version_after_write: int | None = None
+    """Takes the place of `if_version` if the write directly before it in its round is written."""
 
 
 class KeyResult(NamedTuple):

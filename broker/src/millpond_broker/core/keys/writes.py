@@ -71,11 +71,12 @@ def decide(
     # The keys with a write that goes into the next round. Their later writes must not pass it.
     deferred: set[bytes] = set()
     room = keys_max - index.weight
-    for position, (key, value, if_version, _) in enumerate(writes):
+    for position, (key, value, if_version_alone, _, after_write) in enumerate(writes):
         digest, result_id = digest_of(key), first_id + position
         slot, is_repeated = index.slots.get(digest), digest in accepted
         added = (value is not None) - accepted.get(digest, slot[0] > 0)
         continues = bool(runs) and runs[-1].stop == position
+        if_version = after_write if continues and after_write is not None else if_version_alone
         size_bytes = len(key) + len(value or b"")
         if size_bytes > record_bytes_max:
             too_large = RecordTooLarge(size_bytes=size_bytes, limit_bytes=record_bytes_max)
@@ -102,7 +103,7 @@ def decide(
 
 def batch_of(writes: Sequence[KeyWrite], now_ms: int, producer: Producer = ANONYMOUS) -> Batch:
     """Encode writes. Their times to live count from `now_ms`."""
-    keys, values, _, ttls = zip(*writes, strict=True)
+    keys, values, _, ttls, _ = zip(*writes, strict=True)
     headers = None
     if any(ttls):
         by_ttl = {ttl: Headers.from_items(((EXPIRES, b"%d" % (now_ms + ttl)),)) for ttl in set(ttls)}

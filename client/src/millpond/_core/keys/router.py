@@ -31,6 +31,7 @@ from millpond.wire.errors import (
 )
 from millpond.wire.keys import (
     MESSAGE_CALLS_MAX,
+    NO_VERSION,
     ROUND_WRITES_MAX,
     ROUNDS_MAX,
     KeyOutcome,
@@ -63,12 +64,14 @@ def _nothing() -> None:
 class Call:
     """One read or write. `on_done` is called once it has its `result`."""
 
-    __slots__ = ("id", "key", "on_done", "result", "route", "unless_version", "write")
+    __slots__ = ("after", "id", "key", "on_done", "result", "route", "unless_version", "write")
 
     def __init__(self, key: bytes, unless_version: int | None = None, write: KeyWrite | None = None) -> None:
         self.key: Final = key
         self.unless_version: Final = unless_version
         self.write: Final = write
+        self.after: Call | None = None
+        """The write without which this one is a conflict. It must also be the one before it in a round."""
         self.on_done: Callable[[], None] = _nothing
         self.result = _NO_RESULT
         self.route: _Route | None = None
@@ -142,6 +145,11 @@ def check_indexed(topic: TopicView) -> None:
         raise InvalidRequest(
             reason=f"a lazy table needs a key index; set key_index=true for topic {topic.name!r}"
         )
+
+
+def _depending(write: KeyWrite, is_next: bool) -> KeyWrite:
+    """Return a write that happens only with the one before it, and never unless it `is_next` to its own."""
+    return write._replace(if_version=NO_VERSION, if_version_after_write=write.if_version if is_next else None)
 
 
 class Router:
@@ -285,7 +293,11 @@ class Router:
         route.undecided, route.round_size, route.round = positions, len(positions), route.round + 1
         if route.round >= ROUNDS_MAX:
             route.writer_id, route.round = self._new_writer_id(), 0
-        writes = [call.write for call in positions if call.write]
+        writes = [
+            call.write if call.after is None else _depending(call.write, positions.get(call.after) == at - 1)
+            for call, at in positions.items()
+            if call.write
+        ]
         message.writes.append(Writes(*place, route.writer_id, route.round, writes))
         return size_bytes
 

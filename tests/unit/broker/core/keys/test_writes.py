@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from millpond.wire.errors import TooManyKeys
-from millpond.wire.keys import KeyOutcome, KeyWrite
+from millpond.wire.keys import NO_VERSION, KeyOutcome, KeyWrite
 from millpond_broker.core.keys.index import KeyIndex
 from millpond_broker.core.keys.writes import Round, batch_of, decide
 from tests.unit.broker.core.keys.logs import Log
@@ -60,3 +60,19 @@ def test_a_deletion_in_a_round_makes_room_only_if_its_key_exists():
     log.append(batch_of([KeyWrite(b"old", b"v", None, 0)], 0))
     assert decided(log, [new._replace(value=None), new], keys_max=1) == ["WRITTEN", "FAILED"]
     assert decided(log, [KeyWrite(b"old", None, None, 0), new], keys_max=1) == ["WRITTEN", "WRITTEN"]
+
+
+def test_a_write_that_depends_on_the_one_before_happens_only_with_it():
+    log = Log()
+    log.append(batch_of([KeyWrite(b"taken", b"v")], 0))
+    free, taken, second = (
+        KeyWrite(b"free", b"v", 0),
+        KeyWrite(b"taken", b"v", 0),
+        KeyWrite(b"2", b"v", NO_VERSION, 0, 0),
+    )
+    assert decided(log, [free, second]) == ["WRITTEN", "WRITTEN"]
+    assert decided(log, [free, taken, second]) == ["WRITTEN", "CONFLICT", "CONFLICT"]
+    assert decided(log, [second]) == ["CONFLICT"]
+    assert decided(log, [free, second._replace(key=b"taken")]) == ["WRITTEN", "CONFLICT"], (
+        "by its own version"
+    )
