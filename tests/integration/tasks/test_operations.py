@@ -219,3 +219,19 @@ def test_failed_jobs_are_purged_from_outside_while_the_worker_runs(world):
     assert (block_until(lambda: purge(queue="other")), listed("failed")) == (1, {first.id})
     assert (block_until(purge), purge(), listed("failed"), listed("scheduled")) == (1, 0, set(), {later.id})
     assert first.info().state == "failed"
+
+
+def test_a_unique_job_takes_its_key_and_its_status_in_one_round(millpond_cluster, monkeypatch):
+    async def refuse(*_):
+        raise AssertionError("a second round")
+
+    monkeypatch.setattr(ClusterPort, "put", refuse)
+    with closing(App(f"one{uuid4().hex}", bootstrap=millpond_cluster.bootstrap, timeout=WAIT)) as app:
+
+        @app.task(unique=True)
+        def echo(number: int) -> int:
+            return number
+
+        jobs = [echo.enqueue(number) for number in range(12)]
+        assert [(job.is_new, job.info().state) for job in jobs] == [(True, "queued")] * 12
+        assert [echo.enqueue(number) for number in range(12)] == jobs

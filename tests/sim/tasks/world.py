@@ -9,7 +9,7 @@ from functools import partial
 from heapq import heappop, heappush
 from itertools import count
 
-from millpond._core.tasks.port import Port, peeked_page
+from millpond._core.tasks.port import ABSENT, Port, peeked_page
 from millpond.errors import LeaseLost, OperationTimeout
 from millpond.tasks.backends.memory import Clock, MemoryPort
 
@@ -18,7 +18,7 @@ LEASE_MS = 10_000
 CALLS = [
     name
     for name, it in vars(Port).items()
-    if inspect.iscoroutinefunction(it) and name not in ("together", "page")
+    if inspect.iscoroutinefunction(it) and name not in ("together", "page", "put_both")
 ]
 
 
@@ -108,15 +108,21 @@ class Process:
     async def page(self, lane, place, _cursor):
         return await peeked_page(self, lane, place)
 
+    async def put_both(self, first, second):
+        if self.world.random.random() < 0.5:  # an older broker, or keys of two partitions
+            return [*await self.put([first]), ABSENT]
+        return await self._call("put_both", first, second)
+
     async def _call(self, name, *given):
         world = self.world
         await self.pause()
-        before = await world.port.get([it.key for it in given[0]]) if name == "put" else ()
+        writes = given[0] if name == "put" else given if name == "put_both" else ()
+        before = await world.port.get([it.key for it in writes])
         result = await getattr(world.port, name)(*given)
         world.note(self.name, name, *given, "->", result)
         for at, old in enumerate(before):
             if result[at].version != old.version:
-                world.watch(given[0][at].key, result[at].value)
+                world.watch(writes[at].key, result[at].value)
         await self.pause()
         return result
 

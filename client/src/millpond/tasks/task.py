@@ -17,6 +17,7 @@ from millpond._core.durations import Duration
 from millpond._core.tasks.batches import Planned, Record, enqueue_batch, plan
 from millpond._core.tasks.call import Call, Options, TaskInfo, call_of, encode, key_of
 from millpond._core.tasks.enqueueing import Enqueued
+from millpond._core.tasks.ids import beside_key
 from millpond._core.tasks.jobs import Jobs
 from millpond.tasks.deferral import Deferral, Deferred, deferral_of
 from millpond.tasks.job import Batch, Job, batch_of, job_of, warn_if_other
@@ -184,6 +185,8 @@ class Bound(Generic[P, R]):
         task = self._task
         arguments = task.signature.encode(args, kwargs)
         call = call_of(task.info, arguments, self._options, job or new_id(), task.app.session.now_ms())
+        if call.key and not (job or self._options.id):
+            call = structs.replace(call, id=beside_key(call.id, call.key))
         task.slot_of(call)  # a template that does not fit is refused here, and not by the worker
         return structs.replace(call, is_strict=False) if task.signature.has_extra_fields(arguments) else call
 

@@ -10,6 +10,7 @@ from msgspec import Struct, json
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import NULL, Call, Claim, encode, queue_of
+from millpond._core.tasks.ids import UNIQUE
 from millpond._core.tasks.members import add_members, guards_of, is_complete
 from millpond._core.tasks.port import ROUNDS_MAX, Found, Outgoing, Port, Put, Stored, too_many_conflicts
 from millpond._core.tasks.status import (
@@ -27,7 +28,6 @@ from millpond.wire.errors import Forbidden, MillpondError, QueueFull
 REMINDER_MS: Final = 5000
 TOGETHER: Final = 1000
 """The most jobs in one step of a call for many."""
-_UNIQUE: Final = "unique:"
 
 
 class Known(NamedTuple):
@@ -127,8 +127,14 @@ class Claims:
         assert call.claim is not None, "an ordinary message counts anyway"
         has_key = True
         if call.claim.key_version is not None:
-            write = Put(_UNIQUE + call.key, encode(_Key(call)), call.claim.key_version)
-            (stored,) = await self.port.put([write])
+            write = Put(UNIQUE + call.key, encode(_Key(call)), call.claim.key_version)
+            if call.claim.is_retry:  # its status depends on the earlier one
+                (stored,) = await self.port.put([write])
+            else:
+                opening = put_of(Status(call), call.claim.version, self.port.now_ms())
+                stored, of_job = await self.port.put_both(write, opening)
+                if of_job.value == opening.value:
+                    return True
             taker = None if stored.value is None else _decode_key(stored.value).call
             has_key = taker is not None and (taker.token, taker.claim) == (call.token, call.claim)
         status = (await self._open(call) if has_key else await self.read(call.id)).status
@@ -145,7 +151,7 @@ class Claims:
     async def _holder(self, key: str) -> _Holder:
         """Return the unfinished job that has a unique key. A key whose job has ended is free."""
         for _ in range(ROUNDS_MAX):
-            (stored,) = await self.port.get([_UNIQUE + key])
+            (stored,) = await self.port.get([UNIQUE + key])
             taken = _Key() if stored.value is None else _decode_key(stored.value)
             if (call := taken.call) is None:
                 return _Holder(UNKNOWN, stored.version, taken.freed_ms)
@@ -204,7 +210,7 @@ class Claims:
         job, version, freed_ms = await self._holder(key)
         if job.status is None and version:
             value = encode(_Key(freed_ms=freed_ms))
-            await self.port.put([Put(_UNIQUE + key, value, version, 24 * DONE_MS_MIN)])
+            await self.port.put([Put(UNIQUE + key, value, version, 24 * DONE_MS_MIN)])
 
     async def send_guards(self, then: Call, lane: str) -> None:
         """Send the guards of a continuation, before it is held."""

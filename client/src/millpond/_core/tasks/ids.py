@@ -13,6 +13,9 @@ STATE_PARTITIONS: Final = 6
 NEIGHBOURS: Final = 1000
 """How many members of a batch in a row have their statuses in one partition."""
 
+UNIQUE: Final = "unique:"
+"""How a unique key begins in the topic of statuses."""
+
 _ENDS: Final = tuple(b"%02x" % number for number in range(256))
 
 
@@ -23,6 +26,13 @@ def placed(start: str, partition: int) -> str:
         if partition_for(key + end, STATE_PARTITIONS) == partition:
             return start + end.decode()
     return f"{start}00"
+
+
+def beside_key(job: str, key: str) -> str:
+    """Change a new id so that the job's status shares a partition with its unique key. One round then writes
+    both.
+    """
+    return placed(job[:-2], partition_for((UNIQUE + key).encode(), STATE_PARTITIONS))
 
 
 def id_of_named_batch(name: str) -> str:

@@ -150,6 +150,11 @@ class Port(Protocol):
     async def put(self, writes: list[Put]) -> list[Stored]:
         """Write keys, each on its own. Returns what each key has then: the new value, or the conflicting."""
 
+    async def put_both(self, first: Put, second: Put, /) -> list[Stored]:
+        """As `put`, but write the second key only in one step with the first. A backend may always leave it
+        out, and return ABSENT for it.
+        """
+
     async def wait(self, key: str, version: int, seconds: float) -> Stored | None:
         """Return a key's value as soon as it has another version, or None after `seconds`."""
 

@@ -8,6 +8,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, Protocol, TypeVar
 
 from millpond._core.durations import RETRIES_MAX
+from millpond._core.keys.entries import Write
 from millpond._core.tasks.port import ABSENT, Found, Port, Put, Stored
 from millpond._core.worker.messages import Message
 from millpond.tasks import session
@@ -79,10 +80,18 @@ class RealPort:
                 raise each
         return results
 
+    async def put_both(self: Any, first: Put, _second: Put, /) -> list[Stored]:
+        return [*await self.put([first]), ABSENT]
+
 
 def stored_of(entry: Any) -> Stored:
     """Convert the entry of a lazy table, or None."""
     return ABSENT if entry is None else Stored(entry.value, entry.version)
+
+
+def writes_of(writes: Sequence[Put]) -> list[Write[bytes, bytes]]:
+    """Convert writes for a lazy table."""
+    return [Write(key.encode(), value, version, ms and ms / 1000) for key, value, version, ms in writes]
 
 
 def stored_after(writes: Sequence[Put], outcomes: Sequence[int | VersionConflict]) -> list[Stored]:

@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Any, Final, Literal, TypeVar
 
 from millpond import Write
@@ -38,6 +39,7 @@ from millpond.tasks.backends.base import (
     found_of,
     stored_after,
     stored_of,
+    writes_of,
 )
 from millpond.tasks.backends.names import LANE, lane_in, prefix_of
 from millpond.tasks.session import partition_in_turn
@@ -49,6 +51,7 @@ from millpond.wire.errors import (
     PartialDelivery,
     UnknownGroup,
     UnknownTopic,
+    VersionConflict,
 )
 from millpond.wire.record import Record, TopicPartition
 from millpond.wire.trace_context import TRACEPARENT, TRACESTATE, TraceContext
@@ -101,10 +104,33 @@ class ClusterPort(RealPort):
     # --- topics -----------------------------------------------------------------------------------------
 
     async def _create(self, lane: str | None) -> None:
-        admin = self._client.admin
-        await admin.create_topic(self._state, partitions=STATE_PARTITIONS, config=STATE_CONFIG, exist_ok=True)
-        if lane is not None:
-            await admin.create_topic(self._topic(lane), exist_ok=True)
+        """Make the topics side by side, and the queue while the brokers still make its topic's files."""
+        create = partial(self._client.admin.create_topic, exist_ok=True)
+        state = create(self._state, partitions=STATE_PARTITIONS, config=STATE_CONFIG)
+        if lane is None:
+            await state
+            return
+        connection, topic = self._client.connection, self._topic(lane)
+        answered = connection.loop.create_future()
+
+        async def create_lane() -> None:
+            try:
+                await create(topic)
+            finally:
+                answered.set_result(None)
+
+        async def create_queue_early() -> bool:
+            while not (answered.done() or connection.closed):
+                if topic in connection.view.topics:
+                    with suppress(UnknownTopic):  # the view is older than a deletion
+                        await self._create_queue(lane)
+                        return True
+                    break
+                await asyncio.wait((answered, connection.changed()), return_when=asyncio.FIRST_COMPLETED)
+            return False
+
+        *_, has_queue = await self.together([state, create_lane(), create_queue_early()])
+        if not has_queue:
             await self._create_queue(lane)
 
     async def _create_queue(self, lane: str) -> None:
@@ -264,12 +290,19 @@ class ClusterPort(RealPort):
             return [ABSENT] * len(keys)
 
     async def put(self, writes: list[Put]) -> list[Stored]:
-        given = [
-            Write(key.encode(), value, if_version=version, ttl=ttl_ms and ttl_ms / 1000)
-            for key, value, version, ttl_ms in writes
-        ]
+        return await self._put(writes, self._table.set_many)
+
+    async def put_both(self, first: Put, second: Put) -> list[Stored]:
+        return await self._put([first, second], lambda given: self._table._set_both(*given))  # noqa: SLF001 - it is not for programs
+
+    async def _put(
+        self,
+        writes: list[Put],
+        write: Callable[[list[Write[bytes, bytes]]], Awaitable[list[int | VersionConflict]]],
+    ) -> list[Stored]:
+        given = writes_of(writes)
         try:
-            return stored_after(writes, await self._creating(None, lambda: self._table.set_many(given)))
+            return stored_after(writes, await self._creating(None, lambda: write(given)))
         except PartialDelivery as error:  # callers repeat the whole step, so the cause says more
             raise next(iter(error.failed.values())) from None
 

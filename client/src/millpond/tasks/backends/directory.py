@@ -13,7 +13,6 @@ from itertools import count, islice
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from millpond import Write
 from millpond._core.tasks.call import headers_of
 from millpond._core.tasks.port import Found, History, Outgoing, Place, Put, Repeated, Stored, Withdrawal
 from millpond.runner import Runner
@@ -27,6 +26,7 @@ from millpond.tasks.backends.base import (
     found_of,
     stored_after,
     stored_of,
+    writes_of,
 )
 from millpond.tasks.backends.names import LANE, lane_in
 from millpond.wire.companions import Priority
@@ -170,10 +170,7 @@ class DirectoryPort(RealPort):
         return [stored_of(entry) for entry in entries]
 
     async def put(self, writes: list[Put]) -> list[Stored]:
-        given = [
-            Write(key.encode(), value, if_version=version, ttl=ttl_ms and ttl_ms / 1000)
-            for key, value, version, ttl_ms in writes
-        ]
+        given = writes_of(writes)
         try:
             return stored_after(writes, await self._in_thread(lambda: self._table.set_many(given)))
         finally:

@@ -252,6 +252,11 @@ class MemoryPort:
                 self._keys[key] = Stored(value, next(self._numbers)), ttl_ms and self.now_ms() + ttl_ms
         return [self._stored(write.key) for write in writes]
 
+    async def put_both(self, first: Put, second: Put) -> list[Stored]:
+        is_written = first.if_version in (None, self._stored(first.key).version)
+        await self.put([first, second] if is_written else [])
+        return [self._stored(first.key), self._stored(second.key)]
+
     async def wait(self, key: str, version: int, seconds: float) -> Stored | None:
         """Run jobs, and let time pass, until the key changes."""
         until_ms = self.now_ms() + round(seconds * 1000)
