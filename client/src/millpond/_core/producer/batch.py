@@ -103,6 +103,7 @@ class PendingBatch:
         "reported",
         "root",
         "rows",
+        "sent_at",
         "separations",
         "settled",
         "stamps",
@@ -143,6 +144,8 @@ class PendingBatch:
         self.base_sequence = -1
         self.attempt = 0
         """The id of the latest attempt. 0: it was never sent."""
+        self.sent_at = 0.0
+        """When the latest attempt began."""
         self.message: list[int] | None = None
         """The number of unanswered batches in the message it was sent in; all batches of the message share
         it.

@@ -6,7 +6,8 @@ clock. Its policies, each with a bound:
 
 - Adaptive linger: a batch that is not full is sent at once while fewer than `NAGLE_MESSAGES` messages of its
   session are unanswered, or none if it is small, and after `NAGLE_SECONDS` at the latest. An idle producer
-  thus sends without delay, and a busy one fills its batches.
+  thus sends without delay, and a busy one fills its batches. If answers always take a sync's time, a batch
+  does not wait for those of other partitions, up to `FAR_MESSAGES`.
 - After a refusal, a partition queue pauses, up to a second if refusals repeat, or until the metadata of its
   partition change. A broker whose stream was lost is retried after similar pauses.
 - A session is closed if it has unanswered attempts and received no answer for `stall_s`.
@@ -56,6 +57,10 @@ NAGLE_MESSAGES: Final = 2
 SMALL_BYTES: Final = 16 << 10
 """Below this size, a message costs client and brokers about the same whatever is in it."""
 NAGLE_SECONDS: Final = 0.005
+FAR_SECONDS: Final = 0.0015
+"""If no answer of a session was quicker, its time goes to a disk or a network, and not to a busy broker."""
+FAR_MESSAGES: Final = 3
+"""More would buy little, and each costs three brokers a millisecond or more."""
 STALL_SECONDS: Final = 20.0
 """How long a session may get no answer. This is twice the time that a replica may lag before it leaves the
 ISR (rule 9), which can delay acks="all".
@@ -116,6 +121,8 @@ class Session:
         """Unanswered attempts by id."""
         self.messages = 0
         """The number of messages with unanswered batches."""
+        self.quickest_s = math.inf
+        """The shortest time that an answer has taken."""
         self.heard_at = 0.0
         """The time of the last answer, or of the first unanswered attempt if that is later."""
         self.wake_at = math.inf
@@ -384,7 +391,7 @@ class Sender:
             ):
                 if (attempt := self._start_attempt(queue, batch)) is None:
                     continue
-                batch.message = message
+                batch.message, batch.sent_at = message, now
                 message[0] += 1
                 if not session.outstanding:
                     session.heard_at = now
@@ -437,6 +444,8 @@ class Sender:
             if not session.messages:
                 return True
             enough = 1 if batch.size_bytes < SMALL_BYTES else NAGLE_MESSAGES
+            if FAR_SECONDS <= session.quickest_s < math.inf and not batch.queue.in_flight:
+                enough = FAR_MESSAGES
             linger = NAGLE_SECONDS if session.messages >= enough else 0.0
         due_at = batch.created_at + linger
         if now >= due_at:
@@ -500,6 +509,8 @@ class Sender:
             self._count_answered_batch(session, batch)
             queue = batch.queue
             if error is None:
+                if now - batch.sent_at < session.quickest_s:  # noqa: PLR1730 - a call of `min` costs more
+                    session.quickest_s = now - batch.sent_at
                 if peer is not None:
                     peer.failures = 0
                     peer.trouble = None

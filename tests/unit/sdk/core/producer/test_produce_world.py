@@ -186,3 +186,20 @@ def test_an_interrupt_at_any_step_stops_nothing_for_good(seed: int) -> None:
     world.heal()
     world.accumulator.recount()
     world.check_end()
+
+
+@pytest.mark.parametrize(("answer_s", "leave"), [(0.001, [1, 0, 0, 0, 0]), (0.002, [1, 0, 1, 1, 0])])
+def test_behind_a_slow_disk_a_record_does_not_wait_for_another_partitions_answer(answer_s, leave) -> None:
+    world = World(1, faults=0.0, partitions=8)  # the even ones have one leader
+    world.send(0)
+    world.end_tick()
+    (number,) = world.wires
+    (first,) = world.write(number)
+    world.now += answer_s
+    world.sender.answered(world.wires[number].session, [(first.id, 0, None)], world.now)
+    left = []
+    for partition in 0, 0, 2, 4, 6:
+        world.send(partition)
+        world.end_tick()
+        left.append(len(world.write(number)))
+    assert left == leave
