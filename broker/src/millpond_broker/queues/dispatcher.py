@@ -45,7 +45,14 @@ from millpond_broker.core.queues.settings import QueueSettings
 from millpond_broker.observe.logs import event
 from millpond_broker.queues.counters import QueueCounters
 from millpond_broker.queues.dead_letters import DeadLetters, DeadLetterWriter
-from millpond_broker.queues.flush_timer import AWAITED_MS, BUSY_MESSAGES, BUSY_MS, NEEDED_MS, FlushTimer
+from millpond_broker.queues.flush_timer import (
+    AWAITED_MS,
+    BUSY_MESSAGES,
+    BUSY_MS,
+    NEEDED_MS,
+    TRICKLE_MESSAGES,
+    FlushTimer,
+)
 from millpond_broker.queues.key_reader import KeyReader
 from millpond_broker.queues.message_keys import MessageKeys
 from millpond_broker.queues.ordering import OFFER_SECONDS, Taker, Turns
@@ -525,7 +532,10 @@ class Dispatcher:
             if last >= BUSY_MESSAGES:
                 self.flush_timer.hurry(BUSY_MS)
             if not table.is_urgent:
-                await self.flush_timer.wait()
+                # Other partitions may wait for a slot that this step frees.
+                await self.flush_timer.wait(
+                    is_small=0 < last < TRICKLE_MESSAGES and not table.changes.progress.slots
+                )
             change = table.next_change()
             if change is not None and self._level() < RECEIPTS_LEVEL:
                 change = change._replace(expired=0, dead=())  # older brokers have no field for them

@@ -8,12 +8,16 @@ reach a coordinator together cost one write. Until then, a worker keeps its outc
 from __future__ import annotations
 
 import asyncio
+import math
 from typing import Final
 
 from millpond_broker.system import Clock
 
 UNHURRIED_MS: Final = 120
 """How long changes wait to be stored if nothing depends on them."""
+TRICKLE_MS: Final = 4 * UNHURRIED_MS
+"""The same while small steps follow each other. A step for every few jobs would be a write of their own."""
+TRICKLE_MESSAGES: Final = 100
 BUSY_MS: Final = 50
 """How long changes wait after BUSY_MESSAGES were stored at once. It is shorter, since a partition can have
 only so many messages in work.
@@ -34,7 +38,8 @@ class FlushTimer:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._interval_ms = UNHURRIED_MS
+        self._interval_ms = TRICKLE_MS
+        self._due_at = -math.inf
         self._timer: asyncio.TimerHandle | None = None
         self._is_due = asyncio.Event()
 
@@ -45,8 +50,10 @@ class FlushTimer:
             if self._timer is not None:
                 self._set_timer()
 
-    async def wait(self) -> None:
-        """Wait until the next step is due. Afterwards the interval is UNHURRIED_MS again."""
+    async def wait(self, *, is_small: bool = False) -> None:
+        """Wait until the next step is due, and forget the hurry. `is_small`: the last one settled few."""
+        if not (is_small and self._clock.monotonic() < self._due_at + UNHURRIED_MS / 1000):
+            self._interval_ms = min(self._interval_ms, UNHURRIED_MS)
         self._is_due.clear()
         self._set_timer()
         try:
@@ -54,7 +61,8 @@ class FlushTimer:
         finally:
             assert self._timer is not None, "it was set above"
             self._timer.cancel()
-            self._timer, self._interval_ms = None, UNHURRIED_MS
+            self._timer, self._interval_ms = None, TRICKLE_MS
+            self._due_at = self._clock.monotonic()
 
     def _set_timer(self) -> None:
         loop = asyncio.get_running_loop()

@@ -14,8 +14,11 @@ class LoopClock:
     def now_ms(self):
         return round(1000 * asyncio.get_running_loop().time())
 
+    def monotonic(self):
+        return asyncio.get_running_loop().time()
 
-def due_at_ms(*hurries, steps=1):
+
+def due_at_ms(*hurries, steps=1, pause_ms=0, is_small=False):
     """When each step is due. The first is gathered from 13 ms on; `hurries` are times and intervals."""
 
     async def main():
@@ -26,8 +29,9 @@ def due_at_ms(*hurries, steps=1):
             loop.call_later(at_ms / 1000, flush_timer.hurry, interval_ms)
         await asyncio.sleep(0.013)
         for _ in range(steps):
-            await flush_timer.wait()
+            await flush_timer.wait(is_small=is_small)
             found.append(clock.now_ms() - began_ms)
+            await asyncio.sleep(pause_ms / 1000)
         return found
 
     with simulated(SimLoop()) as loop:
@@ -50,3 +54,10 @@ def test_a_step_is_due_at_the_first_instant_that_was_asked_for(hurries, at_ms):
 
 def test_a_hurry_counts_for_one_step():
     assert due_at_ms((1, AWAITED_MS), steps=3) == [20, 120, 240]
+
+
+def test_small_steps_in_a_row_are_further_apart_but_one_after_a_pause_or_in_a_hurry_is_not():
+    first, second, third = due_at_ms(steps=3, pause_ms=1, is_small=True)
+    assert (first, third - second) == (120, 480)
+    assert due_at_ms(steps=3, pause_ms=130, is_small=True) == [120, 360, 600]
+    assert due_at_ms((135, AWAITED_MS), steps=2, pause_ms=1, is_small=True) == [120, 140]
