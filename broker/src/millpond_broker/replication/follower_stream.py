@@ -55,7 +55,7 @@ TAKEN_BYTES_MIN: Final = 16 << 10
 """From this many received bytes on, credit is returned together with an acknowledgement. Less is not worth a
 message, which costs as much as the acknowledgement.
 """
-TAKEN_SECONDS_MAX: Final = 0.1
+TAKEN_SECONDS_MAX: Final = 0.5
 """The time after which credit is returned in any case."""
 
 

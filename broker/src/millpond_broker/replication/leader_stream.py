@@ -48,7 +48,7 @@ PUSH_COST_BYTES: Final = TURN_BYTES // 50
 
 AGAIN_SECONDS: Final = 0.2
 """The pause before a push is repeated whose data could not be read."""
-TELL_SECONDS: Final = 0.05
+TELL_SECONDS: Final = 0.2
 """How long a new high watermark waits for batches that can carry it. Separate messages were a third of all
 messages of a busy partition. The delay does no harm: a new leader determines it again."""
 TELL_RACKS_SECONDS: Final = 0.01
