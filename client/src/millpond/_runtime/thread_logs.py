@@ -14,6 +14,7 @@ from asyncio import AbstractEventLoop
 from collections import deque
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import cache
 from typing import Final
 
 NAMES: Final = ("millpond", "asyncio", "grpc._cython.cygrpc")
@@ -88,10 +89,15 @@ def fill_level_caches() -> None:
     Loggers need the global lock of `logging` only to fill this cache. The caller may hold that lock, as
     `dictConfig` does while it creates handlers, and the client's thread would then wait for it.
     """
-    for name in NAMES:
-        logger = logging.getLogger(name)
+    for logger in _loggers():
         for level in (logging.DEBUG, logging.INFO, logging.WARNING, logging.ERROR):
             logger.isEnabledFor(level)
+
+
+@cache
+def _loggers() -> list[logging.Logger]:
+    """Every synchronous call needs them, and looking them up takes a lock."""
+    return [*map(logging.getLogger, NAMES)]
 
 
 def _effective_handlers(logger: logging.Logger) -> Iterator[logging.Handler]:
