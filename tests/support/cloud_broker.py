@@ -21,6 +21,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, Self
 
+from millpond.wire._loading import loading
+
 BLOCK_BYTES: Final = 128 << 10
 """What comes into the page cache at once: Linux's default read-ahead."""
 VANISH: Final = signal.SIGUSR2
@@ -151,7 +153,8 @@ def main() -> int:
     """As the broker's."""
     SlowCalls(Path(sys.argv[sys.argv.index("--config") + 1]).parent).install()
     signal.signal(VANISH, _vanish)
-    from millpond_broker import app  # noqa: PLC0415 - only now, because a module may keep a call that it finds
+    with loading():
+        from millpond_broker import app  # noqa: PLC0415 - only now, because a module may keep a call that it finds
 
     return app.main()
 

@@ -14,9 +14,12 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from millpond_broker import app, cluster_setup
-from millpond_broker.platforms import OsFileSystem
-from millpond_broker.storage.files import Buffer, File, FileSystem, OsFile, OsFiles
+from millpond.wire._loading import loading
+
+with loading():
+    from millpond_broker import app, cluster_setup
+    from millpond_broker.platforms import OsFileSystem
+    from millpond_broker.storage.files import Buffer, File, FileSystem, OsFile, OsFiles
 
 OPERATIONS = ("write", "sync", "create")
 

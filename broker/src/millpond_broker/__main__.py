@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import gc
 import sys
 
-if __name__ == "__main__":
-    # Modules live until the end. Garbage collection while they load would take a quarter of the start.
-    gc.disable()
-    from millpond_broker.app import main
+from millpond.wire._loading import loading
 
-    gc.freeze()
-    gc.enable()
+if __name__ == "__main__":
+    with loading():
+        from millpond_broker.app import main
+
     sys.exit(main())

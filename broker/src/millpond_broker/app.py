@@ -23,6 +23,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from millpond.wire._loading import loading
 from millpond.wire.allocator import keep_freed_memory
 from millpond.wire.errors import BrokerNotReady, InvalidConfig, MillpondError
 from millpond_broker.broker import LOGS_AT_ONCE, Broker, Phase
@@ -287,7 +288,8 @@ def _cluster_setup(
             )
         return None
     # The import takes a third of the startup time, which a single broker saves.
-    from millpond_broker.cluster_setup import ClusterSetup  # noqa: PLC0415 - see above
+    with loading(without="cryptography"):  # pysyncobj would import it for a transport that we replace
+        from millpond_broker.cluster_setup import ClusterSetup  # noqa: PLC0415 - see above
 
     return ClusterSetup(
         config, config.cluster.secret_file, disk, _new_id, files, encryption=encryption, alone=alone

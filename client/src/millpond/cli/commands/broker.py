@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from millpond.cli.app import Command
+from millpond.wire._loading import loading
 
 
 @click.command("broker", cls=Command)
@@ -36,7 +37,8 @@ def command(config: Path | None, **flags: bool) -> int:
       data_dir = "data"
       listen = "127.0.0.1:7070"
     """
-    from millpond_broker.app import main  # noqa: PLC0415 - the server, for this command only
+    with loading():
+        from millpond_broker.app import main  # noqa: PLC0415 - the server, for this command only
 
     words = ["--" + name.replace("_", "-") for name, is_set in flags.items() if is_set]
     return main(words if config is None else ["--config", str(config), *words])
