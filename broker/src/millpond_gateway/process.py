@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from importlib import import_module
 from ipaddress import ip_address
 from typing import Any, Final, NamedTuple
 
@@ -64,6 +65,14 @@ class Mqtt:
     credentials_max: int = PROVEN_MAX
     allows_anonymous: bool = True
     is_on_demand: bool = False
+
+
+def import_protocols(*, has_mqtt: bool, has_kafka: bool) -> None:
+    """Import now what `run` would import for these ports."""
+    if has_mqtt:
+        import_module("millpond_gateway.mqtt.app")
+    if has_kafka:
+        import_module("millpond_gateway.kafka.app")
 
 
 async def run(

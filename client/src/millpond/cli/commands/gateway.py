@@ -14,6 +14,7 @@ from millpond.cli.app import Command
 from millpond.cli.hints import is_default_cluster
 from millpond.cli.output import object_text
 from millpond.cli.session import CommonOptions, common_with, warn_on_stderr
+from millpond.wire._loading import loading
 
 HTTP: Final = "127.0.0.1:7075"
 DELIVERY_SECONDS: Final = 5.0
@@ -194,6 +195,7 @@ def command(
         raise click.UsageError("--http-certificate and --allow-origin need --http or --schemas")
     mqtt_options = _protocol_options("mqtt", mqtt, options)
     kafka_options = _protocol_options("kafka", kafka, options)
+    _load_gateways(has_mqtt=mqtt is not None, has_kafka=kafka is not None)
     from millpond_gateway.process import Kafka, Mqtt, run  # noqa: PLC0415 - needs the extra, for this command only
 
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # our errors contain the same in one line
@@ -222,6 +224,13 @@ def command(
             stops_with_stdin=exit_with_parent,
         )
     )
+
+
+def _load_gateways(*, has_mqtt: bool, has_kafka: bool) -> None:
+    with loading(without="hypothesis"):  # kio would import it, for the tests of its users
+        from millpond_gateway.process import import_protocols  # noqa: PLC0415 - needs the extra
+
+        import_protocols(has_mqtt=has_mqtt, has_kafka=has_kafka)
 
 
 def _protocol_options(protocol: str, address: str | None, options: Mapping[str, Any]) -> dict[str, Any]:
