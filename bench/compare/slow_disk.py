@@ -21,11 +21,15 @@ from bench.compare.processes import program
 class Speed(ctypes.Structure):
     """Memory that the servers share with this process. A change holds at once."""
 
-    _fields_ = (("sync_ns", ctypes.c_int64), ("syncs", ctypes.c_int64))
+    _fields_ = tuple((name, ctypes.c_int64) for name in ("sync_ns", "operation_ns", "syncs"))
 
     def add(self, sync_ms: float) -> None:
         """Make each sync from now on take so much longer."""
         self.sync_ns = round(sync_ms * 1e6)
+
+    def limit(self, operations: int) -> None:
+        """Let each server's volume do only so many operations a second; 0 for any number."""
+        self.operation_ns = operations and 10**9 // operations
 
 
 @contextmanager
@@ -38,7 +42,7 @@ def slowed(directory: Path, sync_ms: float) -> Iterator[Speed]:
         return
     library, shared = directory.absolute() / "slow_disk.so", directory.absolute() / "slow_disk"
     source = Path(__file__).with_suffix(".c")
-    subprocess.run((program("cc"), "-shared", "-fPIC", "-O2", "-o", library, source), check=True)
+    subprocess.run((program("cc"), "-shared", "-fPIC", "-O2", "-o", library, source, "-ldl"), check=True)
     with shared.open("w+b") as file:
         file.truncate(ctypes.sizeof(Speed))
         speed = Speed.from_buffer(mmap.mmap(file.fileno(), 0))
