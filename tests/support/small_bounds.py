@@ -1,9 +1,10 @@
-"""Bounds of work queues so small that a few dozen messages cross all of them."""
+"""Bounds so small that a few dozen messages cross all of them."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from random import Random
 from unittest.mock import patch
 
 from millpond._core.worker import prefetcher
@@ -13,6 +14,8 @@ from millpond_broker.core.queues.placement import followers, in_order, in_turns,
 from millpond_broker.core.queues.shelf import page, store
 from millpond_broker.core.storage import idempotency_keys
 from millpond_broker.queues import batches, key_reader, transfers, unpacked, worker_stream
+from millpond_broker.replication import group_sync
+from millpond_broker.storage import journal
 
 SMALL_BOUNDS = (
     (supply, "OPEN_MAX", 40),
@@ -58,4 +61,25 @@ def small_bounds() -> Iterator[None]:
     with ExitStack() as stack:
         for each in (*SMALL_BOUNDS, *OF_CLUSTERS):
             stack.enter_context(patch.object(*each))
+        yield
+
+
+JOURNAL_FROM = 1000
+"""From this seed on, the journal takes most writes in half of all runs. Planted bugs lie below."""
+
+
+@contextmanager
+def busy_journal(seed: int) -> Iterator[None]:
+    """While it lasts, a few logs are as many as thousands would be, if the seed is one of those."""
+    random = Random(f"journal {seed}")
+    with ExitStack() as stack:
+        if seed >= JOURNAL_FROM and random.random() < 0.5:
+            for each in (
+                (group_sync, "OWN_ROUNDS_MAX", random.choice((0, 0, 1))),
+                (group_sync, "JOURNAL_LOGS_MIN", 1),
+                (group_sync, "JOURNAL_LOGS_MAX", 3),
+                (journal, "FILE_BYTES", random.choice((4000, 1 << 20))),
+                (journal, "FREE_BYTES_MIN", 0),
+            ):
+                stack.enter_context(patch.object(*each))
         yield

@@ -7,7 +7,7 @@ import queue
 import threading
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import Context
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar
@@ -281,11 +281,15 @@ class Calls:
         """Whether calls may be started."""
         return self._tasks is not None and not self._failure.done()
 
-    async def run(self) -> None:
-        """Take calls until cancelled, or until one raises or `fail` is called. Running calls are finished."""
+    async def run(self, *chores: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Take calls until cancelled, or until one raises or `fail` is called. Running calls are finished.
+        The `chores` run as tasks meanwhile.
+        """
         self._failure = asyncio.get_running_loop().create_future()
         try:
             async with asyncio.TaskGroup() as self._tasks:
+                for work in chores:
+                    self._tasks.create_task(work())
                 await self._failure
         finally:
             self._tasks = None

@@ -32,7 +32,7 @@ from tests.sim.mixed.keepers import Founder
 from tests.sim.mixed.model import Told
 from tests.sim.mixed.registers import wrong_with_keys
 from tests.sim.mixed.stage import Phase, Stage
-from tests.support.small_bounds import small_bounds
+from tests.support.small_bounds import busy_journal, small_bounds
 
 RUN_SECONDS: Final = 8.0
 """Of faults."""
@@ -197,7 +197,14 @@ def run(plan: Plan) -> MixedReport:
 
     # What simulated processes leave undelivered as they end is not for this one to report at its exit.
     forgiving = patch.object(at_exit, "lose", lambda _failed: None)
-    with forgiving, small_coordinators(plan.seed), _small(), running(make) as world, installed(world):
+    with (
+        forgiving,
+        small_coordinators(plan.seed),
+        busy_journal(plan.seed),
+        _small(),
+        running(make) as world,
+        installed(world),
+    ):
         simulated, started_at = Run(plan, world), world.loop.time()
         model = simulated.stage.model
         try:

@@ -10,6 +10,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from millpond.wire.errors import (
@@ -198,6 +199,8 @@ class Cleaner:
                 if partition.log is not log or not log.is_current(job, partition.settled_end):
                     raise _PassOutdated
                 await self._syncer.next_sync()
+            if not job.is_dry and self._syncer.journal.holds(log.directory):  # rule 72
+                await self._disk.run(partial(self._syncer.journal.release, log.directory))
             report = await self._cleaning.run(job, take)
             if not job.is_dry:
                 if partition.log is not log or log.generation != job.generation:

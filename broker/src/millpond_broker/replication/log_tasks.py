@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from millpond.wire.errors import MillpondError
+from millpond.wire.errors import MillpondError, StorageFailed
 from millpond_broker.observe.logs import event
 from millpond_broker.replication.bookkeeper import Bookkeeper
 from millpond_broker.replication.cleaner import Cleaner
@@ -279,6 +279,7 @@ class LogWork:
         if log is None or (isinstance(work, Reopen) and (log.failure is None or partition.is_gone)):
             return  # the log could not be opened, or the operation was requested twice
         partition.log = None
+        await self._release_from_journal(partition, log)
         if isinstance(work, SkipMissing):
             await self._skip_missing_records(partition, log)
             return
@@ -303,6 +304,18 @@ class LogWork:
         finally:
             partition.log = log
 
+    async def _release_from_journal(self, partition: Partition, log: Log) -> None:
+        """Let the files of a log change (rule 72). If this raises, the partition has its log back."""
+        if not self._syncer.journal.holds(log.directory):
+            return
+        try:
+            await self._disk.run(partial(self._syncer.journal.release, log.directory))
+        except BaseException as error:  # of any kind; re-raised
+            partition.log = log
+            if isinstance(error, OSError):
+                raise log.fail(error) from error
+            raise
+
     async def _set_aside(self, partition: Partition, log: Log, offset: int) -> None:
         path = await self._disk.run(lambda: set_aside(self._files, self._directory.path, log, offset))
         if path is not None:
@@ -323,6 +336,10 @@ class LogWork:
         opened: list[tuple[Log, Missing | None]] = []
 
         def open_it() -> None:
+            try:
+                self._syncer.journal.release(where)
+            except OSError as error:
+                raise StorageFailed(path=str(where), reason=str(error)) from error
             opened.append(open_log(self._files, self.inventory, where, name, options))
             opened[0][0].read_ahead()
 
@@ -420,6 +437,10 @@ class LogWork:
             return
 
         def close() -> None:
+            try:
+                self._syncer.journal.release(log.directory)
+            except OSError as error:  # the log is then left as by a crash
+                log.fail(error)
             log.close(broker_epoch)
             if partition.missing is None and log.corruption is None:
                 self.inventory.note(log.directory.name, inventory_entry_of(log))
@@ -444,6 +465,7 @@ class LogWork:
 
     async def _remove_log_directory(self, where: Path) -> None:
         def remove() -> None:
+            self._syncer.journal.release(where)
             self.inventory.forget(where.name)
             remove_log(self._files, where)
 

@@ -76,6 +76,7 @@ from millpond_broker.replication.upkeep import IsNeeded, Upkeep
 from millpond_broker.storage.directory import DataDirectory, partition_of
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.group_commit import GroupCommit
+from millpond_broker.storage.journal import Journal
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.options import LogOptions, log_options_of
 from millpond_broker.system import Blocking, ClusterClock, chore
@@ -139,7 +140,8 @@ class ReplicaManager:
         """
         self.broker_id = options.broker_id
         self._lacks_descriptors = lacks_descriptors
-        self.syncer = Syncer(group_commit, syncs, clock, metrics, self._log_failed)
+        journal = Journal(files, directory.path, directory.partitions)
+        self.syncer = Syncer(group_commit, journal, syncs, clock, metrics, failed=self._log_failed)
         self.has_lease = has_lease
         self.request_sync = self.syncer.request
         self.troubles = troubles or Troubles()

@@ -32,7 +32,7 @@ from millpond_broker.storage.files import (
     Files,
     removed,
 )
-from millpond_broker.storage.group_commit import PendingSync
+from millpond_broker.storage.group_commit import NotJournaled, PendingSync
 from millpond_broker.storage.health import Health
 from millpond_broker.storage.options import LogOptions
 from millpond_broker.storage.page_cache import PageCache
@@ -50,6 +50,8 @@ from millpond_broker.storage.segments import Appended, SegmentInfo, Segments
 
 LAST_APPEND_BYTES_MAX: Final = 16 << 10
 """Above this, a copy would cost more than a read."""
+JOURNALED_BYTES_MAX: Final = 16 << 10
+"""A log with more unsynced bytes syncs its own file, since the journal would write them twice (rule 72)."""
 REPLAYED_BATCHES: Final = 50_000
 """After so many batches, a checkpoint also stores the producer state. A start or a truncation reads all
 batches since then, and a segment can have ten times as many."""
@@ -117,6 +119,10 @@ class AppendingLog(Health):
         # The offset of an unfinished restart, which `reopen` has to complete.
         self._restarting_at: int | None = None
         self._demand = Demand()
+        # A copy of what was appended since the last sync began, and the generation and log end at that time.
+        # None if that is too much.
+        self._unsynced: bytes | None = b""
+        self._unsynced_from = self.generation, self.log_end
         self._check_invariants()
 
     @classmethod
@@ -502,6 +508,9 @@ class AppendingLog(Health):
                 self._undo_partial_write()
             raise StorageFull(path=str(self.directory), outcome=outcome)
         try:
+            if self._unsynced is not None:
+                fits = self.options.postpones_files and len(self._unsynced) + written <= JOURNALED_BYTES_MAX
+                self._unsynced = b"".join((self._unsynced, *buffers)) if fits else None
             for header in headers:
                 last.note(header)
                 self.producers.observe(header)
@@ -543,15 +552,30 @@ class AppendingLog(Health):
 
     # --- durability -----------------------------------------------------------------------------------
 
-    def begin_sync(self) -> PendingSync | None:
+    def fits_journal(self, device: int) -> bool:
+        """Whether a copy of a few bytes would make the log durable, and they lie on this device (rule 72)."""
+        if not self._unsynced or self._unsynced_from != (self.generation, self.durable_end):
+            return False
+        file = self._segments.last.open_file
+        if file is None or self._sealing.waiting or self.failure is not None:
+            return False
+        try:
+            return file.device() == device
+        except OSError:  # its own sync reports that
+            return False
+
+    def begin_sync(self, *, for_journal: bool = False) -> PendingSync | None:
         """Return the pending sync for the unsynced records, or None if there are none or the log has failed.
-        Answer each by `confirm` or `sync_failed`, in order.
+        Answer each by `confirm` or `sync_failed`, in order. `for_journal`: if the log `fits_journal`.
         """
         seal = self._sealing.sync() if self._sealing.waiting else None
         if (self.durable_end == self.log_end and seal is None) or self.failure is not None:
             return None
-        path = self._segments.last.path
-        return PendingSync(self, self._segments.lend_last(), path, self.generation, self.log_end, seal)
+        last, data = self._segments.last, self._unsynced
+        unsynced = (last.size_bytes - len(data), data) if for_journal and data else None
+        self._unsynced, self._unsynced_from = b"", (self.generation, self.log_end)
+        file = self._segments.lend_last()
+        return PendingSync(self, file, last.path, self.generation, self.log_end, seal, unsynced)
 
     def confirm(self, pending: PendingSync, *, is_gone: bool = False, is_alone: bool = True) -> None:
         """Advance the durable end after a successful sync, unless the log was truncated since. `is_gone`: the
@@ -576,9 +600,9 @@ class AppendingLog(Health):
     def sync_failed(self, pending: PendingSync, error: OSError) -> None:
         """`pending.sync()` has raised: nothing that it covered may ever be reported as durable (rule
         40). This includes syncs of earlier generations, since the lost pages may lie below a later
-        truncation. If only a descriptor for the directory was lacking, the log stays dirty.
+        truncation. If only the journal has failed, or a descriptor was lacking, the log stays dirty.
         """
-        if error.errno not in NO_DESCRIPTORS:
+        if error.errno not in NO_DESCRIPTORS and not isinstance(error, NotJournaled):
             self.fail(error)
         self._segments.give_back()
 

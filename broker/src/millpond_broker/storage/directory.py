@@ -4,6 +4,7 @@
 <directory>/lock            locked while open
 <directory>/cluster         document: the cluster to which it belongs, once that is known (`cluster_record`)
 <directory>/pace            written only to time the disk, and never read (rule 54)
+<directory>/appends-<n>     small appends that may not be durable in their logs yet (`journal`)
 <directory>/partitions/     one directory for each partition log
 """
 
@@ -11,13 +12,19 @@ from __future__ import annotations
 
 import errno
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from millpond.wire.errors import DirectoryInUse, NotADataDirectory, UnsupportedFormat
+from millpond.wire.errors import (
+    DirectoryInUse,
+    NotADataDirectory,
+    UnsupportedFormat,
+)
 from millpond.wire.record import TopicPartition
 from millpond_broker.storage.document import DocumentDamaged, read_document, write_document
 from millpond_broker.storage.files import Files, Lock
+from millpond_broker.storage.journal import journal_files, write_back
 from millpond_broker.storage.replacing import remove_outputs
 
 LAYOUT: Final = 1
@@ -83,6 +90,10 @@ class DataDirectory:
             if not files.exists(path / _PARTITIONS):
                 files.make_directory(path / _PARTITIONS)
                 files.sync_directory(path)
+            if journal_files(files, path):  # before anybody reads a log (rule 72)
+                with suppress(OSError):  # the logs that it holds then do not open, and others can make room
+                    write_back(files, path, path / _PARTITIONS)
+                files.sync_directory(path)  # also after an error: a file that is gone must not return
         except BaseException:  # releases the lock in every case; re-raised
             lock.release()
             raise

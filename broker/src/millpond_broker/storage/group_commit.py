@@ -28,6 +28,10 @@ FILES_SYNCED_ONE_BY_ONE_MAX: Final = 2
 time."""
 
 
+class NotJournaled(OSError):
+    """The journal has not made the bytes durable. That says nothing about the log, which can sync itself."""
+
+
 class PendingSync(NamedTuple):
     """One log's part in a group commit: `sync` makes it durable. Pass it back to the log exactly
     once.
@@ -40,6 +44,8 @@ class PendingSync(NamedTuple):
     next_offset: int
     seal: Callable[[], None] | None = None
     """Syncs earlier segments, and the name of this one (rule 70)."""
+    unsynced: tuple[int, bytes] | None = None
+    """For the journal: the position and the bytes of all that is not durable (rule 72)."""
 
     def sync(self) -> None:
         """Make the log durable up to `next_offset`, in any thread. Raises OSError."""
@@ -98,9 +104,9 @@ class GroupCommit:
         """
         is_alone = len(pending) <= self._one_by_one_max
         if is_alone and len(pending) == 1:
-            return [_sync_result(pending[0], _sync_one(pending[0]), is_alone=True)]
+            return [sync_result(pending[0], _sync_one(pending[0]), is_alone=True)]
         if is_alone or (self._threads is not None and self._threads.is_cheaper_than_syncfs(len(pending))):
-            return self._map(lambda part: _sync_result(part, _sync_one(part), is_alone=is_alone), pending)
+            return self._map(lambda part: sync_result(part, _sync_one(part), is_alone=is_alone), pending)
         devices = [_device(part) for part in pending]
         errors: dict[int | None, OSError | None] = {}  # the results of whole-device syncs
         for device, count in Counter(devices).items():
@@ -116,7 +122,7 @@ class GroupCommit:
         placed = list(zip(pending, devices, strict=True))
         rest = iter(self._map(_sync_one, [part for part, device in placed if device not in errors]))
         return [
-            _sync_result(part, errors[device] if device in errors else next(rest), is_alone=False)
+            sync_result(part, errors[device] if device in errors else next(rest), is_alone=False)
             for part, device in placed
         ]
 
@@ -132,7 +138,7 @@ class GroupCommit:
                 file_system.close()
 
 
-def _sync_result(part: PendingSync, error: OSError | None, *, is_alone: bool) -> Synced:
+def sync_result(part: PendingSync, error: OSError | None, *, is_alone: bool) -> Synced:
     """Return the result of one log's sync. Whether the file still exists is checked in this thread, since
     that may take long on a busy disk.
     """

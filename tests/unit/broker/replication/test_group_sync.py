@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from millpond_broker.core.metadata.commands import CreateTopic
+from millpond_broker.core.metadata.commands import FEATURE_LEVEL, CreateTopic
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.replication.group_sync import OWN_ROUNDS_MAX
 from tests.support.fakes.brokers import TOPIC, batch, brokers
@@ -49,8 +49,8 @@ class Disk:
 
 
 @asynccontextmanager
-async def slow_disk():
-    async with brokers() as cluster:
+async def slow_disk(level=2):
+    async with brokers(level) as cluster:
         cluster.propose(CreateTopic(TOPIC, "t", 1, 1, (), ((1,),) * PARTITIONS))
         node = cluster.nodes[1]
         await until(lambda: sum(each.leader is not None for each in node.partitions) == PARTITIONS)
@@ -97,3 +97,19 @@ async def test_a_sync_that_hangs_is_seen_although_others_end():
         goes_on.set()
         await stuck
         assert disk.node.partitions.syncer.pending_seconds == 0
+
+
+async def test_small_writes_to_many_logs_take_one_sync_of_one_file_and_a_large_one_holds_up_none():
+    async with slow_disk(FEATURE_LEVEL) as disk:
+        await disk.send(*range(PARTITIONS))
+        await until(lambda: not any(each.log.postponed.is_due for each in disk.node.partitions))
+        disk.node.files.on_sync = (synced := []).append
+        disk.hanging[disk.rounds] = goes_on = asyncio.Event()
+        disk.node.partitions.find(TOPIC, 0).produce(batch([bytes(100_000)]), Acks.NONE, None)
+        first, late = (
+            disk.send(*range(1, PARTITIONS - 10)),
+            disk.send(*range(PARTITIONS - 10, PARTITIONS), after=0.5),
+        )
+        assert await asyncio.gather(first, late) == [1, 1.5]
+        assert [path.name for path in synced] == ["appends-1"] * 2
+        goes_on.set()

@@ -1,0 +1,156 @@
+"""One sync makes the small appends of many logs durable (rule 72)."""
+
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from millpond.wire.record import TopicPartition
+from millpond_broker.storage import appending
+from millpond_broker.storage import journal as journal_module
+from millpond_broker.storage.directory import DataDirectory
+from millpond_broker.storage.group_commit import GroupCommit
+from millpond_broker.storage.journal import Journal, journal_files
+from millpond_broker.storage.log import Log
+from tests.sim.disk import SimFiles, SimulatedCrash
+from tests.support.builders.storage import batch, begun, contents, disk, expected, fill, per_segment, tiny
+
+DATA = Path("/data")
+
+
+class Broker:
+    """Three logs and their journal, as after a start."""
+
+    def __init__(self, files, options=None):
+        self.files = files
+        directory = DataDirectory.open(files, DATA, role="broker", new_id="disk")
+        self.journal = Journal(files, DATA, directory.partitions)
+        self.commit = GroupCommit(files, directory.partitions, one_by_one_max=3)
+        self.paths = [directory.partitions / f"orders-{number}" for number in range(3)]
+        self.options, self.logs = replace(options or tiny(), postpones_files=True), []
+
+    def open(self):
+        for number, path in enumerate(self.paths):
+            self.journal.release(path)
+            self.logs.append(Log.open(self.files, path, TopicPartition("orders", number), self.options))
+        return self
+
+    def write(self, records=2):
+        """Append to all logs, and sync them. Return how many the journal was asked for."""
+        for log in self.logs:
+            fill(log, records)
+        small = [log for log in self.logs if self.journal.has_room and log.fits_journal(self.journal.device)]
+        others = [begun(log) for log in self.logs if log not in small]
+        results = self.journal.sync([log.begin_sync(for_journal=True) for log in small]) if small else []
+        for result in (*results, *self.commit.sync(others)):
+            result.settle()
+        for log in self.logs:
+            log.postponed.catch_up()
+            log.note_written()
+        return len(small)
+
+    def check_after_a_power_loss(self):
+        self.files.crash()
+        after = Broker(self.files, self.options).open()
+        assert not journal_files(self.files, DATA)
+        for old, new in zip(self.logs, after.logs, strict=True):
+            assert new.corruption is None
+            assert old.durable_end <= new.log_end
+            assert contents(new) == expected(0, new.log_end)
+
+
+def test_a_round_takes_one_sync_and_its_records_survive_a_power_loss():
+    broker, synced = Broker(disk()).open(), []
+    broker.write()
+    broker.files.on_sync = synced.append
+    assert [broker.write() for _ in range(4)] == [3] * 4
+    assert synced == [DATA / "appends-1"] * 4
+    assert [log.durable_end for log in broker.logs] == [10] * 3
+    broker.check_after_a_power_loss()
+
+
+@pytest.mark.parametrize("dies_first", [False, True])
+def test_nothing_durable_is_lost_wherever_the_power_fails(monkeypatch, dies_first):
+    """Also between segments and files of the journal, and in the start after the process has died."""
+    monkeypatch.setattr(journal_module, "FILE_BYTES", 1000)
+    for operations in range(1000):
+        broker = Broker(disk(operations), per_segment(7, 8)).open()
+        broker.files.crash_after(operations)
+        with suppress(SimulatedCrash):
+            for turn in range(6):
+                broker.write()
+                if turn in (2, 4):
+                    broker.journal.write_back()
+            break
+        if dies_first:
+            broker.files.kill()
+            broker.files.crash_after(operations % 12)
+            with suppress(SimulatedCrash):
+                Broker(broker.files, broker.options).open()
+        broker.check_after_a_power_loss()
+    assert 50 < operations < 999
+
+
+def test_a_failed_journal_confirms_nothing_and_fails_no_log():
+    broker = Broker(disk()).open()
+    broker.write()
+    broker.files.fail_next_sync(DATA / "appends-1")
+    assert broker.write() == 3
+    assert [(log.durable_end, log.failure) for log in broker.logs] == [(2, None)] * 3
+    broker.journal.write_back()
+    assert broker.write() == 0, "it lacks the copy of what has failed"
+    assert broker.write() == 3
+    assert [log.durable_end for log in broker.logs] == [8] * 3
+    broker.check_after_a_power_loss()
+
+
+def test_pages_that_a_failed_sync_has_lost_come_back_from_the_journal():
+    """Rule 40: a second sync of the segments would succeed without them."""
+    broker = Broker(disk()).open()
+    broker.write()
+    broker.files.fail_next_sync()
+    with pytest.raises(OSError, match="Input/output"):
+        broker.journal.write_back()
+    assert all(map(broker.journal.holds, broker.paths))
+    broker.files.evict()
+    broker.journal.write_back()
+    assert broker.journal.is_empty
+    broker.check_after_a_power_loss()
+
+
+def test_a_start_without_room_keeps_the_journal_until_there_is_some():
+    broker = Broker(files := disk()).open()
+    broker.write()
+    files.crash()
+    for log in broker.logs:
+        files.cut(log.directory / f"{0:020d}.log", 0)  # as the power loss may have
+    files.capacity_bytes = 0
+    started = Broker(files)
+    with pytest.raises(OSError, match="No space"):
+        started.open()
+    files.capacity_bytes = None
+    assert [log.log_end for log in started.open().logs] == [2] * 3
+
+
+def test_beyond_its_bounds_logs_sync_their_own_files(monkeypatch):
+    monkeypatch.setattr(journal_module, "FILE_BYTES", 1)
+    broker = Broker(disk()).open()
+    assert [broker.write() for _ in range(4)] == [3, 3, 0, 0]
+    assert broker.journal.is_full
+    broker.journal.write_back()
+    broker.logs[0].append([batch(bytes(appending.JOURNALED_BYTES_MAX))], 3)
+    assert broker.write() == 2
+    broker.journal.write_back()
+    broker.files.capacity_bytes = journal_module.FREE_BYTES_MIN
+    broker.write()
+    assert not broker.journal.has_room
+    assert not journal_files(broker.files, DATA)
+
+
+def test_it_takes_no_log_on_another_device_and_none_without_syncfs():
+    broker = Broker(disk()).open()
+    broker.files.mount(broker.paths[0])
+    assert broker.write() == 2
+    assert Broker(SimFiles(Random(0), whole_system_sync=False)).journal.device is None
