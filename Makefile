@@ -17,6 +17,7 @@ NEMESIS ?= all
 CHAOS_ARGS ?=
 COMPARE_ARGS ?=
 BENCH_ARGS ?=
+ON_CLOUD = $(if $(CLOUD),--sync-ms 2)
 
 # `make search` begins at a seed that no earlier search had, unless FIRST is given, and upgrades from these versions.
 SEARCH_SEEDS ?= 200
@@ -279,18 +280,18 @@ bench-queues: ## only the work queues of `make compare`, on three nodes
 bench-cloud: $(VENV)/.installed-dev ## sends under the cloud profile, with a slow disk, a kill, replays and a neighbour: BENCH_ARGS=--help
 	$(BIN)/python -m bench.cloud $(BENCH_ARGS)
 
-bench-tasks: $(VENV)/.installed-dev ## millpond.tasks beside Celery and Dramatiq, and the memory for a million results: 6 minutes; BENCH_ARGS=--help
+bench-tasks: $(VENV)/.installed-dev ## millpond.tasks beside Celery and Dramatiq, and the memory for a million results: 6 minutes; CLOUD=1 with syncs of 2 ms; BENCH_ARGS=--help
 	-@$(MAKE) --no-print-directory .peers/.servers
 	$(BIN)/python $(PIP_INSTALL) 'redis[hiredis]>=5.2,<8' 'pika>=1.3,<2' 'dramatiq>=2,<3'
-	PATH="$$PATH:$(CURDIR)/.peers/conda/bin" $(BIN)/python -m bench.tasks $(BENCH_ARGS)
+	PATH="$$PATH:$(CURDIR)/.peers/conda/bin" $(BIN)/python -m bench.tasks $(ON_CLOUD) $(BENCH_ARGS)
 
 failover: $(VENV)/.installed-dev ## KILLS=n times SIGKILL of a leader: until the next acknowledged write, and is all read
 	$(BIN)/python -m bench.failover --kills $(KILLS)
 
-compare: $(VENV)/.installed-dev ## this product beside Kafka, NATS, Redis and RabbitMQ, as far as they can be had: 25 minutes, or QUICK=1; to compare.json and compare.svg
+compare: $(VENV)/.installed-dev ## this product beside Kafka, NATS, Redis and RabbitMQ, as far as they can be had: half an hour, or QUICK=1, or CLOUD=1 for only the slower disk; to compare.json and compare.svg
 	-@$(MAKE) --no-print-directory --keep-going .kafka/.installed .peers/.nats .peers/.servers
 	$(BIN)/python $(PIP_INSTALL) 'redis[hiredis]>=5.2,<8' 'nats-py>=2.10,<3' 'pika>=1.3,<2'
-	PATH="$(CURDIR)/.peers:$$PATH:$(CURDIR)/.peers/conda/bin" $(BIN)/python -m bench.compare $(if $(QUICK),--quick) $(COMPARE_ARGS)
+	PATH="$(CURDIR)/.peers:$$PATH:$(CURDIR)/.peers/conda/bin" $(BIN)/python -m bench.compare $(if $(QUICK),--quick) $(ON_CLOUD) $(COMPARE_ARGS)
 
 figures: compare ## measure what docs/about/benchmarks.md has, and write it there: half an hour, on a quiet machine
 	$(BIN)/python -m bench.targets

@@ -23,7 +23,7 @@ Measured = Mapping[str, Any]
 
 
 def compared(found: Sequence[Measured], machine: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the lines of a table for each setting that has all works, and of one for the other settings."""
+    """Yield the lines of a table for each setting with all works or a slower disk, and of one for the other settings."""
     versions = {each["system"]: each["version"] for each in found if each["system"] not in YARDSTICKS}
     names = " | ".join(name if name == OURS else f"{name} {version}" for name, version in versions.items())
     rule = f"|{' --- |' * (len(versions) + 1)}"
@@ -36,12 +36,12 @@ def compared(found: Sequence[Measured], machine: Mapping[str, Any]) -> Iterator[
     built = "with" if machine["python_is_optimized"] else "without"
     yield f"On {machine['cores']} cores ({machine['model']}) that servers and clients share, with Python"
     yield f"{machine['python']}, built {built} `--enable-optimizations`."
-    whole = [setting for setting in SETTINGS if len(setting.works) == len(WORKS)]
-    for setting in map(str, whole):
+    whole = [setting for setting in SETTINGS if len(setting.works) == len(WORKS) or setting.sync_ms]
+    for setting, works in ((str(each), each.works) for each in whole):
         yield f"\n| {setting} | {names} |\n{rule}"
         yield from (
-            line(work.title + "; median, p99" * work.is_latency, setting, name, _figure)
-            for name, work in WORKS.items()
+            line(WORKS[name].title + "; median, p99" * WORKS[name].is_latency, setting, name, _figure)
+            for name in works
         )
         title = "the servers' CPU time for a million records, a call for each"
         yield line(title, setting, "each", lambda each: f"{two_digits(each['server_cpu_seconds'])} s")
