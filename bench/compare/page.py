@@ -23,7 +23,7 @@ Measured = Mapping[str, Any]
 
 
 def compared(found: Sequence[Measured], machine: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the lines of a table for each setting with all works or a slower disk, and of one for the other settings."""
+    """Yield the lines of a table for each setting with all works or a slower disk, and of one for others."""
     versions = {each["system"]: each["version"] for each in found if each["system"] not in YARDSTICKS}
     names = " | ".join(name if name == OURS else f"{name} {version}" for name, version in versions.items())
     rule = f"|{' --- |' * (len(versions) + 1)}"

@@ -154,3 +154,15 @@ def test_it_takes_no_log_on_another_device_and_none_without_syncfs():
     broker.files.mount(broker.paths[0])
     assert broker.write() == 2
     assert Broker(SimFiles(Random(0), whole_system_sync=False)).journal.device is None
+
+
+def test_a_stored_journal_stays_readable():
+    """Its record has the bytes "new" for position 3 of t/0.log. Half of another one follows."""
+    record = bytes.fromhex("d88dca9c180000000700030000000000000003000000742f302e6c6f676e6577")
+    files = Broker(disk()).files
+    files.make_directory(DATA / "partitions/t")
+    files.open(DATA / "partitions/t/0.log", create=True).write_at(0, [b"old"])
+    files.open(DATA / "appends-7", create=True).write_at(0, [record, record[:-2]])
+    files.kill()
+    Broker(files)
+    assert files.open(DATA / "partitions/t/0.log").read_at(0, 99) == b"oldnew"
