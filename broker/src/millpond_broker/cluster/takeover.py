@@ -33,6 +33,7 @@ from millpond_broker.storage.cluster_record import (
 )
 from millpond_broker.storage.directory import DataDirectory, partition_of
 from millpond_broker.storage.files import Files
+from millpond_broker.storage.journal import Journal
 from millpond_broker.storage.missing import describe_loss
 from millpond_broker.system import Blocking
 
@@ -174,6 +175,7 @@ async def losses_of(
     """Return the gaps found by verifying the logs of known topics. Logs are verified one after another, so
     that an interrupt need not wait for all of them. Raises StorageFailed.
     """
+    await on_disk(disk, directory, lambda: Journal(files, directory).retire())
     found = []
     for (topic_id, number), name in logs.items():
         if topic_id in image.topics:

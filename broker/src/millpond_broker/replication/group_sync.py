@@ -199,7 +199,7 @@ class Syncer:
         is_running, device = self._rounds["journal"], self.journal.device
         if not is_running:  # they may have grown while they waited
             self._due, self._for_journal = self._for_journal | self._due, {}
-        if device is None or not self.journal.has_room:
+        if not self.journal.has_room:
             return
         small = [each for each in self._due if each.log is not None and each.log.fits_journal(device)]
         if is_running or len(small) >= JOURNAL_LOGS_MIN:

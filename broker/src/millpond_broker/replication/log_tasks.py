@@ -420,6 +420,10 @@ class LogWork:
         await self._for_each_partition(
             partitions, lambda partition: self._close(partition, partitions[partition])
         )
+        try:
+            await self._disk.run(self._syncer.journal.retire)
+        except OSError as error:  # the next start does it
+            event(_log, logging.ERROR, "journal_not_written_back", error=str(error))
         if self._inventory is not None and None not in partitions.values():
             try:
                 await self._disk.run(self._inventory.close)
@@ -440,6 +444,7 @@ class LogWork:
             try:
                 self._syncer.journal.release(log.directory)
             except OSError as error:  # the log is then left as by a crash
+                event(_log, logging.ERROR, "log_not_closed", log=str(log.directory), error=str(error))
                 log.fail(error)
             log.close(broker_epoch)
             if partition.missing is None and log.corruption is None:
@@ -465,7 +470,7 @@ class LogWork:
 
     async def _remove_log_directory(self, where: Path) -> None:
         def remove() -> None:
-            self._syncer.journal.release(where)
+            self._syncer.journal.release(where, is_deleted=True)
             self.inventory.forget(where.name)
             remove_log(self._files, where)
 

@@ -109,6 +109,10 @@ def _may_lose_replicas(before: TopicImage | None, after: TopicImage | None) -> b
     return before is not None and (after is None or after.partitions is not before.partitions)
 
 
+def _report_damage(journal_file: Path) -> None:
+    event(_log, logging.ERROR, "journal_damaged", file=str(journal_file))
+
+
 class ReplicaManager:
     """The replicas on this broker, by (topic id, number). `run` is its task."""
 
@@ -140,7 +144,7 @@ class ReplicaManager:
         """
         self.broker_id = options.broker_id
         self._lacks_descriptors = lacks_descriptors
-        journal = Journal(files, directory.path, directory.partitions)
+        journal = Journal(files, directory, has_threads=group_commit.has_threads, damaged=_report_damage)
         self.syncer = Syncer(group_commit, journal, syncs, clock, metrics, failed=self._log_failed)
         self.has_lease = has_lease
         self.request_sync = self.syncer.request

@@ -4,31 +4,27 @@
 <directory>/lock            locked while open
 <directory>/cluster         document: the cluster to which it belongs, once that is known (`cluster_record`)
 <directory>/pace            written only to time the disk, and never read (rule 54)
-<directory>/appends-<n>     small appends that may not be durable in their logs yet (`journal`)
 <directory>/partitions/     one directory for each partition log
+<directory>/appends-<n>     the journal (`journal`)
 """
 
 from __future__ import annotations
 
 import errno
 import re
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from millpond.wire.errors import (
-    DirectoryInUse,
-    NotADataDirectory,
-    UnsupportedFormat,
-)
+from millpond.wire.errors import DirectoryInUse, NotADataDirectory, UnsupportedFormat
 from millpond.wire.record import TopicPartition
 from millpond_broker.storage.document import DocumentDamaged, read_document, write_document
 from millpond_broker.storage.files import Files, Lock
-from millpond_broker.storage.journal import journal_files, write_back
 from millpond_broker.storage.replacing import remove_outputs
 
-LAYOUT: Final = 1
+LAYOUT: Final = 2
 """The version of the directory layout. Directories with a greater version are refused."""
+LAYOUT_WITHOUT_JOURNAL: Final = 1
+"""That of a directory whose logs are whole without a journal, so that earlier versions may open it."""
 _IDENTITY: Final = "identity"
 LOCK: Final = "lock"
 _PARTITIONS: Final = "partitions"
@@ -51,10 +47,11 @@ class DataDirectory:
     `is_new` means that this start has created it, so nothing can be missing in it.
     """
 
-    def __init__(self, path: Path, directory_id: str, lock: Lock, *, is_new: bool) -> None:
+    def __init__(self, path: Path, identity: dict[str, Any], lock: Lock, *, is_new: bool) -> None:
         self.path = path
         self.is_new = is_new
-        self.directory_id = directory_id
+        self.directory_id: str = identity["directory_id"]
+        self._identity = identity
         self.partitions = path / _PARTITIONS
         self.pace = path / "pace"
         self._lock = lock
@@ -81,7 +78,7 @@ class DataDirectory:
             identity = _read_identity(files, path)
             is_new = identity is None
             if identity is None:
-                identity = {"layout": LAYOUT, "directory_id": new_id, "role": role}
+                identity = {"layout": LAYOUT_WITHOUT_JOURNAL, "directory_id": new_id, "role": role}
                 write_document(files, path / _IDENTITY, _IDENTITY, identity)
             if identity["role"] != role:
                 raise NotADataDirectory(
@@ -90,14 +87,18 @@ class DataDirectory:
             if not files.exists(path / _PARTITIONS):
                 files.make_directory(path / _PARTITIONS)
                 files.sync_directory(path)
-            if journal_files(files, path):  # before anybody reads a log (rule 72)
-                with suppress(OSError):  # the logs that it holds then do not open, and others can make room
-                    write_back(files, path, path / _PARTITIONS)
-                files.sync_directory(path)  # also after an error: a file that is gone must not return
         except BaseException:  # releases the lock in every case; re-raised
             lock.release()
             raise
-        return cls(path, identity["directory_id"], lock, is_new=is_new)
+        return cls(path, identity, lock, is_new=is_new)
+
+    def note_journal(self, files: Files, *, is_used: bool) -> None:
+        """Durably shut out the versions that would ignore a journal, or let them in again. Raises OSError."""
+        wanted = self._identity | {"layout": LAYOUT if is_used else LAYOUT_WITHOUT_JOURNAL}
+        if wanted != self._identity:
+            self._identity = wanted | {"layout": None}  # unknown if the write fails
+            write_document(files, self.path / _IDENTITY, _IDENTITY, wanted)
+            self._identity = wanted
 
     def log_directory(self, partition: TopicPartition, topic_id: str) -> Path:
         """Return the directory of a partition's log. The topic id distinguishes a topic from a deleted one of

@@ -90,6 +90,7 @@ class GroupCommit:
         threads: SideBySide | None = None,
     ) -> None:
         self._threads = threads
+        self.has_threads: Final = threads is not None
         self._one_by_one_max = one_by_one_max
         self._file_systems: dict[int | None, FileSystem | None] = {}
         for path in (directory, *(directory / name for name in files.list(directory))):

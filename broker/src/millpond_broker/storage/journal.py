@@ -1,69 +1,77 @@
 """The journal of a broker's small appends: one write and one sync make those of many logs durable (rule 72).
 
-<data directory>/appends-<n>    records: a checksum, a length, and pieces of segments with their positions
-
-A piece is a copy of bytes that its segment has in the page cache. *Writing back* puts all pieces into their
-segments once more, syncs those, and removes the files. That is the same after a crash and while the broker
-runs, so it does not matter what became of the segments' pages meanwhile. The invariant is:
+Its files are `<data directory>/appends-<n>`, and have copies of bytes that segments have in the page cache.
+*Writing back* puts all copies into their segments once more, syncs those, and removes the files. That is the
+same after a crash and while the broker runs, so it does not matter what became of the segments' pages
+meanwhile. The invariant is:
 
     while the journal holds a log, the bytes of its segments change only by appends
 
-So pieces can be written back in any order and any number of times, and a segment that is missing was deleted.
+So copies can be written back in any order and any number of times, and a segment that is missing was deleted.
 """
 
 from __future__ import annotations
 
 import errno
 import re
-import struct
 import threading
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
-from crc32c import crc32c
-
+from millpond_broker.storage.atomic_file import put_in_place, write_beside
+from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.files import File, Files
 from millpond_broker.storage.group_commit import NotJournaled, PendingSync, Synced, sync_result
+from millpond_broker.storage.journal_file import Piece, pack, unpack
 from millpond_broker.storage.prepared import FREE_BYTES_MIN
+from millpond_broker.storage.side_by_side import SideBySide
 
-FILE_BYTES: Final = 8 << 20
-"""A file of this size is due to be written back. That costs one operation of the disk for each log."""
+FILE_BYTES: Final = 16 << 20
+"""A file of this size is due to be written back. That costs one sync for each log."""
 FILES_MAX: Final = 2
 """One is written back while the other takes records. If that is full too, logs sync their own files."""
 
-_NAME: Final = re.compile(r"appends-([0-9]+)")
-_RECORD: Final = struct.Struct("<II")
-"""The checksum of all that follows it in the record, and the length of the pieces."""
-_PIECE: Final = struct.Struct("<HQI")
-"""The length of the segment's path below the directory of logs, the position, and the length of the bytes."""
+_NAME: Final = re.compile(r"appends-([0-9]+)(\.new)?")
+
+_Copies = dict[str, dict[int, bytes | memoryview]]
+"""By the path of a segment below the directory of logs, and by position."""
 
 
 class Journal:
     """The journal of an open data directory. All methods that block are thread-safe."""
 
-    def __init__(self, files: Files, directory: Path, logs: Path) -> None:
-        """Take over what an earlier start has left. `logs` is the directory of the logs. Raises OSError."""
+    def __init__(
+        self,
+        files: Files,
+        directory: DataDirectory,
+        *,
+        has_threads: bool = False,
+        damaged: Callable[[Path], None] = lambda _path: None,
+    ) -> None:
+        """Take over what an earlier start has left. If it `has_threads`, it writes back side by side.
+        `damaged` is told, in any thread, of a file that has lost records. Raises OSError.
+        """
         self._files = files
         self._directory = directory
-        self._logs = logs
-        self._prefix_length = len(str(logs)) + 1
-        self.device: int | None = None
-        """That of the logs that it takes. None if one call cannot sync them all, so that it takes none."""
-        if (file_system := files.file_system(logs)) is not None:
-            file_system.close()
-            self.device = files.device(logs)
+        self._has_threads = has_threads
+        self._damaged = damaged
+        self._prefix_length = len(str(directory.partitions)) + 1
+        self.device: Final = files.device(directory.path)
+        """It takes only logs on this one. Another could be absent at a start, and its logs seem deleted."""
         self._writing = threading.Lock()
         """Guards the following."""
         self._file: File | None = None
         self._size_bytes = 0
-        # The numbers of the latest file, and of the latest one that is gone.
-        left = journal_files(files, directory)
+        # The numbers of the latest file, and of the latest one that was written back.
+        left = journal_files(files, directory.path)
         self._latest, self._written_back = max(left.values(), default=0), 0
-        # By the name of a log, the latest file that may have pieces of it.
-        self._held = {name.decode().partition("/")[0]: self._latest for name in _read(files, left)}
+        # The segments that were copied since the last write-back began.
+        self._segments = set(self._read(left))
+        # By the name of a log, the latest file that may have copies of it.
+        self._held = dict.fromkeys(map(_log_of, self._segments), self._latest)
         self._is_paused = bool(left)
         self._writing_back = threading.Lock()
 
@@ -84,76 +92,137 @@ class Journal:
         return self._size_bytes >= FILE_BYTES or self._latest - self._written_back >= FILES_MAX
 
     def holds(self, log: Path) -> bool:
-        """Whether it may have pieces of the log in this directory."""
+        """Whether it may have copies of the log in this directory."""
         return log.name in self._held
+
+    def _path(self, number: int) -> Path:
+        return self._directory.path / f"appends-{number}"
+
+    # --- writing ----------------------------------------------------------------------------------------
 
     def sync(self, pending: Sequence[PendingSync]) -> list[Synced]:
         """As `GroupCommit.sync`, for syncs that have their `unsynced` bytes. An error is NotJournaled."""
-        parts, names = [], []
-        for each in pending:
-            assert each.unsynced is not None, "others sync their own files"
-            (position, data), name = each.unsynced, str(each.path)[self._prefix_length :]
-            names.append(name.partition("/")[0])
-            parts += (_PIECE.pack(len(path := name.encode()), position, len(data)), path, data)
-        error = None
+        pieces = [Piece(str(it.path)[self._prefix_length :], *it.unsynced) for it in pending if it.unsynced]
+        assert len(pieces) == len(pending), "others sync their own files"
+        record, error = pack(pieces, self._directory.directory_id), None
         with self._writing:
             try:
-                self._write(b"".join(parts), names)
+                self._write(record, [each.segment for each in pieces])
             except OSError as failed:  # a failed sync is never repeated on the same file (rule 40)
                 error, self._is_paused = NotJournaled(failed.errno, str(failed)), True
                 self._close_file()
         return [sync_result(each, error, is_alone=False) for each in pending]
 
-    def _write(self, pieces: bytes, names: list[str]) -> None:
+    def _write(self, record: bytes, segments: list[str]) -> None:
         if self._size_bytes >= FILE_BYTES:
             self._close_file()
         if is_new := self._file is None:
-            if self._files.free_bytes(self._directory) < FREE_BYTES_MIN:  # a start needs room to write back
-                raise OSError(errno.ENOSPC, "little space is left", str(self._directory))
+            if self._files.free_bytes(self._directory.path) < FREE_BYTES_MIN:  # a start needs room for it
+                raise OSError(errno.ENOSPC, "little space is left")
+            self._directory.note_journal(self._files, is_used=True)
             self._latest += 1
-            self._file = self._files.open(self._directory / f"appends-{self._latest}", create=True)
+            self._file = self._files.open(self._path(self._latest), create=True)
         assert self._file is not None, "it was opened"
-        self._held.update(dict.fromkeys(names, self._latest))  # first: a write that fails may be found, too
-        checksum = crc32c(pieces, crc32c(len(pieces).to_bytes(4, "little")))
-        size_bytes = _RECORD.size + len(pieces)
-        if self._file.write_at(self._size_bytes, (_RECORD.pack(checksum, len(pieces)), pieces)) < size_bytes:
+        self._segments.update(segments)  # first: a write that fails may be found, too
+        self._held.update(dict.fromkeys(map(_log_of, segments), self._latest))
+        if self._file.write_at(self._size_bytes, (record,)) < len(record):
             raise OSError(errno.ENOSPC, "short write")
         self._file.sync()
         if is_new:
-            self._files.sync_directory(self._directory)
-        elif not self._file.is_at(self._directory / f"appends-{self._latest}"):
+            self._files.sync_directory(self._directory.path)
+        elif not self._file.is_at(self._path(self._latest)):
             raise OSError(errno.ENOENT, "the file was removed")
-        self._size_bytes += size_bytes
+        self._size_bytes += len(record)
 
     def _close_file(self) -> None:
         file, self._file, self._size_bytes = self._file, None, 0
         if file is not None:
             file.close()
 
-    def release(self, log: Path) -> None:
-        """Let the log in this directory change in other ways than by appends. Until it has, none of the
-        bytes that change may be passed to `sync`. Raises OSError.
-        """
-        if self.holds(log):
-            self.write_back(log)
-
-    def write_back(self, needed_by: Path | None = None) -> None:
-        """Make all that it has so far durable in the segments, and drop it. Raises OSError."""
-        with self._writing_back:
-            if needed_by is not None and not self.holds(needed_by):  # another thread has done it meanwhile
-                return
-            with self._writing:
-                self._close_file()
-                last = self._latest
-            write_back(self._files, self._directory, self._logs, last)
-            with self._writing:
-                self._held = {name: number for name, number in self._held.items() if number > last}
-                self._written_back, self._is_paused = last, False
-
     def close(self) -> None:
         """Close its file. The next start writes back what is left."""
         with self._writing:
             self._close_file()
+
+    # --- writing back -----------------------------------------------------------------------------------
+
+    def release(self, log: Path, *, is_deleted: bool = False) -> None:
+        """Let the log in this directory change in other ways than by appends. Until it has, none of the
+        bytes that change may be passed to `sync`. Raises OSError, unless only a log that `is_deleted` fails.
+        """
+        if self.holds(log):
+            with self._writing_back:
+                if self.holds(log):  # unless another thread has done it meanwhile
+                    error = self._write_back(log.name if is_deleted else None).get(log.name)
+                    if error is not None:
+                        raise error
+
+    def write_back(self) -> None:
+        """Make all that it has so far durable in the segments, and drop it. Raises OSError."""
+        with self._writing_back:
+            for error in self._write_back(None).values():
+                raise error
+
+    def retire(self) -> None:
+        """Write it back for good, so that the directory is whole without it. Raises OSError."""
+        if not self.is_empty:
+            self.write_back()
+        self._directory.note_journal(self._files, is_used=False)
+
+    def _write_back(self, deleted: str | None) -> dict[str, OSError]:
+        """Return the errors of the logs whose copies have to stay. They hold up no other log."""
+        with self._writing:
+            self._close_file()
+            last, touched = self._latest, set(self._segments)
+        paths = [path for path, at in journal_files(self._files, self._directory.path).items() if at <= last]
+        # Segments are synced even if somebody has removed their copies.
+        copies = {segment: {} for segment in sorted(touched)} | self._read(paths)
+        errors = {it: error for it, error in self._write_segments(copies).items() if _log_of(it) != deleted}
+        if errors:
+            kept = (Piece(segment, *copy) for segment in errors for copy in copies[segment].items())
+            write_beside(self._files, self._path(last), pack(kept, self._directory.directory_id))
+            put_in_place(self._files, self._path(last))
+        for path in paths:
+            if not (errors and path == self._path(last)):
+                with suppress(FileNotFoundError):
+                    self._files.unlink(path)
+        self._files.sync_directory(self._directory.path)
+        failed = {_log_of(segment): error for segment, error in errors.items()}
+        with self._writing:
+            self._held = {log: at for log, at in self._held.items() if at > last or log in failed}
+            self._segments = {it for it in self._segments if _log_of(it) in self._held}
+            self._written_back, self._is_paused = last, bool(errors)
+        return failed
+
+    def _read(self, paths: Iterable[Path]) -> _Copies:
+        copies: _Copies = defaultdict(dict)
+        for path in paths:
+            with closing(self._files.open(path)) as file:
+                content = file.read_at(0, file.size())
+            for piece in unpack(content, self._directory.directory_id):
+                if piece is None:
+                    self._damaged(path)
+                else:
+                    copies[piece.segment][piece.position] = piece.data
+        return copies
+
+    def _write_segments(self, copies: _Copies) -> dict[str, OSError]:
+        """Each is synced by itself: syncfs would wait for other programs, and not say which has failed."""
+
+        def write(segment: str) -> OSError | None:
+            try:
+                with closing(self._files.open(self._directory.partitions / segment)) as file:
+                    _rewrite(file, copies[segment])
+            except OSError as error:
+                return None if error.errno == errno.ENOENT else error
+            return None
+
+        if self._has_threads:
+            with closing(SideBySide()) as threads:
+                found = threads.map(write, list(copies))
+        else:
+            found = [*map(write, copies)]
+        return {segment: error for segment, error in zip(copies, found, strict=True) if error is not None}
 
 
 def journal_files(files: Files, directory: Path) -> dict[Path, int]:
@@ -162,66 +231,20 @@ def journal_files(files: Files, directory: Path) -> dict[Path, int]:
     return {directory / each[0]: int(each[1]) for each in matches if each is not None}
 
 
-def write_back(files: Files, directory: Path, logs: Path, last: int | None = None) -> None:
-    """Write the journal's files up to number `last`, or all, into the segments, and remove them. Durable
-    when it returns. After an OSError, it can be repeated.
-    """
-    paths = [
-        path for path, number in journal_files(files, directory).items() if last is None or number <= last
-    ]
-    segments = _read(files, paths)
-    with ExitStack() as stack:
-        file_system = files.file_system(logs) if len(segments) > 1 else None  # before any write can fail
-        if file_system is not None:
-            stack.callback(file_system.close)
-        device = None if file_system is None else files.device(logs)
-        for name, pieces in segments.items():
-            with suppress(FileNotFoundError), closing(files.open(logs / name.decode())) as file:
-                _rewrite(file, pieces)
-                if file.device() != device:
-                    file.sync()
-        if file_system is not None:
-            file_system.sync()
-    for path in paths:
-        files.unlink(path)
-    files.sync_directory(directory)
+def _log_of(segment: str) -> str:
+    return segment.partition("/")[0]
 
 
-def _read(files: Files, paths: Iterable[Path]) -> dict[bytes, dict[int, memoryview]]:
-    """Return the pieces in these files, by segment and position."""
-    segments: defaultdict[bytes, dict[int, memoryview]] = defaultdict(dict)
-    for path in paths:
-        with closing(files.open(path)) as file:
-            for name, position, data in _pieces(memoryview(file.read_at(0, file.size()))):
-                segments[name][position] = data
-    return segments
-
-
-def _pieces(content: memoryview) -> Iterator[tuple[bytes, int, memoryview]]:
-    """Yield the pieces of a file's records, up to one that a crash has interrupted."""
-    at = 0
-    while at + _RECORD.size <= len(content):
-        checksum, size_bytes = _RECORD.unpack_from(content, at)
-        end = at + _RECORD.size + size_bytes
-        if end > len(content) or crc32c(content[at + 4 : end]) != checksum:
-            return
-        at += _RECORD.size
-        while at < end:
-            name_bytes, position, data_bytes = _PIECE.unpack_from(content, at)
-            start = at + _PIECE.size + name_bytes
-            yield bytes(content[at + _PIECE.size : start]), position, content[start : start + data_bytes]
-            at = start + data_bytes
-
-
-def _rewrite(file: File, pieces: dict[int, memoryview]) -> None:
-    """Write pieces by position, neighbours in one call. Somebody has cut a file that ends before a piece; it
-    stays as short, so that its log finds the loss (rule 15).
+def _rewrite(file: File, copies: dict[int, bytes | memoryview]) -> None:
+    """Write copies, neighbours in one call, and sync them. Where a damaged journal leaves a hole, the log
+    finds it as corruption (rule 15).
     """
     runs: list[tuple[int, bytearray]] = []
-    for position in sorted(pieces):
+    for position in sorted(copies):
         if not runs or runs[-1][0] + len(runs[-1][1]) != position:
             runs.append((position, bytearray()))
-        runs[-1][1].extend(pieces[position])
+        runs[-1][1].extend(copies[position])
     for position, data in runs:
-        if position <= file.size() and file.write_at(position, (memoryview(data),)) < len(data):
+        if file.write_at(position, (memoryview(data),)) < len(data):
             raise OSError(errno.ENOSPC, "short write of a segment")
+    file.sync()

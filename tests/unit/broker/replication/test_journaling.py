@@ -7,6 +7,7 @@ import pytest
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, DeleteTopic
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.replication import group_sync
+from millpond_broker.storage.document import read_document
 from millpond_broker.storage.journal import journal_files
 from tests.support.fakes.brokers import TOPIC, brokers
 from tests.support.waiting import until
@@ -76,6 +77,7 @@ async def test_the_copies_go(when):
         elif when == "at a stop":
             await node._end()
             await node.partitions.close(node.epoch)
+            assert read_document(node.files, node.directory.path / "identity", "identity")["layout"] == 1
         else:
             directory = node.log().directory
             cluster.propose(DeleteTopic(TOPIC))

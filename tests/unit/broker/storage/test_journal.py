@@ -3,7 +3,6 @@
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from random import Random
 
 import pytest
 
@@ -11,13 +10,15 @@ from millpond.wire.record import TopicPartition
 from millpond_broker.storage import appending
 from millpond_broker.storage import journal as journal_module
 from millpond_broker.storage.directory import DataDirectory
+from millpond_broker.storage.document import read_document
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.journal import Journal, journal_files
 from millpond_broker.storage.log import Log
-from tests.sim.disk import SimFiles, SimulatedCrash
+from tests.sim.disk import SimulatedCrash
 from tests.support.builders.storage import batch, begun, contents, disk, expected, fill, per_segment, tiny
 
 DATA = Path("/data")
+FIRST = f"{0:020d}.log"
 
 
 class Broker:
@@ -26,7 +27,8 @@ class Broker:
     def __init__(self, files, options=None):
         self.files = files
         directory = DataDirectory.open(files, DATA, role="broker", new_id="disk")
-        self.journal = Journal(files, DATA, directory.partitions)
+        self.damaged = []
+        self.journal = Journal(files, directory, damaged=self.damaged.append)
         self.commit = GroupCommit(files, directory.partitions, one_by_one_max=3)
         self.paths = [directory.partitions / f"orders-{number}" for number in range(3)]
         self.options, self.logs = replace(options or tiny(), postpones_files=True), []
@@ -54,7 +56,9 @@ class Broker:
     def check_after_a_power_loss(self):
         self.files.crash()
         after = Broker(self.files, self.options).open()
+        after.journal.write_back()  # a file without a whole record holds no log
         assert not journal_files(self.files, DATA)
+        assert not after.damaged
         for old, new in zip(self.logs, after.logs, strict=True):
             assert new.corruption is None
             assert old.durable_end <= new.log_end
@@ -113,7 +117,7 @@ def test_pages_that_a_failed_sync_has_lost_come_back_from_the_journal():
     broker.files.fail_next_sync()
     with pytest.raises(OSError, match="Input/output"):
         broker.journal.write_back()
-    assert all(map(broker.journal.holds, broker.paths))
+    assert sum(map(broker.journal.holds, broker.paths)) == 1
     broker.files.evict()
     broker.journal.write_back()
     assert broker.journal.is_empty
@@ -125,7 +129,7 @@ def test_a_start_without_room_keeps_the_journal_until_there_is_some():
     broker.write()
     files.crash()
     for log in broker.logs:
-        files.cut(log.directory / f"{0:020d}.log", 0)  # as the power loss may have
+        files.cut(log.directory / FIRST, 0)  # as the power loss may have
     files.capacity_bytes = 0
     started = Broker(files)
     with pytest.raises(OSError, match="No space"):
@@ -149,20 +153,73 @@ def test_beyond_its_bounds_logs_sync_their_own_files(monkeypatch):
     assert not journal_files(broker.files, DATA)
 
 
-def test_it_takes_no_log_on_another_device_and_none_without_syncfs():
+def test_it_takes_no_log_on_another_device():
     broker = Broker(disk()).open()
     broker.files.mount(broker.paths[0])
     assert broker.write() == 2
-    assert Broker(SimFiles(Random(0), whole_system_sync=False)).journal.device is None
+
+
+def test_a_segment_that_cannot_be_written_holds_up_only_its_own_log():
+    broker = Broker(files := disk()).open()
+    broker.write()
+    files.crash()
+    bad, *others = broker.paths
+    files.fail_writes(bad / FIRST)
+    started = Broker(files)
+    for path in others:
+        started.journal.release(path)
+    with pytest.raises(OSError, match="Input/output"):
+        started.journal.release(bad)
+    files.crash()
+    files.cut(bad / FIRST, 0)
+    files.heal()
+    broker.check_after_a_power_loss()
+
+
+def test_a_log_that_cannot_be_written_can_be_deleted():
+    broker = Broker(disk()).open()
+    broker.write()
+    broker.files.fail_writes(broker.paths[0] / FIRST)
+    broker.journal.release(broker.paths[0], is_deleted=True)
+    assert broker.journal.is_empty
+    assert not journal_files(broker.files, DATA)
+
+
+def test_a_damaged_record_is_reported_and_those_behind_it_are_kept():
+    broker = Broker(files := disk()).open()
+    for _ in range(3):
+        broker.write()
+    whole = [files.open(path / FIRST).read_at(0, 1 << 20).rstrip(b"\xa5") for path in broker.paths]
+    files.crash()
+    files.flip_bit(DATA / "appends-1", 8 * 40)
+    for path in broker.paths:
+        files.cut(path / FIRST, 0)
+    started = Broker(files).open()
+    assert set(started.damaged) == {DATA / "appends-1"}
+    for log, before in zip(started.logs, whole, strict=True):
+        assert log.corruption is not None
+        assert files.open(log.directory / FIRST).read_at(0, len(before)).endswith(before[-100:])
+
+
+def test_earlier_versions_are_shut_out_until_it_is_retired():
+    """They would open the logs without it, and the next upgrade would write its copies over theirs."""
+    broker = Broker(files := disk()).open()
+    layouts = [read_document(files, DATA / "identity", "identity")["layout"]]
+    broker.write()
+    for step in (files.crash, lambda: Broker(files).journal.retire()):
+        step()
+        layouts.append(read_document(files, DATA / "identity", "identity")["layout"])
+    assert layouts == [1, 2, 1]
+    assert not journal_files(files, DATA)
 
 
 def test_a_stored_journal_stays_readable():
-    """Its record has the bytes "new" for position 3 of t/0.log. Half of another one follows."""
-    record = bytes.fromhex("d88dca9c180000000700030000000000000003000000742f302e6c6f676e6577")
+    """Its record has the bytes "new" for position 3 of t/0.log. Most of another one follows."""
+    record = bytes.fromhex("a76d706a602496d1180000000700030000000000000003000000742f302e6c6f676e6577")
     files = Broker(disk()).files
     files.make_directory(DATA / "partitions/t")
     files.open(DATA / "partitions/t/0.log", create=True).write_at(0, [b"old"])
     files.open(DATA / "appends-7", create=True).write_at(0, [record, record[:-2]])
     files.kill()
-    Broker(files)
+    Broker(files).journal.write_back()
     assert files.open(DATA / "partitions/t/0.log").read_at(0, 99) == b"oldnew"

@@ -110,7 +110,7 @@ def test_a_brokers_directory_is_refused(directory: Path) -> None:
 def test_a_directory_from_the_future_is_refused_untouched(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(layout, "LAYOUT", layout.LAYOUT + 1)
+    monkeypatch.setattr(layout, "LAYOUT_WITHOUT_JOURNAL", layout.LAYOUT + 1)
     made(directory)
     monkeypatch.undo()
     before = contents(directory)

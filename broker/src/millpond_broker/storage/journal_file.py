@@ -1,0 +1,62 @@
+"""The bytes of a journal's file (rule 72).
+
+A *record* is a marker, a checksum, a length, and pieces. A *piece* is the path of a segment below the
+directory of logs, a position, and the bytes that belong there. The checksum also covers the id of the data
+directory, so that the search for the record behind a damaged one cannot mistake a user's bytes for it.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+from crc32c import crc32c
+
+_MARKER: Final = b"\xa7mpj"
+_RECORD: Final = struct.Struct("<4sII")
+_PIECE: Final = struct.Struct("<HQI")
+
+
+class Piece(NamedTuple):
+    """A copy of some bytes of a segment."""
+
+    segment: str
+    position: int
+    data: bytes | memoryview
+
+
+def pack(pieces: Iterable[Piece], directory_id: str) -> bytes:
+    """Return one record."""
+    parts: list[bytes | memoryview] = []
+    for segment, position, data in pieces:
+        parts += (_PIECE.pack(len(name := segment.encode()), position, len(data)), name, data)
+    body = b"".join(parts)
+    return _RECORD.pack(_MARKER, _checksum(body, directory_id), len(body)) + body
+
+
+def unpack(content: bytes, directory_id: str) -> Iterator[Piece | None]:
+    """Yield the pieces of a file, and None where records are damaged. Each record is synced before the next
+    is written, so only the last can be one that a crash has interrupted.
+    """
+    view, at, expected = memoryview(content), 0, 0
+    while 0 <= (at := content.find(_MARKER, at)) <= len(content) - _RECORD.size:
+        _, checksum, size_bytes = _RECORD.unpack_from(content, at)
+        end = at + _RECORD.size + size_bytes
+        if end > len(content) or _checksum(view[end - size_bytes : end], directory_id) != checksum:
+            at += 1
+            continue
+        if at != expected:
+            yield None
+        at, expected = end - size_bytes, end
+        while at < end:
+            name_bytes, position, data_bytes = _PIECE.unpack_from(content, at)
+            start = at + _PIECE.size + name_bytes
+            yield Piece(
+                content[at + _PIECE.size : start].decode(), position, view[start : start + data_bytes]
+            )
+            at = start + data_bytes
+
+
+def _checksum(body: bytes | memoryview, directory_id: str) -> int:
+    return crc32c(body, crc32c(b"%s %d" % (directory_id.encode(), len(body))))
