@@ -39,6 +39,8 @@ class Subscriptions:
         self._directory_id = directory_id
         # The last whole image that was sent, which is shared by brokers that start together.
         self._last_snapshot = SnapshotMessage(0, b"")
+        # The last commands that were sent, between two versions: most observers need the same.
+        self._last_deltas: tuple[int, int, Sequence[Delta]] = (0, 0, ())
 
     async def serve(self, stream: PeerStream) -> None:
         """Send committed metadata until the stream ends."""
@@ -113,8 +115,11 @@ class Subscriptions:
         """Return the messages that bring an observer from version `known` up to `image`."""
         if known >= image.version:
             return []
+        if self._last_deltas[:2] == (known, image.version):
+            return self._last_deltas[2]
         commands = self._deltas_since(image, known)
         if commands is not None:
+            self._last_deltas = known, image.version, commands
             return commands
         if (
             self._last_snapshot.version > known

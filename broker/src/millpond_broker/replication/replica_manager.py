@@ -104,10 +104,6 @@ class ReplicaManagerOptions:
     scrub: ScrubOptions = field(default_factory=ScrubOptions)
 
 
-def _may_lose_replicas(before: TopicImage | None, after: TopicImage | None) -> bool:
-    return before is not None and (after is None or after.partitions is not before.partitions)
-
-
 class ReplicaManager:
     """The replicas on this broker, by (topic id, number). `run` is its task."""
 
@@ -423,17 +419,40 @@ class ReplicaManager:
             if not was_registered:
                 self._note_losses_reported()
             has_new_level = image.feature_level != before.feature_level
-            is_new = not was_registered or has_new_level or image.brokers is not before.brokers
-            known = {} if is_new else before.topics
-            changed = list(image.topics) if is_new else changed_topics(before, image)
-            for topic_id in changed:
-                if (topic := image.topics.get(topic_id)) is not None:
-                    for number, state in topic.changed_since(known.get(topic_id)):
-                        self._assign_role((topic_id, number), topic, state)
-            if is_new or any(_may_lose_replicas(known.get(key), image.topics.get(key)) for key in changed):
-                for key in [key for key in self._held if not self._is_assigned_here(key)]:
-                    self._drop_partition(self._held[key])
+            self._follow_changes(before if was_registered and not has_new_level else EMPTY)
         self._signal_progress()
+
+    def _follow_changes(self, before: MetadataImage) -> None:
+        """Assign the roles that may have changed since an image, and drop the replicas that are gone."""
+        image, me = self._image, self._options.broker_id
+        has_other_brokers = image.brokers is not before.brokers
+        shared = self._shared_with_changed_brokers(before) if has_other_brokers else {}
+        may_lose_replicas = has_other_brokers
+        for topic_id in image.topics if has_other_brokers else changed_topics(before, image):
+            if (topic := image.topics.get(topic_id)) is None:
+                may_lose_replicas = True
+                continue
+            numbers = shared.get(topic_id, set())
+            for number, state in topic.changed_since(before.topics.get(topic_id)):
+                if me in state.replicas:
+                    numbers.add(number)
+                elif (topic_id, number) in self._held:
+                    may_lose_replicas = True
+            for number in sorted(numbers):
+                self._assign_role((topic_id, number), topic, topic.partitions[number])
+        if may_lose_replicas:
+            for key in [key for key in self._held if not self._is_assigned_here(key)]:
+                self._drop_partition(self._held[key])
+
+    def _shared_with_changed_brokers(self, before: MetadataImage) -> dict[bytes, set[int]]:
+        """Return the numbers of the partitions here that have a replica on a broker that has changed."""
+        brokers = self._image.brokers
+        changed = {at for at in (*brokers, *before.brokers) if brokers.get(at) is not before.brokers.get(at)}
+        shared: dict[bytes, set[int]] = {}
+        for key in self._held:
+            if (found := self._state_of(key)) is not None and not changed.isdisjoint(found[1].replicas):
+                shared.setdefault(key[0], set()).add(key[1])
+        return shared
 
     def _note_losses_reported(self) -> None:
         """Note that the registration has reported the records that recovery removed."""

@@ -196,20 +196,17 @@ def _with_reported_losses(
     reports = {(cut.topic_id, cut.partition): cut for cut in command.cuts}
     was_clean = command.previous_epoch == before.epoch
     can_compare = image.feature_level >= COMPARISON_LEVEL
-    broker_id, topics = command.broker_id, {}
-    for topic_id, topic in image.topics.items():
-        may_lose_acknowledged = topic.config.flush == "interval"
-        partitions = []
-        for number, old in enumerate(topic.partitions):
-            report = reports.get((topic_id, number))
-            is_unclean = report is not None or not was_clean
-            new = after_unclean_stop(old, broker_id) if is_unclean and can_compare else old
-            lost_seat = may_lose_acknowledged and is_unclean and broker_id not in new.unverified
-            new = after_registration(new, broker_id, report, image.brokers, lost_seat=lost_seat)
-            partitions.append(as_one_change(old, new))
-        if any(new is not old for new, old in zip(partitions, topic.partitions, strict=True)):
-            topics[topic_id] = replace(topic, partitions=tuple(partitions))
-    return with_topics(image, topics.values())
+    broker_id = command.broker_id
+
+    def change(topic: TopicImage, number: int, old: PartitionImage) -> PartitionImage:
+        report = reports.get((topic.topic_id, number))
+        is_unclean = report is not None or not was_clean
+        new = after_unclean_stop(old, broker_id) if is_unclean and can_compare else old
+        lost_seat = topic.config.flush == "interval" and is_unclean and broker_id not in new.unverified
+        new = after_registration(new, broker_id, report, image.brokers, lost_seat=lost_seat)
+        return as_one_change(old, new)
+
+    return map_partitions(image, broker_id, change)
 
 
 def fence_broker(image: MetadataImage, index: int, command: FenceBroker) -> tuple[MetadataImage, Applied]:
@@ -231,14 +228,14 @@ def unfence_broker(image: MetadataImage, index: int, command: UnfenceBroker) -> 
     changed = with_broker(image, replace(broker, state=BrokerState.RUNNING, since=index))
     alive, brokers, broker_id = running(changed), changed.brokers, broker.broker_id
 
-    def change(topic: TopicImage, old: PartitionImage) -> PartitionImage:
+    def change(topic: TopicImage, _number: int, old: PartitionImage) -> PartitionImage:
         if old.leader is not None or (broker_id not in old.isr and broker_id not in old.elr):
             return old
         after = with_losses_settled(old, brokers)
         after = with_leader_if_possible(after, alive, topic.min_insync_of(len(old.replicas)))
         return as_one_change(old, after)
 
-    return map_partitions(changed, change), Applied()
+    return map_partitions(changed, broker_id, change), Applied()
 
 
 def stop_broker(image: MetadataImage, index: int, command: StopBroker) -> tuple[MetadataImage, Applied]:
@@ -256,12 +253,12 @@ def stop_broker(image: MetadataImage, index: int, command: StopBroker) -> tuple[
 def _without_broker(image: MetadataImage, broker_id: int, *, keep_last: bool) -> MetadataImage:
     alive = running(image)
 
-    def change(topic: TopicImage, old: PartitionImage) -> PartitionImage:
+    def change(topic: TopicImage, _number: int, old: PartitionImage) -> PartitionImage:
         if broker_id not in old.isr or (keep_last and not any(member in alive for member in old.isr)):
             return old
         return without_isr_member(old, broker_id, alive, topic.min_insync_of(len(old.replicas)))
 
-    return map_partitions(image, change)
+    return map_partitions(image, broker_id, change)
 
 
 def with_broker(image: MetadataImage, broker: BrokerImage) -> MetadataImage:

@@ -7,8 +7,10 @@ changes by identity. All mappings are read-only.
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain, compress, count
+from operator import is_not
 from types import MappingProxyType
 from typing import Any
 
@@ -170,9 +172,14 @@ class TopicImage:
         """
         alike = before is not None and (before.config, before.min_insync) == (self.config, self.min_insync)
         known = before.partitions if before is not None and alike else ()
-        for number, state in enumerate(self.partitions):
-            if number >= len(known) or known[number] is not state:
-                yield number, state
+        return ((number, self.partitions[number]) for number in differing(self.partitions, known))
+
+
+def differing(partitions: Sequence[PartitionImage], others: Sequence[PartitionImage]) -> Iterator[int]:
+    """Yield the numbers of the partitions that `others` lacks, or has as another object. Every broker asks
+    this at every change, so no Python code runs for those that are the same.
+    """
+    return chain(compress(count(), map(is_not, partitions, others)), range(len(others), len(partitions)))
 
 
 @dataclass(frozen=True, slots=True)

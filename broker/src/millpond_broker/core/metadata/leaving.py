@@ -44,7 +44,8 @@ def forget_broker(image: MetadataImage, _index: int, command: ForgetBroker) -> t
         _check_nothing_is_lost(image, command)
     regains_vote = bool(successor) and (broker_id in image.voters or broker.regains_vote)
     image = with_broker(image, replace(broker, directory_id=successor, regains_vote=regains_vote))
-    return map_partitions(image, lambda _topic, old: after_disk_loss(old, broker_id)), Applied()
+    image = map_partitions(image, broker_id, lambda _topic, _number, old: after_disk_loss(old, broker_id))
+    return image, Applied()
 
 
 def _check_nothing_is_lost(image: MetadataImage, command: ForgetBroker) -> None:

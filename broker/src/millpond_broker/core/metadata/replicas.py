@@ -287,19 +287,20 @@ def current_incarnation(image: MetadataImage, broker_id: int, broker_epoch: int)
 
 
 def map_partitions(
-    image: MetadataImage, change: Callable[[TopicImage, PartitionImage], PartitionImage]
+    image: MetadataImage, broker_id: int, change: Callable[[TopicImage, int, PartitionImage], PartitionImage]
 ) -> MetadataImage:
-    """Return the image with `change` applied to every partition. Unchanged topics stay the same objects."""
-    changed = {}
-    for topic_id, topic in image.topics.items():
-        partitions = tuple([change(topic, old) for old in topic.partitions])
-        if any(map(_is_other_object, partitions, topic.partitions)):
-            changed[topic_id] = replace(topic, partitions=partitions)
-    return with_topics(image, changed.values())
-
-
-def _is_other_object(one: object, other: object) -> bool:
-    return one is not other
+    """Return the image with `change` applied to each partition, with its number, that has a replica on the
+    broker. Unchanged topics stay the same objects.
+    """
+    changed = {
+        topic_id: {
+            number: change(topic, number, old)
+            for number, old in enumerate(topic.partitions)
+            if broker_id in old.replicas
+        }
+        for topic_id, topic in image.topics.items()
+    }
+    return _with_partition_states(image, changed)
 
 
 def _check_eligible(image: MetadataImage, broker_id: int, broker_epoch: int | None) -> None:

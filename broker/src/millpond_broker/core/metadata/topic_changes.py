@@ -9,13 +9,24 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from operator import attrgetter
 from types import MappingProxyType
 from typing import Final, TypeVar
 
-from millpond_broker.core.metadata.image import MetadataImage, Tally, TopicImage, TopicSummary, frozen
+from millpond_broker.core.metadata.image import (
+    MetadataImage,
+    PartitionImage,
+    Tally,
+    TopicImage,
+    TopicSummary,
+    differing,
+    frozen,
+)
 
 STEPS_MAX: Final = 32
 """How many changes a summary remembers. A reader that is further behind compares all topics."""
+
+_PLACEMENT: Final = attrgetter("replicas", "removing")
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -30,7 +41,7 @@ def with_topics(
     if not ids:
         return image
     topics, topic_ids = _copy(image.topics), image.topic_ids
-    old = [topics[key] for key in ids if key in topics]
+    old = {key: topics[key] for key in ids if key in topics}
     if removed or len(old) < len(ids):
         by_name = _copy(topic_ids)
         for key in removed:
@@ -40,16 +51,14 @@ def with_topics(
     topics.update(new)
     before = _matching_summary(image)
     steps = () if before is None else (*before.steps, (before.mark, ids))[-STEPS_MAX:]
-    summary = TopicSummary(frozen(topics), _updated_tally(tally(image), new.values(), old), object(), steps)
+    summary = TopicSummary(frozen(topics), _updated_tally(tally(image), old, new), object(), steps)
     return replace(image, topics=summary.topics, topic_ids=topic_ids, summary=summary)
 
 
 def tally(image: MetadataImage) -> Tally:
     """Return the partition counts of the whole cluster, from the cached summary if there is one."""
     summary = _matching_summary(image)
-    return (
-        _updated_tally(Tally(0, 0, {}, {}), image.topics.values(), ()) if summary is None else summary.tally
-    )
+    return _updated_tally(Tally(0, 0, {}, {}), {}, image.topics) if summary is None else summary.tally
 
 
 def changed_topics(before: MetadataImage, after: MetadataImage) -> list[bytes]:
@@ -74,20 +83,34 @@ def _matching_summary(image: MetadataImage) -> TopicSummary | None:
     return summary if summary is not None and summary.topics is image.topics else None
 
 
-def _updated_tally(base: Tally, added: Iterable[TopicImage], taken: Iterable[TopicImage]) -> Tally:
-    partitions, unsettled = base.partitions, base.unsettled
+def _updated_tally(base: Tally, old: Mapping[bytes, TopicImage], new: Mapping[bytes, TopicImage]) -> Tally:
+    """Return the counts after the `old` topics were replaced by the `new`. Only partitions that have changed
+    are looked at, and most changes move no replica.
+    """
+    taken: list[PartitionImage] = []
+    added: list[PartitionImage] = []
+    for key in {**old, **new}:
+        before, after = (topics[key].partitions if key in topics else () for topics in (old, new))
+        taken += before[len(after) :]
+        for number in differing(after, before):
+            taken += before[number : number + 1]
+            added.append(after[number])
+    partitions = base.partitions + len(added) - len(taken)
+    unsettled = base.unsettled + _count_unsettled(added) - _count_unsettled(taken)
+    if list(map(_PLACEMENT, added)) == list(map(_PLACEMENT, taken)):
+        return Tally(partitions, unsettled, base.preferred, base.held)
     preferred, held = Counter(base.preferred), Counter(base.held)
-    for sign, topics in ((1, added), (-1, taken)):
-        for topic in topics:
-            partitions += sign * len(topic.partitions)
-            for state in topic.partitions:
-                if state.leader != state.replicas[0] or state.adding or state.removing:
-                    unsettled += sign
-                for member in state.target[:1]:
-                    preferred[member] += sign
-                for member in state.replicas:
-                    held[member] += sign
+    for sign, states in ((1, added), (-1, taken)):
+        for state in states:
+            for member in state.target[:1]:
+                preferred[member] += sign
+            for member in state.replicas:
+                held[member] += sign
     return Tally(partitions, unsettled, frozen(+preferred), frozen(+held))
+
+
+def _count_unsettled(states: Iterable[PartitionImage]) -> int:
+    return sum(1 for state in states if state.leader != state.replicas[0] or state.adding or state.removing)
 
 
 def _copy(mapping: Mapping[K, V]) -> dict[K, V]:
