@@ -290,7 +290,14 @@ def _cluster_setup(
     from millpond_broker.cluster_setup import ClusterSetup  # noqa: PLC0415 - see above
 
     return ClusterSetup(
-        config, config.cluster.secret_file, disk, _new_id, files, encryption=encryption, alone=alone
+        config,
+        config.cluster.secret_file,
+        disk,
+        _new_id,
+        files,
+        encryption=encryption,
+        alone=alone,
+        descriptors_max=_descriptors_max(),
     )
 
 

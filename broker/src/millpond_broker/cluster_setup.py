@@ -47,6 +47,7 @@ class ClusterSetup:
         *,
         encryption: Encryption | None = None,
         alone: Alone | None = None,
+        descriptors_max: int = 0,
     ) -> None:
         """Create the peer port and the bootstrap. Raises InvalidConfig if the secret cannot be read."""
         cluster, broker_id = config.cluster, config.broker.id
@@ -63,6 +64,7 @@ class ClusterSetup:
             encryption=encryption or Encryption(),
             broker_id=broker_id,
             name_server=Address.parse(cluster.name_server) if cluster.name_server else None,
+            descriptors_max=descriptors_max,
         )
         self._port = PeerPort(read_secret(secret_file), options)
         self.streams: Final[PeerStreams] = self._port.streams

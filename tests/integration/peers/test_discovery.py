@@ -96,7 +96,7 @@ def test_a_silent_name_server_is_given_up(names, monkeypatch):
 
 def test_a_name_with_too_many_addresses_is_refused(names):
     names.hosts["many.test"] = [f"127.0.1.{number}" for number in range(ADDRESSES_MAX + 1)]
-    with pytest.raises(OSError, match="it has 65 addresses, not 1 to 64"):
+    with pytest.raises(OSError, match="it has 251 addresses, not 1 to 250"):
         look_up("dns+many.test:7071", ("127.0.0.1", names.port))
 
 

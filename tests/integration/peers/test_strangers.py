@@ -14,7 +14,7 @@ import pytest
 
 from millpond_broker.rpc.peers.handshake import NONCE_BYTES, Opener
 from millpond_broker.rpc.peers.handshake_limit import HANDSHAKE_SECONDS_MAX, HANDSHAKES_MAX
-from millpond_broker.rpc.peers.server import CONNECTIONS_MAX, IDLE_MS_MAX, STREAMS_MAX
+from millpond_broker.rpc.peers.server import CONNECTIONS_MIN, IDLE_MS_MAX
 from millpond_broker.v1 import peer_pb2 as pb
 from tests.integration.peers.conftest import MakeVoter
 from tests.integration.peers.garbage import GARBAGE, HTTP_GET
@@ -149,7 +149,7 @@ def test_hundreds_of_connections_with_garbage_leave_a_good_link_alone(voter: Mak
                 opened[-1].sendall(GARBAGE[what])
             except OSError:
                 continue  # closed on us already, which is fine
-        assert len(sockets()) <= before + 300 + CONNECTIONS_MAX, "each has its end here too, up to the bound"
+        assert len(sockets()) <= before + 300 + CONNECTIONS_MIN, "each has its end here too, up to the bound"
         # None of them is kept, although none of them goes by itself.
         block_until(lambda: all(map(_ended, opened)), seconds=20)
 
@@ -244,9 +244,8 @@ def test_streams_that_open_and_say_nothing_keep_no_peer_out(voter: MakeVoter) ->
     """As many as there are, the newest gets in; and each is ended in time."""
     one, two = voter(1), voter(2)
     with ExitStack() as stack:
-        silent = [
-            stack.enter_context(RawPeer(two.address, 100 + number)) for number in range(STREAMS_MAX - 1)
-        ]
+        calls_max = two.links._port.options.calls_max
+        silent = [stack.enter_context(RawPeer(two.address, 100 + number)) for number in range(calls_max - 1)]
         block_until(lambda: len(two.links._incoming._handshakes._pending) == HANDSHAKES_MAX)
         one.connect(two)
         one.wait_linked(two)

@@ -45,8 +45,9 @@ SILENT_MS_MAX: Final = 10_000
 """How long a host may leave data unacknowledged. Linux also counts time during which a broker does not read
 because its event loop is stalled: after this long, its replicas are out of sync anyway (rule 9).
 """
-SERVED_PER_PEER_MAX: Final = 4
-"""The most direct connections served for one peer. The newest is accepted, and the oldest is ended."""
+SERVED_PER_PEER_MAX: Final = 8
+"""The most direct connections served for one peer: one for replication, four for questions, and some that
+have ended unnoticed. The newest is accepted, and the oldest is ended."""
 
 
 class Offer(NamedTuple):

@@ -16,7 +16,10 @@ from millpond_broker.rpc.peers.handshake import Reason
 from millpond_broker.rpc.peers.round_trips import RoundTrips
 
 HANDSHAKES_MAX: Final = 16
-"""The number of concurrent handshakes. When a broker starts, all others connect to it."""
+"""The number of concurrent handshakes in a small cluster."""
+HANDSHAKES_PER_PEER: Final = 2
+"""In a larger one, so many for each peer that has been authenticated, which no stranger can add to. All
+brokers connect at once to one that starts or becomes the controller, and must not push each other out."""
 HANDSHAKE_SECONDS_MAX: Final = 2.0
 """The time-out of one handshake: three round trips, each of which may take a third of a second."""
 
@@ -34,7 +37,9 @@ class PendingHandshake:
 class HandshakeLimit:
     """Ends handshakes that take too long. Its thread sleeps while there are none."""
 
-    def __init__(self) -> None:
+    def __init__(self, handshakes_max: int) -> None:
+        """`handshakes_max` holds for any number of peers."""
+        self._handshakes_max = handshakes_max
         self.round_trips: Final = RoundTrips()
         """The round trips measured in the handshakes of this port, and of the streams that it opens."""
         self._changed = threading.Condition()
@@ -52,11 +57,12 @@ class HandshakeLimit:
         handshake = PendingHandshake(time.monotonic() + HANDSHAKE_SECONDS_MAX, cancel)
         oldest = None
         with self._changed:
-            if len(self._pending) >= HANDSHAKES_MAX:
+            limit = max(HANDSHAKES_MAX, HANDSHAKES_PER_PEER * self.round_trips.peers)
+            if len(self._pending) >= min(limit, self._handshakes_max):
                 oldest = self._pending.pop(0)
                 oldest.given_up = Reason.TOO_MANY
             self._pending.append(handshake)
-            assert len(self._pending) <= HANDSHAKES_MAX
+            assert len(self._pending) <= self._handshakes_max
             self._changed.notify()
         if oldest is not None:
             oldest.cancel()

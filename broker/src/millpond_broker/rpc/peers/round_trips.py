@@ -18,6 +18,11 @@ class RoundTrips:
     def __init__(self) -> None:
         self._samples: dict[int, tuple[float, ...]] = {}
 
+    @property
+    def peers(self) -> int:
+        """The number of brokers that were measured."""
+        return len(self._samples)
+
     def note(self, broker_id: int, seconds: float) -> None:
         """Record a measured round-trip time to a broker."""
         self._samples[broker_id] = (*self._samples.get(broker_id, ()), seconds)[-SAMPLES:]

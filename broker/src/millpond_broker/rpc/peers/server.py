@@ -28,14 +28,13 @@ from millpond_broker.v1 import peer_pb2 as pb
 LINKS_MAX: Final = 2 * VOTERS_MAX
 """The number of links that are served at once: one for each other voter, and as many that were replaced but
 have not ended yet."""
-SERVED_STREAMS_MAX: Final = 96
-"""The number of streams that are served at once: three or four from each of some dozens of brokers."""
-STREAMS_MAX: Final = LINKS_MAX + SERVED_STREAMS_MAX + 2 * HANDSHAKES_MAX
-"""The number of gRPC calls at once, each of which has a thread: links, streams, handshakes, and abandoned
-handshakes that have not ended yet. Further ones are refused before anything is read."""
-CONNECTIONS_MAX: Final = 256
-"""The number of connections to the port, so that a port scan cannot take the descriptors that the logs
-need."""
+CONNECTIONS_MIN: Final = 256
+CONNECTIONS_MAX: Final = 4096
+"""The range of the limit for connections to the port. gRPC takes it before the size of the cluster is known.
+"""
+DESCRIPTORS_SHARE: Final = 8
+"""Within that range the port gets one in so many of the descriptors, so that a port scan cannot take those
+that the logs need."""
 IDLE_MS_MAX: Final = 3_000
 """How long a connection without a stream may stay open. Brokers open a stream at once; a stranger could
 answer pings."""
@@ -49,7 +48,6 @@ _OPTIONS: Final = (
     ("grpc.http2.bdp_probe", 0),  # as in server.py
     ("grpc.http2.lookahead_bytes", STREAM_FRAME_BYTES_MAX),
     ("grpc.so_reuseport", 0),
-    ("grpc.max_allowed_incoming_connections", CONNECTIONS_MAX),
     ("grpc.max_concurrent_streams", 16),  # for each connection; a broker opens one stream on each
     ("grpc.server_handshake_timeout_ms", 2_000),  # ends half-open connections and other protocols
     ("grpc.max_connection_idle_ms", IDLE_MS_MAX),
@@ -101,6 +99,32 @@ class PeerPortOptions:
     """What the port answers to brokers that look for one among the addresses of a name (`discovery`)."""
     name_server: tuple[str, int] | None = None
     """The IP address and port of the name server for such names; None for those of the machine."""
+    descriptors_max: int = 0
+    """The limit of open files of this process, which the following bounds grow with."""
+
+    @property
+    def connections_max(self) -> int:
+        """The number of connections to the port, and of the streams that this broker opens over gRPC."""
+        return min(max(CONNECTIONS_MIN, self.descriptors_max // DESCRIPTORS_SHARE), CONNECTIONS_MAX)
+
+    @property
+    def served_max(self) -> int:
+        """The number of streams that are served over gRPC: three for each broker at the controller, and a few
+        more without direct connections. It leaves connections for links, and for telling the next one why.
+        """
+        return self.connections_max // 2
+
+    @property
+    def handshakes_max(self) -> int:
+        """The number of handshakes at once, however many peers there are."""
+        return HANDSHAKES_MAX * self.connections_max // CONNECTIONS_MIN
+
+    @property
+    def calls_max(self) -> int:
+        """The number of gRPC calls at once, each of which has a thread: links, streams, handshakes, and
+        abandoned handshakes that have not ended yet. Further ones are refused before anything is read.
+        """
+        return LINKS_MAX + self.served_max + 2 * self.handshakes_max
 
     @property
     def is_direct(self) -> bool:
@@ -116,13 +140,16 @@ class PeerServer:
     def __init__(self, options: PeerPortOptions) -> None:
         self.options: Final = options
         self.log: Final = PeerLog()
-        self.handshakes: Final = HandshakeLimit()
+        self.handshakes: Final = HandshakeLimit(options.handshakes_max)
         self.discovery: Final = Discovery(options.encryption, options.resolver, options.name_server, self.log)
         self._behaviours: dict[str, Behaviour] = {}
         """By method name."""
-        self._threads = ThreadPoolExecutor(STREAMS_MAX, thread_name_prefix="millpond-peer-serve")
+        self._threads = ThreadPoolExecutor(options.calls_max, thread_name_prefix="millpond-peer-serve")
         self._server = grpc.server(
-            self._threads, options=_OPTIONS, maximum_concurrent_rpcs=STREAMS_MAX, compression=None
+            self._threads,
+            options=(*_OPTIONS, ("grpc.max_allowed_incoming_connections", options.connections_max)),
+            maximum_concurrent_rpcs=options.calls_max,
+            compression=None,
         )
         handlers: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
             method.name: grpc.stream_stream_rpc_method_handler(self._dispatcher_for(method.name))

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 PREFIX: Final = "dns+"
-ADDRESSES_MAX: Final = 64
+ADDRESSES_MAX: Final = 250
 """The addresses of one name. Each is asked over its own connection, on its own thread."""
 QUERY_SECONDS_MAX: Final = 3.0
 """The time-out of one query: enough to ask a second name server if the first is down."""

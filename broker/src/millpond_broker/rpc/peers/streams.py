@@ -34,12 +34,7 @@ from millpond_broker.rpc.peers.dial import Dial, peer_of
 from millpond_broker.rpc.peers.direct_port import CONNECT_SECONDS_MAX, DirectPort, Offer
 from millpond_broker.rpc.peers.discovery import Route
 from millpond_broker.rpc.peers.handshake import NONCE_BYTES, AuthenticatedPeer, LinkRefused, Reason, Server
-from millpond_broker.rpc.peers.server import (
-    SERVED_STREAMS_MAX,
-    PeerServer,
-    abort,
-    serve_handshake,
-)
+from millpond_broker.rpc.peers.server import PeerServer, abort, serve_handshake
 from millpond_broker.rpc.peers.stream import STREAM_KINDS, GrpcPeerStream, Keys, StreamKind
 
 _log: Final = logging.getLogger(__name__)
@@ -47,14 +42,12 @@ _log: Final = logging.getLogger(__name__)
 SERVED_PER_PEER_MAX: Final = 10
 """The number of streams that are served for one broker: for heartbeats, requests, replication, metadata and
 probes, and as many that have ended unnoticed. The newest is accepted, and the oldest is ended."""
-OPENED_STREAMS_MAX: Final = 256
-"""The number of streams that this broker opens, including attempts. Each takes three threads and a
-connection."""
 DIRECT_PURPOSES: Final = (Purpose.QUESTIONS, Purpose.REPLICATION)
 FIND_SHARE: Final = 0.75
 """How much of an attempt's time may go to finding the peer, so that the caller learns why it failed."""
 CLOSE_SECONDS_MAX: Final = 3.0
 """The time-out for everything that `close` waits for."""
+_IS_REACHED: Final = "is reached; it grows with the limit of open files"
 
 T = TypeVar("T")
 Handler = Callable[[PeerStream], Awaitable[None]]
@@ -78,11 +71,11 @@ class GrpcPeerStreams:
         """Guards the following fields."""
         self._closed = False
         self._served: list[GrpcPeerStream] = []
-        """The oldest first; at most SERVED_STREAMS_MAX."""
+        """The oldest first; at most the port's `served_max`."""
         self._readers: set[threading.Thread] = set()
         """The reading threads of served streams, including ended ones."""
         self._dials: set[Dial] = set()
-        """At most OPENED_STREAMS_MAX."""
+        """Including attempts; at most the port's `connections_max`. Each takes three threads."""
 
     # --- on the event loop -------------------------------------------------------------------------------
 
@@ -152,8 +145,8 @@ class GrpcPeerStreams:
         with self._lock:
             if self._closed:
                 raise PeerUnreachable("this broker is stopping")
-            if len(self._dials) >= OPENED_STREAMS_MAX:
-                raise PeerUnreachable(f"the limit of {OPENED_STREAMS_MAX} opened streams is reached")
+            if len(self._dials) >= self._port.options.connections_max:
+                raise PeerUnreachable(f"the limit of {len(self._dials)} opened streams {_IS_REACHED}")
             self._dials.add(dial)
         dial.start()
         result = None
@@ -321,8 +314,8 @@ class GrpcPeerStreams:
             if len(same) >= SERVED_PER_PEER_MAX:
                 oldest = same[0]
                 self._served.remove(oldest)
-            if len(self._served) >= SERVED_STREAMS_MAX:
-                raise LinkRefused(Reason.TOO_MANY, f"the limit of {SERVED_STREAMS_MAX} streams is reached")
+            if len(self._served) >= self._port.options.served_max:
+                raise LinkRefused(Reason.TOO_MANY, f"the limit of {len(self._served)} streams {_IS_REACHED}")
             self._served.append(new)
         if oldest is not None:
             oldest.end(LinkRefused(Reason.REPLACED, f"replaced by {SERVED_PER_PEER_MAX} newer streams"))
