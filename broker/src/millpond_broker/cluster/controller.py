@@ -238,7 +238,7 @@ class _ControllerTerm:
         address = self._metadata.address_of(probe.broker_id)
         if self._host.streams is None or address is None:
             return None
-        seconds = self._host.sessions.probe_ms / 1000
+        seconds = self._sessions.probe_ms / 1000
         try:
             reply = await ask_once(self._host.streams, Target(probe.broker_id, address), Ping(), seconds)
         except Unanswered:

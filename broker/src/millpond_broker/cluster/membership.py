@@ -41,6 +41,8 @@ CATCH_UP_SHARE: Final = 3
 LEFT_SECONDS_MAX: Final = 0.5
 """How long another broker may take to answer that it is running, while this one waits for others to take
 over."""
+LEFT_ASKED_MAX: Final = 8
+"""How many running brokers are asked besides the voters. One answer is enough, and each costs a handshake."""
 LEFT_PAUSE_SECONDS: Final = 0.2
 LEFT_ROUNDS: Final = 2
 """How many rounds in a row must find no other broker, since a busy one may miss one of them. A mistake costs
@@ -236,7 +238,8 @@ class Membership:
             return True
         image = self.metadata.image
         voters = image.voters.keys()
-        asked = sorted((self._other_running_brokers(image) | voters) - {self.broker_id})
+        some = sorted(self._other_running_brokers(image).difference(voters))[:LEFT_ASKED_MAX]
+        asked = sorted({*some, *voters} - {self.broker_id})
         answers = await asyncio.gather(*(self._answers_ping(self.streams, other) for other in asked))
         there = {other for other, is_there in zip(asked, answers, strict=True) if is_there}
         can_decide = 2 * len(voters & (there | {self.broker_id})) > len(voters)

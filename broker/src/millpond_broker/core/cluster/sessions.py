@@ -41,6 +41,11 @@ class SessionOptions:
     probe_ms: int = 300
     """How long a broker whose connection was closed may take to accept another one in the same
     incarnation."""
+    few_brokers: int = 16
+    """In a larger cluster, a new controller probes only the voters. It is busy with the handshakes of all
+    brokers, and would take those that it keeps waiting for dead."""
+    handshakes_ms: int = 10
+    """For the same reason, a probe may take so much longer for each further broker."""
     tick_ms: int = 100
     """The interval at which `tick` is called."""
     tick_gap_ms_max: int = 300
@@ -171,13 +176,22 @@ class Sessions:
         self._options = options
         self._known: dict[int, _TrackedBroker] = {}
         self._now_ms = self._ticked_at_ms = now_ms
+        self._voters = image.voters
         self.follow(image, now_ms)
+
+    @property
+    def probe_ms(self) -> int:
+        """How long a probe of a broker nearby may take."""
+        options = self._options
+        more_ms = options.handshakes_ms * max(0, len(self._known) - options.few_brokers)
+        return options.probe_ms + min(more_ms, options.session_ms // 2)
 
     def claimed(self, now_ms: int) -> tuple[Probe, ...]:
         """Return the probes to make when this controller takes over: one for each broker with an open
-        session, because it does not know how long they have been silent.
+        session, because it does not know how long they have been silent. Among many, only for the voters.
         """
-        probes = (self.connection_closed(broker_id, now_ms) for broker_id in list(self._known))
+        probed = self._known if len(self.open) <= self._options.few_brokers else self._voters
+        probes = (self.connection_closed(broker_id, now_ms) for broker_id in list(probed))
         return tuple(probe for probe in probes if probe is not None)
 
     def follow(self, image: MetadataImage, now_ms: int) -> None:
@@ -228,7 +242,7 @@ class Sessions:
         known = self._known.get(broker_id)
         if known is None or known.session is None or known.probe_ends_at_ms is not None:
             return None
-        known.probe_ends_at_ms = now_ms + self._options.probe_ms + self._allowance_ms(broker_id)
+        known.probe_ends_at_ms = now_ms + self.probe_ms + self._allowance_ms(broker_id)
         return Probe(broker_id, known.broker.epoch, known.broker.incarnation)
 
     def probed(self, probe: Probe, incarnation: bytes | None, now_ms: int) -> None:

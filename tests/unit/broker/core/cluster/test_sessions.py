@@ -8,6 +8,7 @@ import pytest
 
 from millpond_broker.core.cluster.planner import plan
 from millpond_broker.core.cluster.sessions import Heartbeat, HeartbeatResult, Probe, SessionOptions, Sessions
+from millpond_broker.core.metadata.commands import Voter
 from tests.support.builders.metadata import id_of, topic
 from tests.support.builders.replicas import Replicated, replicated
 
@@ -86,6 +87,16 @@ def test_a_new_controller_probes_every_broker_once() -> None:
     probes = sessions.claimed(START_MS)
     assert probes == tuple(Probe(key, c.epoch(key), c.image.brokers[key].incarnation) for key in (1, 2))
     assert sessions.claimed(START_MS + 1) == (), "they are under way"
+
+
+def test_a_new_controller_of_many_probes_only_the_voters_and_waits_longer_for_them() -> None:
+    """Rule 39: all brokers connect to it at that moment."""
+    c = replicated(*range(1, 41))
+    image = replace(c.image, voters={key: Voter(key, f"disk-{key}", "") for key in (1, 2, 3)})
+    sessions = Sessions(OPTIONS, image, START_MS, lambda _broker: 0)
+    assert [probe.broker_id for probe in sessions.claimed(START_MS)] == [1, 2, 3]
+    ended = ticked(sessions, START_MS, START_MS + 5000)
+    assert (ended[1], ended[40]) == (START_MS + 600, START_MS + OPTIONS.session_ms)
 
 
 @pytest.mark.parametrize(
