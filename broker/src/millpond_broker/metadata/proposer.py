@@ -4,7 +4,8 @@ awaited.
 A change is sent to the controller: to this broker's own log while it leads the voters, otherwise to the
 broker that does. The proposal has the name of this start and one sequence number through broken streams,
 unknown outcomes and changes of the controller, so that it is applied only once. It gets a new number only if
-it was refused because of the epoch of a controller that had been deposed.
+it was refused because of the epoch of a controller that had been deposed. If an attempt may have been applied
+and then forgotten, because many other brokers have proposed since, the outcome stays unknown.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from contextlib import suppress
 from typing import Final, Protocol
 
 from millpond.wire.errors import BrokerNotReady, FencedEpoch, OperationTimeout
-from millpond_broker.core.metadata.apply import MetadataImage
+from millpond_broker.core.metadata.apply import MetadataImage, may_have_forgotten
 from millpond_broker.core.metadata.commands import Command, Envelope
 from millpond_broker.core.metadata.outcomes import NotApplied, Ok, ProposeOutcome, Unknown
 from millpond_broker.core.metadata.results import Refused
@@ -147,12 +148,14 @@ class Metadata:
             async with asyncio.timeout(timeout):
                 while True:
                     envelope = await self._new_envelope(command, None)
+                    since = self.image.version
                     try:
-                        outcome = await self._propose_until_decided(envelope, attempts)
+                        outcome = await self._propose_until_decided(envelope, attempts, since)
                         attempts.is_under_way = True  # it was applied, but this broker has not seen it yet
                         await self._wait_for_version(outcome.index)
                     finally:
                         self._release_sequence(envelope.sequence)
+                    self._check_remembered(attempts, since)  # else this may be the result of a second time
                     if not self._had_stale_epoch(outcome, envelope):
                         return _value_or_raise(outcome)
                     attempts.is_under_way = attempts.is_unknown = False  # refused permanently
@@ -206,11 +209,17 @@ class Metadata:
             and envelope.controller_epoch < self.image.controller_epoch
         )
 
-    async def _propose_until_decided(self, envelope: Envelope, attempts: _Attempts) -> Ok:
+    def _check_remembered(self, attempts: _Attempts, since: int) -> None:
+        """Raise OperationTimeout if a repetition may not be recognised as one."""
+        if attempts.is_unknown and may_have_forgotten(self.image, since):
+            raise attempts.error()
+
+    async def _propose_until_decided(self, envelope: Envelope, attempts: _Attempts, since: int) -> Ok:
         """Repeat a proposal until it is decided. Raises BrokerNotReady or OperationTimeout if the leader
         cannot replicate it.
         """
         while True:
+            self._check_remembered(attempts, since)
             changed = self._changed
             attempts.is_under_way = True
             if self.log.term:

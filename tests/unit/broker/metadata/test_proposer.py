@@ -6,25 +6,29 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, OperationTimeout, TopicExists
 from millpond_broker.cluster.peer_requests import PeerRequests
+from millpond_broker.core.metadata.apply import PROPOSERS_MAX
 from millpond_broker.core.metadata.commands import (
     FEATURE_LEVEL,
     AllocateProducerIds,
+    Barrier,
     BrokerStart,
     ClaimController,
     CreateTopic,
     DeleteTopic,
+    Envelope,
     FinishReassignments,
     PartitionSeen,
     RaiseFeatureLevel,
     SetTopicConfig,
     UnfenceBroker,
 )
+from millpond_broker.core.metadata.outcomes import Ok
 from millpond_broker.metadata import room
 from millpond_broker.metadata.proposer import Deposed, Metadata
 from millpond_broker.peers.port import Peer, Purpose
@@ -96,6 +100,34 @@ async def test_a_retried_proposal_is_applied_once_and_returns_the_first_result()
         voters.losing_answers.clear()
         assert await asked == 0
         assert metadata.image.next_producer_id == 100
+
+
+@pytest.mark.parametrize("is_behind", [False, True])
+async def test_a_proposal_that_many_others_have_pushed_out_of_memory_has_an_unknown_outcome(
+    monkeypatch: pytest.MonkeyPatch, *, is_behind: bool
+) -> None:
+    """It is not repeated. A broker that learns of it too late does not believe the second result."""
+    voters = Voters(1, 2, 3)
+    voters.elect(1)
+    async with nodes(voters) as all_of_them:
+        metadata = all_of_them[2].metadata
+        await metadata.propose(UnfenceBroker(2, cast("int", await metadata.propose(registration(2)))))
+        commit, results = voters.commit, list[Ok]()
+
+        def commit_among_many(envelope: Envelope) -> Ok:
+            is_first = not results
+            voters.losing_answers = {1} if is_first else set()
+            voters.behind = {2} if is_first and is_behind else set()
+            results.append(commit(envelope))
+            for number in range(PROPOSERS_MAX if is_first else 0):
+                commit(Envelope(b"%16d" % number, 1, 0, Barrier()))
+            return results[-1]
+
+        monkeypatch.setattr(voters, "commit", commit_among_many)
+        with pytest.raises(OperationTimeout):
+            await metadata.propose(CreateTopic(b"t" * 16, "orders", 1, 1, (), ((2,),)))
+        assert "orders" in metadata.image.topic_ids
+        assert len(results) == 1 + is_behind
 
 
 async def test_a_new_controller_is_asked_as_soon_as_it_leads() -> None:

@@ -98,13 +98,14 @@ __all__ = [
     "apply",
     "digest",
     "from_snapshot",
+    "may_have_forgotten",
     "to_snapshot",
 ]
 
 PROPOSERS_MAX: Final = 64
 """The number of proposers whose results are remembered. Each incarnation of a broker is a proposer, and a
-second one if its log proposes barriers, so a cluster of twenty brokers can restart completely. Retries come
-within seconds.
+second one if its log proposes barriers. In a large cluster one may be forgotten before it retries, which it
+can tell: see `may_have_forgotten`.
 """
 RESULTS_REMEMBERED: Final = 256
 """The number of results remembered for each proposer: as many as it has in progress at once, so that each of
@@ -285,6 +286,14 @@ def earlier_result(image: MetadataImage, envelope: Envelope) -> CommandResult | 
     if envelope.sequence < proposer.forgotten_below:
         return Refused.of(InternalError(reason=PROPOSAL_TOO_OLD))
     return next((result for sequence, result in proposer.results if sequence == envelope.sequence), None)
+
+
+def may_have_forgotten(image: MetadataImage, since: int) -> bool:
+    """Whether a proposal that was applied after version `since` may have been forgotten with its proposer.
+    All those that were remembered at that moment had proposed later, and so have their successors.
+    """
+    proposers = image.proposers.values()
+    return len(proposers) >= PROPOSERS_MAX and all(each.last_index > since for each in proposers)
 
 
 def _proposers_with_result(
