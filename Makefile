@@ -64,7 +64,7 @@ CELERY_NEWEST := celery[redis]<6
 STUBS := client/src/millpond/v1 broker/src/millpond_broker/v1
 
 .DELETE_ON_ERROR:
-.PHONY: help test-around constraints demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster sim-tasks failover upgrade bank task-kills soak stalled bench bench-kafka bench-queues bench-cloud bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems celery-check console-check console-picture console-libraries chromium wine-check clean
+.PHONY: help test-around constraints demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python wheel-check install-check check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster sim-large sim-tasks failover upgrade bank task-kills soak stalled bench bench-kafka bench-queues bench-cloud bench-tasks compare figures docs deploy-check kafka-check mqtt-check django-check check-systems celery-check console-check console-picture console-libraries chromium wine-check clean
 
 ##@ Every day
 
@@ -231,6 +231,9 @@ sim: $(VENV)/.installed-dev ## SEEDS=n runs of the mixed world, where all featur
 
 sim-cluster: $(VENV)/.installed-dev ## likewise of replication, judged on the wire; GROUP=1, QUEUE=1: each with a consumer group, a work queue
 	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.cluster $(if $(COVERAGE),--coverage) $(if $(GROUP),--group) $(if $(QUEUE),--queue) $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
+
+sim-large: $(VENV)/.installed-dev ## one simulated cluster through kills and restarts, and what each step costs: BROKERS=100 PARTITIONS=20000 TOPICS=20
+	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.large $(if $(BROKERS),--brokers $(BROKERS)) $(if $(PARTITIONS),--partitions $(PARTITIONS)) $(if $(TOPICS),--topics $(TOPICS)) $(if $(SEED),--seed $(SEED))
 
 sim-tasks: $(VENV)/.installed-dev ## likewise of the rules of tasks, with callers and workers of several releases
 	$(BIN)/python -m tests.sim.tasks $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))

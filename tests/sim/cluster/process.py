@@ -161,7 +161,7 @@ class BrokerHost:
             return await self._open_subscribed(directory, files, streams, disk)
 
         broker = self.broker = assemble(
-            config_of(self.broker_id, world.scrub_pause_ms),
+            world.config_of(self.broker_id, world.scrub_pause_ms),
             _Crowded(files) if world.seed % CROWDED_EVERY == 1 else files,
             syncs=SimBlocking(loop, owner, random, self.speed),
             disk=disk,

@@ -11,6 +11,7 @@ from random import Random
 from typing import Any, Final
 from zlib import crc32
 
+from millpond_broker.config import Config
 from millpond_broker.core.metadata.apply import BrokerState, MetadataImage
 from millpond_broker.core.metadata.commands import REPLICATION_LEVEL, Voter
 from millpond_broker.core.replication.leader import Acks
@@ -18,7 +19,7 @@ from tests.sim.cluster.calls import Seen
 from tests.sim.cluster.metadata import Voters
 from tests.sim.cluster.network import Network
 from tests.sim.cluster.peers import SimPeerStreams, address_of, through_codecs
-from tests.sim.cluster.process import BrokerHost
+from tests.sim.cluster.process import BrokerHost, config_of
 from tests.sim.loop import OWNER, Owner, SimLoop, simulated
 
 TRACE_EVENTS: Final = 400
@@ -74,6 +75,8 @@ class World:
         """Whether the SDK has a reason to log this as an error."""
         self.scrub_pause_ms: int | None = None
         """Between two rounds of the scrubbers of brokers that start from now on; None for the usual."""
+        self.config_of: Callable[[int, int | None], Config] = config_of
+        """The settings of a broker, by its id and that pause."""
         self.is_mended: Callable[[], bool] = lambda: True
         """Whether all damage is gone that the brokers have to find by themselves."""
         self.forgetful: set[tuple[int, tuple[bytes, int]]] = set()
