@@ -59,7 +59,7 @@ from millpond_broker.core.metadata.commands import (
     UnfenceBroker,
     Voter,
 )
-from millpond_broker.core.metadata.topic_changes import changed_topics, tally
+from millpond_broker.core.metadata.topic_changes import changed_topics, held_by, tally
 from millpond_broker.metadata.command_codec import decode, decode_snapshot, encode, encode_snapshot
 from tests.support.builders.metadata import alive
 
@@ -191,6 +191,8 @@ def check(before: MetadataImage, after: MetadataImage, result: CommandResult) ->
     assert after.topic_ids == {topic.name: key for key, topic in after.topics.items()}
     scanned = replace(after, summary=None)
     assert tally(after) == tally(scanned)
+    for broker_id in after.brokers:
+        assert list(held_by(after, broker_id)) == list(held_by(scanned, broker_id))
     assert sorted(changed_topics(before, after)) == sorted(changed_topics(before, scanned))
     assert len(after.proposers) <= machine.PROPOSERS_MAX
     assert after.controller_epoch >= before.controller_epoch

@@ -271,8 +271,8 @@ def run(size: Size, tell: Callable[[str, Cost], None] = lambda _step, _cost: Non
 
 def _print_step(name: str, cost: Cost) -> None:
     print(
-        f"{name:38}{cost.seconds:6.1f} s simulated{cost.cpu_seconds:8.1f} s of CPU{cost.messages:11,} messages"
-        f"{cost.commands:7,} commands of{cost.command_bytes:11,} bytes",
+        f"{name:38}{cost.seconds:6.1f} s simulated{cost.cpu_seconds:8.1f} s of CPU"
+        f"{cost.messages:11,} messages{cost.commands:7,} commands of{cost.command_bytes:11,} bytes",
         flush=True,
     )
 

@@ -220,6 +220,8 @@ class TopicSummary:
 
     topics: Mapping[bytes, TopicImage]
     tally: Tally
+    held: Mapping[bytes, Mapping[int, Sequence[int]]]
+    """By topic and broker, the numbers of the partitions with a replica there."""
     mark: object
     """Identifies this summary in later ones, without keeping its old topics in memory."""
     steps: tuple[tuple[object, tuple[bytes, ...]], ...]

@@ -61,7 +61,7 @@ from millpond_broker.core.metadata.partition_transitions import (
     without_isr_member,
 )
 from millpond_broker.core.metadata.results import Applied, Refused, RefusedItem
-from millpond_broker.core.metadata.topic_changes import tally, with_topics
+from millpond_broker.core.metadata.topic_changes import held_by, tally, with_topics
 from millpond_broker.core.metadata.topics import EPOCH_MAX, REPLICAS_MAX
 
 
@@ -293,12 +293,8 @@ def map_partitions(
     broker. Unchanged topics stay the same objects.
     """
     changed = {
-        topic_id: {
-            number: change(topic, number, old)
-            for number, old in enumerate(topic.partitions)
-            if broker_id in old.replicas
-        }
-        for topic_id, topic in image.topics.items()
+        topic.topic_id: {number: change(topic, number, topic.partitions[number]) for number in numbers}
+        for topic, numbers in held_by(image, broker_id)
     }
     return _with_partition_states(image, changed)
 
@@ -370,7 +366,7 @@ def _with_partition_states(
             for number, state in states.items():
                 partitions[number] = state
             topics[topic_id] = replace(there, partitions=tuple(partitions))
-    return with_topics(image, topics.values())
+    return with_topics(image, topics.values(), touched=changed)
 
 
 def _partition(topic: TopicImage, number: int) -> PartitionImage:

@@ -7,7 +7,7 @@ as from a snapshot, has no matching summary; the same answers are then found by 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from operator import attrgetter
 from types import MappingProxyType
@@ -27,22 +27,28 @@ STEPS_MAX: Final = 32
 """How many changes a summary remembers. A reader that is further behind compares all topics."""
 
 _PLACEMENT: Final = attrgetter("replicas", "removing")
+_NO_TOPICS: Final = TopicSummary({}, Tally(0, 0, frozen({}), frozen({})), {}, object(), ())
 
 K = TypeVar("K")
 V = TypeVar("V")
 
 
 def with_topics(
-    image: MetadataImage, put: Iterable[TopicImage] = (), removed: Sequence[bytes] = ()
+    image: MetadataImage,
+    put: Iterable[TopicImage] = (),
+    removed: Sequence[bytes] = (),
+    *,
+    touched: Mapping[bytes, Iterable[int]] | None = None,
 ) -> MetadataImage:
-    """Return the image with these topics added or replaced, and without those removed."""
+    """Return the image with these topics added or replaced, and without those removed. `touched` saves a
+    search: for each of the topics, the numbers of all partitions that may have changed.
+    """
     new = {topic.topic_id: topic for topic in put}
     ids = (*new, *removed)
     if not ids:
         return image
     topics, topic_ids = _copy(image.topics), image.topic_ids
-    old = {key: topics[key] for key in ids if key in topics}
-    if removed or len(old) < len(ids):
+    if removed or any(key not in topics for key in new):
         by_name = _copy(topic_ids)
         for key in removed:
             del by_name[topics.pop(key).name]
@@ -50,15 +56,29 @@ def with_topics(
         topic_ids = frozen(by_name)
     topics.update(new)
     before = _matching_summary(image)
-    steps = () if before is None else (*before.steps, (before.mark, ids))[-STEPS_MAX:]
-    summary = TopicSummary(frozen(topics), _updated_tally(tally(image), old, new), object(), steps)
+    if before is None:
+        summary = _updated(_NO_TOPICS, frozen(topics), topics)
+    else:
+        summary = _updated(before, frozen(topics), ids, touched)
+        summary = replace(summary, steps=(*before.steps, (before.mark, ids))[-STEPS_MAX:])
     return replace(image, topics=summary.topics, topic_ids=topic_ids, summary=summary)
 
 
 def tally(image: MetadataImage) -> Tally:
     """Return the partition counts of the whole cluster, from the cached summary if there is one."""
     summary = _matching_summary(image)
-    return _updated_tally(Tally(0, 0, {}, {}), {}, image.topics) if summary is None else summary.tally
+    if summary is not None:
+        return summary.tally
+    return _updated_tally(_NO_TOPICS.tally, (), [p for its in image.topics.values() for p in its.partitions])
+
+
+def held_by(image: MetadataImage, broker_id: int) -> Iterator[tuple[TopicImage, Sequence[int]]]:
+    """Yield the topics that have replicas on a broker, with the numbers of those partitions."""
+    summary = _matching_summary(image)
+    for topic_id, topic in image.topics.items():
+        held = _numbers_by_broker(topic) if summary is None else summary.held[topic_id]
+        if broker_id in held:
+            yield topic, held[broker_id]
 
 
 def changed_topics(before: MetadataImage, after: MetadataImage) -> list[bytes]:
@@ -83,21 +103,50 @@ def _matching_summary(image: MetadataImage) -> TopicSummary | None:
     return summary if summary is not None and summary.topics is image.topics else None
 
 
-def _updated_tally(base: Tally, old: Mapping[bytes, TopicImage], new: Mapping[bytes, TopicImage]) -> Tally:
-    """Return the counts after the `old` topics were replaced by the `new`. Only partitions that have changed
-    are looked at, and most changes move no replica.
-    """
+def _updated(
+    base: TopicSummary,
+    topics: Mapping[bytes, TopicImage],
+    ids: Iterable[bytes],
+    touched: Mapping[bytes, Iterable[int]] | None = None,
+) -> TopicSummary:
+    """Return the summary, without steps, of topics that differ from those of `base` only in `ids`."""
     taken: list[PartitionImage] = []
     added: list[PartitionImage] = []
-    for key in {**old, **new}:
-        before, after = (topics[key].partitions if key in topics else () for topics in (old, new))
-        taken += before[len(after) :]
-        for number in differing(after, before):
-            taken += before[number : number + 1]
-            added.append(after[number])
+    moved = []
+    for key in ids:
+        before, after = (each[key].partitions if key in each else () for each in (base.topics, topics))
+        numbers = list(differing(after, before) if touched is None else touched[key])
+        old = [*(before[number] for number in numbers if number < len(before)), *before[len(after) :]]
+        new = [after[number] for number in numbers]
+        if key not in base.held or not _are_placed_alike(old, new):
+            moved.append(key)
+        taken += old
+        added += new
+    held = base.held
+    if moved:
+        held = _copy(held) | {key: _numbers_by_broker(topics[key]) for key in moved if key in topics}
+        for key in moved:
+            if key not in topics:
+                del held[key]
+    return TopicSummary(topics, _updated_tally(base.tally, taken, added), held, object(), ())
+
+
+def _numbers_by_broker(topic: TopicImage) -> dict[int, list[int]]:
+    numbers: dict[int, list[int]] = {}
+    for number, state in enumerate(topic.partitions):
+        for member in state.replicas:
+            numbers.setdefault(member, []).append(number)
+    return numbers
+
+
+def _are_placed_alike(old: Iterable[PartitionImage], new: Iterable[PartitionImage]) -> bool:
+    return list(map(_PLACEMENT, old)) == list(map(_PLACEMENT, new))
+
+
+def _updated_tally(base: Tally, taken: Sequence[PartitionImage], added: Sequence[PartitionImage]) -> Tally:
     partitions = base.partitions + len(added) - len(taken)
     unsettled = base.unsettled + _count_unsettled(added) - _count_unsettled(taken)
-    if list(map(_PLACEMENT, added)) == list(map(_PLACEMENT, taken)):
+    if _are_placed_alike(taken, added):  # as after most changes
         return Tally(partitions, unsettled, base.preferred, base.held)
     preferred, held = Counter(base.preferred), Counter(base.held)
     for sign, states in ((1, added), (-1, taken)):
