@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
+from operator import is_not
 from typing import Any, Final
 
 import grpc
@@ -124,6 +125,9 @@ class MetadataService:
         self._turnstile = Turnstile()
         self.encoded: EncodedImage = None
         """The cached first update of a watch, for calls without access control."""
+        self._last_change: tuple[tuple[object, ...], bytes] = ((None, None, None), b"")
+        """The latest other update, with its two images and its caller. It repeats whole topics, and most
+        watches need the same."""
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
         """Return the gRPC handlers by method name."""
@@ -135,16 +139,10 @@ class MetadataService:
     async def _describe(self, request: metadata_pb2.DescribeRequest) -> metadata_pb2.ClusterMetadata:
         check_visible(request.topics)
         image = visible_metadata(self._broker.metadata())
-        cluster = self._cluster_with_contact(image, _requested_topics(image, request.topics))
+        cluster = self._cluster_message(image, _requested_topics(image, request.topics))
+        cluster.MergeFrom(self._contact_message())
         for kind, partitions, text in self._broker.troubles.current if sees_cluster() else ():
             cluster.troubles.add(kind=kind.value, partitions=partitions, text=truncate_text(text))
-        return cluster
-
-    def _cluster_with_contact(
-        self, image: MetadataImage, topics: list[TopicImage]
-    ) -> metadata_pb2.ClusterMetadata:
-        cluster = self._cluster_message(image, topics)
-        cluster.MergeFrom(self._contact_message())
         return cluster
 
     def _cluster_message(
@@ -200,7 +198,7 @@ class MetadataService:
                 if known is None:
                     update = self._first_update(image, idle_seconds)
                 else:
-                    update = shown(self._incremental_update(known, image)).SerializeToString()
+                    update = self._next_update(known, image)
                 known = image
             elif clock() - sent_at >= idle_seconds - IDLE_SECONDS / 2:
                 update = b""
@@ -220,13 +218,19 @@ class MetadataService:
         more = metadata_pb2.MetadataUpdate(changed=self._contact_message(), idle_ms=int(idle_seconds * 1000))
         return keeper.encoded[1] + more.SerializeToString()
 
-    def _incremental_update(self, known: MetadataImage, image: MetadataImage) -> metadata_pb2.MetadataUpdate:
-        changed = changed_topics(known, image)
-        topics = [image.topics[key] for key in changed if key in image.topics]
-        removed = [key for key in changed if key not in image.topics]
-        return metadata_pb2.MetadataUpdate(
-            changed=self._cluster_with_contact(image, topics), removed_topic_ids=removed
-        )
+    def _next_update(self, known: MetadataImage, image: MetadataImage) -> bytes:
+        """Return the update from one image to another, also in two parts."""
+        asked = known, image, None if (its := gate()) is None else its.caller
+        if any(map(is_not, asked, self._last_change[0])):
+            changed = changed_topics(known, image)
+            topics = [image.topics[key] for key in changed if key in image.topics]
+            update = metadata_pb2.MetadataUpdate(
+                changed=self._cluster_message(image, topics),
+                removed_topic_ids=[key for key in changed if key not in image.topics],
+            )
+            self._last_change = asked, shown(update).SerializeToString()
+        more = metadata_pb2.MetadataUpdate(changed=self._contact_message())
+        return self._last_change[1] + more.SerializeToString()
 
 
 def _requested_topics(image: MetadataImage, names: Iterable[str]) -> list[TopicImage]:
