@@ -61,7 +61,7 @@ from millpond_broker.core.metadata.partition_transitions import (
     without_isr_member,
 )
 from millpond_broker.core.metadata.results import Applied, Refused, RefusedItem
-from millpond_broker.core.metadata.topic_changes import tally, with_topics
+from millpond_broker.core.metadata.topic_changes import held_by, tally, with_topics
 from millpond_broker.core.metadata.topics import EPOCH_MAX, REPLICAS_MAX
 
 
@@ -287,19 +287,16 @@ def current_incarnation(image: MetadataImage, broker_id: int, broker_epoch: int)
 
 
 def map_partitions(
-    image: MetadataImage, change: Callable[[TopicImage, PartitionImage], PartitionImage]
+    image: MetadataImage, broker_id: int, change: Callable[[TopicImage, int, PartitionImage], PartitionImage]
 ) -> MetadataImage:
-    """Return the image with `change` applied to every partition. Unchanged topics stay the same objects."""
-    changed = {}
-    for topic_id, topic in image.topics.items():
-        partitions = tuple([change(topic, old) for old in topic.partitions])
-        if any(map(_is_other_object, partitions, topic.partitions)):
-            changed[topic_id] = replace(topic, partitions=partitions)
-    return with_topics(image, changed.values())
-
-
-def _is_other_object(one: object, other: object) -> bool:
-    return one is not other
+    """Return the image with `change` applied to each partition, with its number, that has a replica on the
+    broker. Unchanged topics stay the same objects.
+    """
+    changed = {
+        topic.topic_id: {number: change(topic, number, topic.partitions[number]) for number in numbers}
+        for topic, numbers in held_by(image, broker_id)
+    }
+    return _with_partition_states(image, changed)
 
 
 def _check_eligible(image: MetadataImage, broker_id: int, broker_epoch: int | None) -> None:
@@ -369,7 +366,7 @@ def _with_partition_states(
             for number, state in states.items():
                 partitions[number] = state
             topics[topic_id] = replace(there, partitions=tuple(partitions))
-    return with_topics(image, topics.values())
+    return with_topics(image, topics.values(), touched=changed)
 
 
 def _partition(topic: TopicImage, number: int) -> PartitionImage:
