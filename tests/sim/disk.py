@@ -483,6 +483,12 @@ class _SimFile:
     def is_cached(self, position: int, size: int) -> bool:
         return not (self._disk.is_cold or self._cold_pages(position, size))
 
+    def is_resident(self, position: int, size: int) -> bool:
+        return self.is_cached(position, size)
+
+    def send_to(self, connection: int, position: int, size: int) -> int:
+        return os.write(connection, self.read_at(position, size))
+
     def _cold_pages(self, position: int, size: int) -> set[int]:
         pages = self._pages
         if pages.evictions != self._disk.evictions:

@@ -21,9 +21,10 @@ import stat
 import struct
 import sys
 import tempfile
+import termios
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import Final
@@ -184,8 +185,13 @@ _RWF_NOWAIT: Final = 8
 _mmap: Final = ctypes.CFUNCTYPE(
     ctypes.c_ssize_t, ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long
 )(("mmap", ctypes.CDLL(None)))
-_mincore: Final = ctypes.CDLL(None).mincore
-_munmap: Final = ctypes.CDLL(None).munmap
+_mincore: Final = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_void_p)(
+    ("mincore", ctypes.CDLL(None))
+)
+_munmap: Final = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t)(
+    ("munmap", ctypes.CDLL(None))
+)
+_LOWEST_BIT: Final = b"\0\1" * 128
 
 
 def _read_without_waiting(descriptor: int, position: int, size: int) -> int:
@@ -203,17 +209,20 @@ def _read_without_waiting(descriptor: int, position: int, size: int) -> int:
     return done
 
 
-def _is_resident(descriptor: int, position: int, size: int) -> bool:
-    """Ask `mincore` about a mapping that is never touched. True if that fails."""
+def is_resident(descriptor: int, position: int, size: int) -> bool:
+    """Whether the page cache has all these bytes; True if that is unknown. This asks `mincore` about a
+    mapping that is never touched, so it copies nothing.
+    """
     before = position % mmap.PAGESIZE
-    length = ctypes.c_size_t(before + size)
+    length = before + size
     if (address := _mmap(None, length, mmap.PROT_READ, mmap.MAP_SHARED, descriptor, position - before)) == -1:
         return True
     try:
-        pages = ctypes.create_string_buffer(-(-length.value // mmap.PAGESIZE))
-        return _mincore(ctypes.c_void_p(address), length, pages) != 0 or all(page & 1 for page in pages.raw)
+        pages = bytearray(-(-length // mmap.PAGESIZE))
+        has_failed = _mincore(address, length, ctypes.addressof(ctypes.c_char.from_buffer(pages))) != 0
+        return has_failed or 0 not in pages.translate(_LOWEST_BIT)
     finally:
-        _munmap(ctypes.c_void_p(address), length)
+        _munmap(address, length)
 
 
 def is_cached(descriptor: int, position: int, size: int) -> bool:
@@ -223,7 +232,7 @@ def is_cached(descriptor: int, position: int, size: int) -> bool:
     except BlockingIOError:
         return False
     except (OSError, NotImplementedError):  # macOS, and file systems without RWF_NOWAIT
-        return _is_resident(descriptor, position, size)
+        return is_resident(descriptor, position, size)
 
 
 def dirty_bytes() -> int:
@@ -258,6 +267,17 @@ _RETRANSMIT_SECONDS: Final = 0x80
 """TCP_RXT_CONNDROPTIME of macOS, which Python does not name."""
 _SOCKET_DIRECTORY_BYTES_MAX: Final = 60
 """The path of a local socket has at most 103 bytes on macOS. This leaves room for our part of it."""
+
+
+def room_for_files(connection: socket.socket) -> int | None:
+    """Return about how many bytes `os.sendfile` could add to a socket now. None where that is not used: it
+    has other rules outside Linux.
+    """
+    if sys.platform == "linux":
+        with suppress(OSError, ValueError):  # the latter for a closed socket
+            (queued,) = struct.unpack("i", fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)))
+            return max(0, connection.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) - int(queued))
+    return None
 
 
 def limit_silence(connection: socket.socket, silent_ms_max: int) -> None:

@@ -175,13 +175,16 @@ def can_use_own_sockets(loop: AbstractEventLoop) -> bool:
 
 
 _HAS_SENDMSG: Final = hasattr(socket.socket, "sendmsg")
+_MORE: Final[int] = getattr(socket, "MSG_MORE", 0)
 
 
-def send_both(connection: socket.socket, head: bytes, body: bytes) -> int:
-    """Send two pieces with one call, without a copy where the system can. Return how many bytes were sent."""
+def send_together(connection: socket.socket, pieces: Sequence[bytes], *, has_more: bool = False) -> int:
+    """Send pieces with one call, without a copy where the system can. Return how many bytes were sent.
+    `has_more`: the next call follows at once, so these need no packet of their own.
+    """
     if sys.platform != "win32" and _HAS_SENDMSG:
-        return connection.sendmsg((head, body))
-    return connection.send(head + body)
+        return connection.sendmsg(pieces, (), _MORE if has_more else 0)
+    return connection.send(b"".join(pieces))
 
 
 def keep_alive(connection: socket.socket, idle_seconds: int) -> None:

@@ -98,16 +98,24 @@ class ReadAhead:
         for reader in readers:
             reader.wake()
 
-    def take(self, reader: Watcher, log: Log, offsets: range, bytes_max: int) -> list[StoredBatch] | None:
+    def has(self, reader: Watcher) -> bool:
+        """Whether a chunk was planned for this reader."""
+        return reader in self._chunks
+
+    def take(
+        self, reader: Watcher, log: Log, offsets: range, bytes_max: int, *, is_cold: bool = False
+    ) -> list[StoredBatch] | None:
         """Return batches from the first of `offsets` on, where the last call has ended. If there are none,
         the reader reads the log itself. None means that it has to wait, and is woken.
+        `is_cold`: the caller knows that pages are missing, whatever a probe says.
         """
         chunk = self._chunks.get(reader)
         if chunk is not None and chunk.batches is not None and not log.still_has(chunk.plan, offsets.start):
             self.forget(reader)
             chunk = None
         if chunk is None:
-            if (plan := log.plan_cold_read(offsets, bytes_max, self._reads.clock.monotonic())) is None:
+            now = self._reads.clock.monotonic()
+            if (plan := log.plan_cold_read(offsets, bytes_max, now, is_cold=is_cold)) is None:
                 return []
             chunk = self._chunks[reader] = _Chunk(plan, reader)
             if len(self._chunks) <= PER_STREAM:

@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Iterable
+from itertools import groupby
+from operator import attrgetter
+from typing import Any, Final
 
 import grpc
 
+from millpond._streams.frame_socket import Part
 from millpond._streams.outlet import Messages
 from millpond.v1 import fetch_pb2
 from millpond.wire.errors import InvalidRequest
+from millpond.wire.fields import LARGE_BYTES, before_bytes
 from millpond_broker.broker import Broker
 from millpond_broker.rpc.calls import Context, bidi
 from millpond_broker.rpc.convert import error_detail
 from millpond_broker.rpc.direct_port import DirectPort
 from millpond_broker.rpc.gate import has_read, reading_paced, topics_admitted
 from millpond_broker.rpc.streams import Stream
-from millpond_broker.serving.fetch import NOTHING, SUBSCRIPTIONS_MAX, Fetched, FetchSession
+from millpond_broker.serving.fetch import NOTHING, SUBSCRIPTIONS_MAX, Fetched, FetchMessage, FetchSession
+
+_SIZE: Final = attrgetter("size_bytes")
+_FETCHED: Final = fetch_pb2.FetchResponse.FETCHED_FIELD_NUMBER
+_BATCHES: Final = fetch_pb2.Fetched.BATCHES_FIELD_NUMBER
 
 
 class FetchService:
@@ -62,7 +71,7 @@ class FetchService:
 
             responses = _responses(session)
             stream = Stream(context, session, fetch_pb2.FetchRequest, take, responses, direct=self._direct)
-            session.abort = stream.abort
+            session.abort, session.room_for_files = stream.abort, stream.room_for_files
             await stream.serve()
 
 
@@ -71,20 +80,41 @@ def _responses(session: FetchSession) -> Messages:
         if taken is NOTHING:
             yield None
             continue
-        has_read(taken.fetched)
-        message = fetch_pb2.FetchResponse(
-            fetched=map(_encode_fetched, taken.fetched), pong=taken.pong
-        ).SerializeToString()
+        has_read(taken.fetched, _SIZE)
+        message = _encode_parts(taken) if any(map(_is_large, taken.fetched)) else _encode(*taken)
         del taken  # a stalled stream keeps one copy, and an idle one none
         yield message
         del message
 
 
-def _encode_fetched(fetched: Fetched) -> fetch_pb2.Fetched:
+def _is_large(fetched: Fetched) -> bool:
+    return len(fetched.batches) >= LARGE_BYTES or fetched.in_file is not None
+
+
+def _encode(fetched: Iterable[Fetched], pong: int = 0) -> bytes:
+    encoded = [_encode_fetched(each, each.batches) for each in fetched]
+    return fetch_pb2.FetchResponse(fetched=encoded, pong=pong).SerializeToString()
+
+
+def _encode_parts(message: FetchMessage) -> list[Part]:
+    """Encode a message around its large batches, which stay where they are."""
+    parts: list[Part] = [_encode((), message.pong)] if message.pong else []
+    for is_large, group in groupby(message.fetched, _is_large):
+        if not is_large:
+            parts.append(_encode(group))
+            continue
+        for fetched in group:
+            others = _encode_fetched(fetched, b"").SerializeToString()
+            head = before_bytes(_FETCHED, others, _BATCHES, fetched.size_bytes)
+            parts += (head, fetched.batches if fetched.in_file is None else fetched.in_file)
+    return parts
+
+
+def _encode_fetched(fetched: Fetched, batches: bytes) -> fetch_pb2.Fetched:
     bounds = fetched.bounds
     return fetch_pb2.Fetched(
         handle=fetched.handle,
-        batches=fetched.batches,
+        batches=batches,
         high_watermark=0 if bounds is None else bounds.high_watermark,
         log_start=0 if bounds is None else bounds.log_start,
         error=None if fetched.error is None else error_detail(fetched.error),

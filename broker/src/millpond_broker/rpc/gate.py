@@ -261,10 +261,10 @@ def read_wait_seconds() -> float:
     return 0.0 if its is None else its.wait_seconds(READ_RATE)
 
 
-def has_read(parts: Iterable[Any]) -> None:
-    """Charge the `batches` of these parts to the caller's read quota."""
+def has_read(parts: Iterable[Any], size_of: Callable[[Any], int] = lambda part: len(part.batches)) -> None:
+    """Charge the batches of these parts to the caller's read quota."""
     if (its := meter()) is not None:
-        its.take(READ_RATE, sum(len(part.batches) for part in parts))
+        its.take(READ_RATE, sum(map(size_of, parts)))
 
 
 def reading_paced() -> Callable[[], float] | None:

@@ -30,6 +30,7 @@ from millpond._streams.outlet import Messages, Outlet
 from millpond._streams.pieces import Pieces
 from millpond.wire.errors import BrokerNotReady, MillpondError, Outcome
 from millpond_broker.access.identity import open_call
+from millpond_broker.platforms import room_for_files
 from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX, Context, M, parse, unexpected
 from millpond_broker.rpc.direct_port import DirectPort
 from millpond_broker.rpc.gate import watched
@@ -37,6 +38,8 @@ from millpond_broker.rpc.turnstile import Turnstile
 
 OFFER_AFTER_MESSAGES: Final = 16
 """A stream with fewer messages, in both directions together, is not worth another connection."""
+COUNTED_BYTES: Final = 256 << 10
+"""A large message counts once more for each so many bytes, since gRPC copies them several times."""
 SIGN_SECONDS: Final = 0.5
 """How often a client hears that its request is still arriving, or has to wait for room."""
 CLOSE_SECONDS_MAX: Final = 1.0
@@ -156,7 +159,7 @@ class Stream(Generic[M]):
 
     async def _write(self, message: bytes) -> None:
         if not message.startswith(NOTICE):
-            self._count_message()
+            self._count_message(message)
         if self._turnstile is not None:
             await self._turnstile.wait()
         await self._pieces.write(message, self._context.write)
@@ -184,7 +187,7 @@ class Stream(Generic[M]):
                 if self._socket is not None and data == MOVED:
                     self._move(self._socket)
                 elif (request := self._request_in(data)) is not None:
-                    self._count_message()
+                    self._count_message(request)
                     self._pause_seconds = self._take(parse(self._request, request, self._bytes_max))
         except Exception as error:  # the top level of a task: passed to the responses, which end the stream
             self._fail(error)
@@ -226,9 +229,18 @@ class Stream(Generic[M]):
 
     # --- the direct connection --------------------------------------------------------------------------
 
-    def _count_message(self) -> None:
-        self._messages += 1
-        if self._messages % OFFER_AFTER_MESSAGES == 0 and self._offer is None and self._direct is not None:
+    def room_for_files(self) -> int | None:
+        """About how many bytes the next response can take from files without a copy. None: it must have no
+        such parts, since it goes through gRPC or TLS.
+        """
+        if self._socket is None or not self._outlet.has_moved or self._socket.is_encrypted:
+            return None
+        return room_for_files(self._socket.connection)
+
+    def _count_message(self, message: bytes) -> None:
+        self._messages += 1 + len(message) // COUNTED_BYTES
+        if self._messages >= OFFER_AFTER_MESSAGES and self._offer is None and self._direct is not None:
+            self._messages = 0
             wished = dict(self._context.invocation_metadata() or ()).get(WISH_KEY)
             self._offer = self._direct.offer(wished, self._connected)
             if self._offer is not None:

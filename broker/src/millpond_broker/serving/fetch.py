@@ -5,6 +5,10 @@ A subscription is either ready, because there may be records below the high wate
 partition, which wakes it up; nothing polls (rule 33). Ready subscriptions take turns. Credit counts the bytes
 of batches. As long as any is left, one more chunk is read, so a batch that exceeds the whole credit still
 passes; the excess is deducted from later credit (rule 38).
+
+Large batches stay in their file if the connection can take them from there, and only the consumer verifies
+them. If one fails, the consumer subscribes again at its offset. The first batches of a subscription are
+always read and verified here, so that is when the broker finds the damage (rule 15).
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, OffsetOutOfRange
+from millpond.wire.fields import LARGE_BYTES
 from millpond_broker.access.quotas import Hold
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.replication.cold_reads import ReadAhead
@@ -25,6 +30,7 @@ from millpond_broker.replication.lag import hidden_offset_counter
 from millpond_broker.replication.partition import Bounds, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.serving.fetch_memory import FetchMemory, Share
+from millpond_broker.storage.in_file import BatchesInFile, NotResident
 from millpond_broker.storage.scan import StoredBatch
 
 SUBSCRIPTIONS_MAX: Final = 20_000
@@ -70,6 +76,13 @@ class Fetched(NamedTuple):
     """Only for a subscription that reads batches as they are stored, like `aborted`."""
     aborted: tuple[int, ...] = ()
     """The base offsets of the batches that belong to aborted transactions."""
+    in_file: BatchesInFile | None = None
+    """In place of `batches`, only with `FetchSession.room_for_files`."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the batches."""
+        return len(self.batches) if self.in_file is None else self.in_file.size_bytes
 
 
 class FetchMessage(NamedTuple):
@@ -88,6 +101,7 @@ class Subscription:
     __slots__ = (
         "follows",
         "handle",
+        "has_large_batches",
         "is_as_stored",
         "is_ready",
         "is_uncommitted",
@@ -120,6 +134,8 @@ class Subscription:
         self.is_uncommitted = is_uncommitted
         self.is_as_stored = is_as_stored
         self.is_ready = False
+        # Whether the last batches that were sent were large. Only then are the next ones left in their file.
+        self.has_large_batches = False
         # The bounds that were last sent. None before the first response, which is sent even without records.
         self.told: Bounds | None = None
         self.told_ends: Ends | None = None
@@ -140,6 +156,11 @@ class FetchSession:
         self._unsent_bytes = 0
         self.abort: Callable[[MillpondError], None] = lambda _error: None
         """Ends the stream without another `take`. Whoever serves the stream sets it."""
+        self.room_for_files: Callable[[], int | None] = lambda: None
+        """How many bytes the connection takes from files at once; None if it cannot. Whoever sets this must
+        send each message before the event loop goes on.
+        """
+        self._file_room_bytes = 0
         self._partitions = partitions
         self._limits = limits
         self._ahead: Final = ReadAhead(partitions.cold_reads)
@@ -328,24 +349,41 @@ class FetchSession:
             answer = self._read_subscription(subscription, min(room_bytes, self._credit_bytes))
             if answer is not None:
                 answers.append(answer)
-                room_bytes -= len(answer.batches)
-                self._credit_bytes -= len(answer.batches)
-                self._unsent_bytes += len(answer.batches)
+                size_bytes = answer.size_bytes
+                room_bytes -= size_bytes
+                self._credit_bytes -= size_bytes
+                self._unsent_bytes += size_bytes
+                if answer.in_file is not None and self._unsent_bytes >= self._file_room_bytes:
+                    break  # what the connection does not take has to be copied
         self._count_memory()
         while self._ends and len(answers) < ANSWERS_MAX:
             answers.append(self._ends.popleft())
             self._has_room.set()
         return answers
 
-    def _read(self, subscription: Subscription, bytes_max: int) -> tuple[list[StoredBatch], Bounds] | None:
-        """Return the next batches and the bounds; None while they come from the disk. Raises as the read."""
+    def _read(
+        self, subscription: Subscription, bytes_max: int
+    ) -> tuple[list[StoredBatch], BatchesInFile | None, Bounds] | None:
+        """Return the next batches, either read or in their file, and the bounds; None while they come from
+        the disk. Raises as the read.
+        """
         partition, offset, follows = subscription.partition, subscription.next_offset, subscription.follows
         partition.check_restored()
         end = partition.high_watermark if subscription.is_uncommitted else partition.stable_end
         log = partition.leading()[0] if follows is None else log_of_follower(partition, follows)
+        is_cold = False
+        may_stay = subscription.has_large_batches and offset < end and not self._ahead.has(subscription)
+        if may_stay and (room_bytes := self.room_for_files()) is not None:
+            self._file_room_bytes = room_bytes
+            try:
+                found = log.find_in_file(range(offset, end), min(bytes_max, room_bytes - self._unsent_bytes))
+                if found is not None:
+                    return [], found, Bounds(log.log_start, end, log.log_end)
+            except NotResident:
+                is_cold = True
         stored: list[StoredBatch] | None = []
-        if offset < end and not partition.is_recent(offset):
-            stored = self._ahead.take(subscription, log, range(offset, end), bytes_max)
+        if offset < end and (is_cold or not partition.is_recent(offset)):
+            stored = self._ahead.take(subscription, log, range(offset, end), bytes_max, is_cold=is_cold)
         else:
             self._ahead.forget(subscription)
         if stored is None:
@@ -354,7 +392,7 @@ class FetchSession:
             stored = partition.read(offset, bytes_max, end)
         elif not stored and offset < end:
             stored = read_as_follower(partition, log, range(offset, end), bytes_max)
-        return stored, Bounds(log.log_start, end, log.log_end)
+        return stored, None, Bounds(log.log_start, end, log.log_end)
 
     def _read_subscription(self, subscription: Subscription, bytes_max: int) -> Fetched | None:
         """Read the next batches for one subscription; None if there is nothing to send."""
@@ -362,7 +400,7 @@ class FetchSession:
         try:
             if (found := self._read(subscription, bytes_max)) is None:
                 return None
-            stored, bounds = found
+            stored, in_file, bounds = found
         except MillpondError as error:
             hidden = (
                 hidden_offset_counter(partition)(error.offset, error.log_start)
@@ -373,25 +411,31 @@ class FetchSession:
             return None
         ends = Ends(partition.stable_end, partition.high_watermark) if subscription.is_as_stored else None
         told_ends, subscription.told_ends = subscription.told_ends, ends
-        if not stored:
+        if not stored and in_file is None:
             partition.watch(subscription)
             told = subscription.told
             if told is not None and ends == told_ends and bounds.log_start == told.log_start:
                 return None
             subscription.told = bounds
             return Fetched(subscription.handle, b"", bounds, None, ends=ends)
-        stored = with_gaps_marked(partition, subscription.next_offset, stored)
-        if subscription.is_uncommitted or subscription.is_as_stored:
-            batches = b"".join([item.batch.data for item in stored])
+        batches = b""
+        if in_file is None:
+            stored = with_gaps_marked(partition, subscription.next_offset, stored)
+            if subscription.is_uncommitted or subscription.is_as_stored:
+                batches = b"".join([item.batch.data for item in stored])
+            else:
+                batches = b"".join(partition.without_aborted(stored))
+            next_offset, count, size_bytes = stored[-1].batch.header.next_offset, len(stored), len(batches)
         else:
-            batches = b"".join(partition.without_aborted(stored))
-        subscription.next_offset = stored[-1].batch.header.next_offset
+            next_offset, count, size_bytes = in_file.next_offset, len(in_file.batches), in_file.size_bytes
+        subscription.next_offset = next_offset
+        subscription.has_large_batches = size_bytes >= count * LARGE_BYTES
         subscription.told = bounds
         if subscription.next_offset < bounds.high_watermark:
             self.ready(subscription)
         else:
             partition.watch(subscription)
-        self._metrics.fetched(partition.name.topic, len(stored), len(batches))
+        self._metrics.fetched(partition.name.topic, count, size_bytes)
         return Fetched(
             subscription.handle,
             batches,
@@ -402,6 +446,7 @@ class FetchSession:
             0,
             ends,
             partition.aborted_among(stored) if ends is not None and not subscription.is_uncommitted else (),
+            in_file,
         )
 
     def close(self) -> None:

@@ -21,7 +21,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Protocol
 
-from millpond_broker.platforms import device_and_inode, is_cached, open_file_system, sync_all, sync_data
+from millpond_broker.platforms import (
+    device_and_inode,
+    is_cached,
+    is_resident,
+    open_file_system,
+    sync_all,
+    sync_data,
+)
 
 Buffer = bytes | memoryview
 
@@ -46,6 +53,14 @@ class File(Protocol):
 
     def is_cached(self, position: int, size: int) -> bool:
         """Whether reading these bytes would not wait for the disk, as far as the system tells."""
+
+    def is_resident(self, position: int, size: int) -> bool:
+        """As `is_cached`, for many bytes: it copies none, and does not make the system fetch any."""
+
+    def send_to(self, connection: int, position: int, size: int) -> int:
+        """Send up to `size` bytes to the socket with this descriptor, and return how many. The socket refers
+        to the file's pages, so the receiver may see later changes. Raises BlockingIOError if it is full.
+        """
 
     def size(self) -> int:
         """Return the current length in bytes."""
@@ -179,6 +194,12 @@ class OsFile:
     def is_cached(self, position: int, size: int) -> bool:
         return is_cached(self._descriptor, position, size)
 
+    def is_resident(self, position: int, size: int) -> bool:
+        return is_resident(self._descriptor, position, size)
+
+    def send_to(self, connection: int, position: int, size: int) -> int:
+        return os.sendfile(connection, self._descriptor, position, size)
+
     def size(self) -> int:
         return os.fstat(self._descriptor).st_size
 
@@ -233,6 +254,8 @@ class FailStopFile:
         self.write_at = file.write_at
         self.read_at = file.read_at
         self.is_cached = file.is_cached
+        self.is_resident = file.is_resident
+        self.send_to = file.send_to
         self.size = file.size
         self.device = file.device
         self.is_at = file.is_at

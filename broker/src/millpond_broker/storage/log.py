@@ -25,6 +25,7 @@ from millpond_broker.storage.checkpoint import CleanClose
 from millpond_broker.storage.cold import ColdRead
 from millpond_broker.storage.compacting import CompactingLog
 from millpond_broker.storage.group_commit import PendingSync
+from millpond_broker.storage.in_file import BatchesInFile, find_in_file
 from millpond_broker.storage.options import LogOptions
 from millpond_broker.storage.page_cache import ColdIndex
 from millpond_broker.storage.reading import Framed
@@ -63,13 +64,30 @@ class Log(CompactingLog):
         """Return up to which offset single batches are read from the same pages as the one with `offset`."""
         return self._segments.at(offset).indexed_offset_after(offset)
 
-    def plan_cold_read(self, offsets: range, bytes_max: int, now: float) -> ColdRead | None:
-        """Return a read for another thread if `read` would wait for the disk; None also if it would fail."""
+    def find_in_file(self, offsets: range, bytes_max: int) -> BatchesInFile | None:
+        """Return unverified batches of one segment, as `in_file.find_in_file`, and no aborted ones. If there
+        are none, `read` has the answer. Raises NotResident.
+        """
+        if offsets and self._is_sound_at(offsets.start):
+            with suppress(OSError):
+                if self._segments.has_indexes(segment := self._segments.at(offsets.start)):
+                    return find_in_file(segment, offsets, bytes_max, self.producers.transactions.aborted)
+        return None
+
+    def plan_cold_read(
+        self, offsets: range, bytes_max: int, now: float, *, is_cold: bool = False
+    ) -> ColdRead | None:
+        """Return a read for another thread if `read` would wait for the disk, or the caller knows that it
+        `is_cold`; None also if it would fail.
+        """
         if not offsets or not self._is_sound_at(offsets.start):
             return None
         segment = self._segments.at(offsets.start)
         try:
-            if segment in self._segments.replacing or self.page_cache.lacks(offsets, bytes_max, now) is None:
+            if segment in self._segments.replacing:
+                return None
+            # Probed in any case, which keeps the kernel reading ahead.
+            if self.page_cache.lacks(offsets, bytes_max, now) is None and not is_cold:
                 return None
             has_indexes = self._segments.has_indexes(segment)
             entry = segment.entry_before(offsets.start) if has_indexes else ColdIndex(segment)

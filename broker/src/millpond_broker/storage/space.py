@@ -136,6 +136,8 @@ class _WatchedFile:
         # Operations that need no space are called directly.
         self.read_at = file.read_at
         self.is_cached = file.is_cached
+        self.is_resident = file.is_resident
+        self.send_to = file.send_to
         self.size = file.size
         self.device = file.device
         self.is_at = file.is_at

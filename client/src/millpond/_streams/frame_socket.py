@@ -11,9 +11,9 @@ import os
 import socket
 import ssl
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
-from typing import Any, Final
+from typing import Any, Final, Protocol, TypeAlias
 
 from millpond import _system
 from millpond._streams.race import race
@@ -27,8 +27,42 @@ TLS_RECORDS_MAX: Final = 32
 """How many records are read before other callbacks get a turn."""
 KEEPALIVE_SECONDS: Final = 30
 """How often an idle connection is probed, so that firewalls do not forget it."""
+PARTS_PER_CALL_MAX: Final = 512
+"""Below the IOV_MAX of Linux and macOS."""
 
 _NOT_NOW: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+
+
+class FilePart(Protocol):
+    """Bytes in a file, which a connection without TLS can take from there."""
+
+    def __len__(self) -> int: ...
+
+    def send(self, connection: socket.socket) -> int:
+        """Send as much as the socket takes now, and return how much. Raises OSError."""
+
+    def read(self, start: int) -> list[bytes]:
+        """Return the bytes from `start` on, in pieces. Raises OSError."""
+
+
+Part: TypeAlias = bytes | FilePart
+
+
+def joined(parts: Sequence[Part]) -> bytes:
+    """Return the parts as one. Raises OSError."""
+    return b"".join(_rest(parts, 0))
+
+
+def _rest(parts: Sequence[Part], start: int) -> list[memoryview]:
+    """Return all that follows the first `start` bytes, in memory."""
+    rest: list[memoryview] = []
+    for part in parts:
+        if start < (size := len(part)):
+            rest += (
+                [memoryview(part)[start:]] if isinstance(part, bytes) else map(memoryview, part.read(start))
+            )
+        start = max(0, start - size)
+    return rest
 
 
 class FrameSocket:
@@ -54,6 +88,7 @@ class FrameSocket:
         self._descriptor = connection.fileno()
         self._pid = os.getpid()
         self._tls = connection if isinstance(connection, ssl.SSLSocket) else None
+        self.is_encrypted: Final = self._tls is not None
         self._is_paused = True
         self._unread: deque[bytes] = deque()
         """Frames that were received before the pause; at most one buffer of them."""
@@ -73,7 +108,7 @@ class FrameSocket:
             if size <= COPIED_BYTES_MAX:
                 sent = self.connection.send(length + frame)
             elif self._tls is None:
-                sent = _system.send_both(self.connection, length, frame)
+                sent = _system.send_together(self.connection, (length, frame))
             else:
                 sent = self.connection.send(length + frame[: TLS_RECORD_BYTES - LENGTH_BYTES])
         except _NOT_NOW:
@@ -91,6 +126,48 @@ class FrameSocket:
             self._unsent.append(rest)
             self.is_writable = False
             self._loop.add_writer(self._descriptor, self._write)
+
+    def send_parts(self, parts: Sequence[Part]) -> int:
+        """Like `send`, for a frame in parts, which are not joined unless there is TLS. Returns its size.
+
+        Files are used only within this call: what the kernel does not take of them is read into memory. So
+        nothing that happens to a file later concerns a connection that is slow.
+        """
+        size = sum(map(len, parts))
+        try:
+            if self._tls is not None:
+                self.send(joined(parts))
+            elif not self.is_closed:
+                parts = [size.to_bytes(LENGTH_BYTES, "big"), *parts]
+                if (sent := self._offer(parts) if self.is_writable else 0) < LENGTH_BYTES + size:
+                    self._unsent += _rest(parts, sent)
+                    self.is_writable = False
+                    self._loop.add_writer(self._descriptor, self._write)
+        except OSError:
+            self.close()
+        return size
+
+    def _offer(self, parts: Sequence[Part]) -> int:
+        """Send until the kernel takes no more, and return how much it took. Raises OSError."""
+        sent = offered = 0
+        waiting: list[bytes] = []
+        with suppress(BlockingIOError):
+            for number, part in enumerate(parts, 1):
+                if isinstance(part, bytes):
+                    waiting.append(part)
+                    offered += len(part)
+                    if number < len(parts) and len(waiting) < PARTS_PER_CALL_MAX:
+                        continue
+                if sent < offered:
+                    has_more = not isinstance(part, bytes)
+                    sent += _system.send_together(self.connection, waiting, has_more=has_more)
+                waiting = []
+                if sent == offered and not isinstance(part, bytes):
+                    offered += len(part)
+                    sent += part.send(self.connection)
+                if sent < offered:
+                    break
+        return sent
 
     def send_unframed(self, data: bytes) -> None:
         """Like `send`, but without a length before the bytes, for a protocol that has frames of its own."""

@@ -10,12 +10,13 @@ from collections.abc import Awaitable, Callable, Generator
 from contextvars import copy_context
 from typing import Final, TypeAlias
 
-from millpond._streams.frame_socket import FrameSocket
+from millpond._streams.frame_socket import FrameSocket, Part, joined
 from millpond._streams.notices import END, MOVED
 
-Messages: TypeAlias = Generator[bytes | float | None, None, None]
+Messages: TypeAlias = Generator[bytes | list[Part] | float | None, None, None]
 """Yields the next message, and is resumed once that is written. If there is none, it yields None, or the time
-on the loop's clock at which there may be one. It returns after the last.
+on the loop's clock at which there may be one. It returns after the last. A list has the parts of one message,
+and is emptied when they are written.
 """
 
 TURN_BYTES: Final = 64 << 10
@@ -72,12 +73,16 @@ class Outlet:
                 message = next(messages)
                 if message is None:
                     return
-                if not isinstance(message, bytes):
+                if isinstance(message, bytes):
+                    socket.send(message)
+                    size_bytes += len(message)
+                elif isinstance(message, list):
+                    size_bytes += socket.send_parts(message)
+                    message.clear()
+                else:
                     if message < self._timer_at:
                         self._wake_at(message)
                     return
-                socket.send(message)
-                size_bytes += len(message)
         except StopIteration:
             self.stop()
         except Exception as error:  # a callback of the event loop: raised by `run`, in the owner's task
@@ -129,6 +134,10 @@ class Outlet:
                 elif (message := next(self._messages, END)) is END:
                     return
                 elif isinstance(message, bytes):
+                    await write(message)
+                elif isinstance(message, list):
+                    parts, message = message, joined(message)
+                    parts.clear()  # a stalled stream keeps one copy
                     await write(message)
                 else:
                     if message is not None and message < self._timer_at:

@@ -77,6 +77,12 @@ class TapFile:
     def is_cached(self, position: int, size: int) -> bool:
         return self.inner.is_cached(position, size)
 
+    def is_resident(self, position: int, size: int) -> bool:
+        return self.inner.is_resident(position, size)
+
+    def send_to(self, connection: int, position: int, size: int) -> int:
+        return self.inner.send_to(connection, position, size)
+
     def is_at(self, path: Path) -> bool:
         return self.inner.is_at(path)
 

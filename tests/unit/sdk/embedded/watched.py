@@ -111,6 +111,12 @@ class _WatchedFile:
     def is_cached(self, position: int, size: int) -> bool:
         return self._inner.is_cached(position, size)
 
+    def is_resident(self, position: int, size: int) -> bool:
+        return self._inner.is_resident(position, size)
+
+    def send_to(self, connection: int, position: int, size: int) -> int:
+        return self._inner.send_to(connection, position, size)
+
     def is_at(self, path: Path) -> bool:
         return self._inner.is_at(path)
 

@@ -1,0 +1,115 @@
+"""Finds large batches that can go from the page cache to a socket without being read (rule 15).
+
+Only their headers are read, and those are sent from memory. A header has the checksum of the rest. So a
+reader that verifies it accepts only the very batch that was found here, even if the file is truncated and
+written again while the kernel still holds its pages.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+import struct
+from collections.abc import Container
+from contextlib import suppress
+from typing import Final
+
+from crc32c import crc32c
+
+from millpond.wire.fields import LARGE_BYTES
+from millpond.wire.frame import FRAME_BYTES, PREFIX_BYTES
+from millpond.wire.header import HEADER_BYTES, LENGTH_END, MAGIC_COLUMNS, Attributes
+from millpond_broker.storage.files import File
+from millpond_broker.storage.segment import Segment
+
+_FRONT_BYTES: Final = FRAME_BYTES + HEADER_BYTES
+_FIELDS: Final = struct.Struct(">I4xqi4xb4xHi").unpack_from
+"""The few fields of a frame and a header that are needed. Parsing both whole costs as much as sending."""
+_MORE: Final[int] = getattr(socket, "MSG_MORE", 0)
+"""Keeps a header from getting a packet of its own."""
+
+
+class NotResident(Exception):
+    """Some of the batches would have to come from the disk."""
+
+
+class BatchesInFile:
+    """Consecutive batches without their frames, of which only the frames were verified. They must be sent or
+    read before the event loop goes on: later their file may be closed, and its pages evicted.
+    """
+
+    __slots__ = ("_file", "batches", "next_offset", "size_bytes")
+
+    def __init__(
+        self, file: File, batches: list[tuple[bytes, int, int]], size_bytes: int, next_offset: int
+    ) -> None:
+        self._file = file
+        self.batches: Final = batches
+        """The header of each, and the position and size of the rest."""
+        self.size_bytes: Final = size_bytes
+        self.next_offset: Final = next_offset
+
+    def __len__(self) -> int:
+        return self.size_bytes
+
+    def send(self, connection: socket.socket) -> int:
+        """Send as much as the socket takes now, and return how much. Raises OSError."""
+        sent, descriptor, send_to = 0, connection.fileno(), self._file.send_to
+        with suppress(BlockingIOError):
+            for header, position, size in self.batches:
+                sent += (taken := connection.send(header, _MORE))
+                if taken < HEADER_BYTES:
+                    break
+                sent += (taken := send_to(descriptor, position, size))
+                if taken < size:
+                    break
+        return sent
+
+    def read(self, start: int) -> list[bytes]:
+        """Return the bytes from `start` on, in pieces. Raises OSError."""
+        pieces: list[bytes] = []
+        for header, position, size in self.batches:
+            if start < HEADER_BYTES + size:
+                skipped = max(0, start - HEADER_BYTES)
+                pieces += (header[start:], self._file.read_at(position + skipped, size - skipped))
+                if skipped + len(pieces[-1]) < size:
+                    raise OSError(errno.EIO, "the file ends within a batch")
+            start = max(0, start - HEADER_BYTES - size)
+        return pieces
+
+
+def find_in_file(
+    segment: Segment, offsets: range, bytes_max: int, aborted: Container[int]
+) -> BatchesInFile | None:
+    """Return the batches that follow each other from exactly the first of `offsets`: up to `bytes_max`, but
+    at least one, and while they are large on average. An aborted batch or anything unusual ends the result,
+    and is left to a verified read. The indexes must be loaded. Raises NotResident, OSError.
+    """
+    found: list[tuple[bytes, int, int]] = []
+    file, offset, found_bytes = segment.file, offsets.start, 0
+    position, first_end = segment.positions_around(offset)
+    end = min(segment.size_bytes, max(first_end, position + bytes_max + LARGE_BYTES))
+    if not file.is_resident(position, end - position):
+        raise NotResident
+    while position + _FRONT_BYTES <= end and (len(found) - 1) * LARGE_BYTES <= found_bytes:
+        front = file.read_at(position, _FRONT_BYTES)
+        if len(front) < _FRONT_BYTES:
+            break
+        crc, base_offset, length, magic, attributes, last_offset_delta = _FIELDS(front)
+        size, body_at = LENGTH_END + length, position + _FRONT_BYTES
+        position += FRAME_BYTES + size
+        if crc32c(front[4:PREFIX_BYTES]) != crc or magic != MAGIC_COLUMNS or size < HEADER_BYTES:
+            break
+        if base_offset < offset and not found:
+            continue  # between the index entry and the first batch
+        if position > end or (found and found_bytes + size > bytes_max):
+            break
+        if not base_offset == offset <= offset + last_offset_delta < offsets.stop:
+            break
+        if attributes & Attributes.TRANSACTIONAL and base_offset in aborted:
+            break
+        found.append((front[FRAME_BYTES:], body_at, size - HEADER_BYTES))
+        offset, found_bytes = offset + last_offset_delta + 1, found_bytes + size
+        if found_bytes + size > bytes_max:
+            break  # the next one is probably as large
+    return BatchesInFile(file, found, found_bytes, offset) if found_bytes >= LARGE_BYTES else None
