@@ -39,7 +39,7 @@ class FilePart(Protocol):
     def __len__(self) -> int: ...
 
     def send(self, connection: socket.socket) -> int:
-        """Send as much as the socket takes now, and return how much. Raises OSError."""
+        """Send as much as the socket takes now, and return how much."""
 
     def read(self, start: int) -> list[bytes]:
         """Return the bytes from `start` on, in pieces. Raises OSError."""

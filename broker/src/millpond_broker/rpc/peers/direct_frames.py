@@ -36,8 +36,8 @@ class Direction:
         self._new_mac = hmac.new(key, digestmod="sha256").copy
         self._number = 0
 
-    def pack(self, parcels: Sequence[Parcel]) -> bytes:
-        """Return the next frame, with these parcels."""
+    def pack(self, parcels: Sequence[Parcel]) -> list[bytes]:
+        """Return the parts of the next frame, with these parcels. Their bodies are not copied."""
         self._number += 1
         mac, start, parts = self._new_mac(), _NUMBER.pack(self._number), [b""]
         for message, body in parcels:
@@ -50,7 +50,7 @@ class Direction:
             parts += (start, body)
             start = b""
         parts[0] = mac.digest()[:PIECE_MAC_BYTES]
-        return b"".join(parts)
+        return parts
 
     def unpack(self, frame: memoryview) -> list[Parcel]:
         """Return the parcels of the next frame. Raises LinkRefused, after which the object cannot be used."""

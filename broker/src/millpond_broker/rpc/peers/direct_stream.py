@@ -10,10 +10,11 @@ import asyncio
 import logging
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NoReturn
 
 from millpond._streams.frame_socket import FrameSocket
+from millpond.wire.fields import LARGE_BYTES
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.port import Peer, StreamClosed
 from millpond_broker.rpc.peers.direct_frames import FRAME_BYTES_MAX, SMALL_BYTES_MAX, Direction
@@ -99,7 +100,7 @@ class DirectStream:
                     self._is_gathering = True
                     self._loop.call_soon(self._flush)
                 self._sent_at, self._is_unanswered = now, True
-                self._connection.send(self._outgoing.pack((parcel,)))
+                self._send_frame((parcel,))
                 return
             self._loop.call_soon(self._flush)
         size = len(parcel[0]) + len(parcel[1]) + MESSAGE_OVERHEAD_BYTES
@@ -182,7 +183,14 @@ class DirectStream:
                 parcels.append(parcel)
                 frame_bytes += size
             self._outbox_bytes -= frame_bytes
-            self._connection.send(self._outgoing.pack(parcels))
+            self._send_frame(parcels)
+
+    def _send_frame(self, parcels: Sequence[Parcel]) -> None:
+        parts = self._outgoing.pack(parcels)
+        if len(parcels[-1][1]) < LARGE_BYTES:  # a frame has little before its last parcel
+            self._connection.send(b"".join(parts))
+        else:
+            self._connection.send_parts(parts)
 
     def _receive(self, frame: memoryview) -> None:
         self._is_unanswered = False

@@ -16,6 +16,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from millpond.wire.fields import varint
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
 from millpond_broker.v1 import peer_pb2 as pb
 
@@ -109,7 +110,7 @@ class FrameSplitter:
     def _flush_frame(self) -> Iterator[bytes]:
         """Yield the unfinished frame, if any."""
         if self._pieces:
-            frame = b"".join((_PIECES_TAG, _varint(self._bytes), *self._parts))
+            frame = b"".join((_PIECES_TAG, varint(self._bytes), *self._parts))
             self._parts, self._bytes, self._pieces = [], 0, 0
             self._room = self._payload_bytes_max
             yield frame
@@ -120,9 +121,9 @@ class FrameSplitter:
         """
         mac = _mac(self._key, self._sequence, flags, payload)
         fields = pb.PeerPiece(sequence=self._sequence, flags=flags, mac=mac).SerializeToString()
-        before = _PAYLOAD_TAG + _varint(len(payload))
+        before = _PAYLOAD_TAG + varint(len(payload))
         size = len(fields) + len(before) + len(payload)
-        head = b"".join((_PIECE_TAG, _varint(size), fields, before))
+        head = b"".join((_PIECE_TAG, varint(size), fields, before))
         self._parts += (head, payload)
         self._bytes += len(head) + len(payload)
         self._pieces += 1
@@ -197,13 +198,3 @@ def _mac(key: bytes, sequence: int, flags: int, payload: bytes) -> bytes:
     whole = hmac.new(key, head, "sha256")
     whole.update(payload)
     return whole.digest()[:PIECE_MAC_BYTES]
-
-
-def _varint(number: int) -> bytes:
-    """Encode a number like protobuf: seven bits in each byte, the lowest first."""
-    encoded = bytearray()
-    while number > 0x7F:
-        encoded.append(number & 0x7F | 0x80)
-        number >>= 7
-    encoded.append(number)
-    return bytes(encoded)

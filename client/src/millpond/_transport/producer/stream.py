@@ -19,6 +19,7 @@ from millpond._core.cluster_view import ClusterView
 from millpond._core.producer.sender import UNCONNECTED_SECONDS, Attempt, Sender, Session
 from millpond._runtime.own_loop import clock_of
 from millpond._runtime.tasks import Tasks
+from millpond._streams.frame_socket import Part
 from millpond._streams.outlet import Messages, Outlet
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
@@ -28,8 +29,11 @@ from millpond._transport.stream_pump import PROBE_SECONDS, StreamPump, until_end
 from millpond.v1 import produce_pb2
 from millpond.wire.allocator import keep_freed_memory
 from millpond.wire.errors import ClusterUnavailable, InternalError, MillpondError, Unauthenticated
+from millpond.wire.fields import LARGE_BYTES, before_bytes
 
 PRODUCE: Final = produce_pb2.DESCRIPTOR.services_by_name["ProduceService"]
+_BATCHES: Final = produce_pb2.ProduceRequest.BATCHES_FIELD_NUMBER
+_BATCH: Final = produce_pb2.ProduceBatch.BATCH_FIELD_NUMBER
 
 ACKS: Final = {
     "all": produce_pb2.ACKS_ALL,
@@ -278,7 +282,7 @@ class ProduceStreams:
             if not attempts:
                 yield session.wake_at
                 continue
-            yield self._build_request(attempts).SerializeToString()
+            yield self._encode_request(attempts)
             if self._acks == produce_pb2.ACKS_NONE:
                 with self._lock:
                     self._sender.written(session, attempts)
@@ -303,14 +307,22 @@ class ProduceStreams:
         except WRITE_ERRORS:  # the reader says why
             return False
 
-    def _build_request(self, attempts: Sequence[Attempt]) -> produce_pb2.ProduceRequest:
+    def _encode_request(self, attempts: Sequence[Attempt]) -> bytes | list[Part]:
+        """Encode a message around its large batches, which are not copied."""
+        parts: list[Part] = []
         request = produce_pb2.ProduceRequest()  # filled in place, which saves a copy of each batch
         request.acks = self._acks
         for attempt in attempts:
-            item, queue = request.batches.add(), attempt.batch.queue
+            data, queue = bytes(attempt.data), attempt.batch.queue
+            item = request.batches.add() if len(data) < LARGE_BYTES else produce_pb2.ProduceBatch()
             item.id, item.topic_id, item.partition = attempt.id, queue.topic_id, queue.partition
-            item.batch = bytes(attempt.data)
-        return request
+            if len(data) < LARGE_BYTES:
+                item.batch = data
+            else:
+                head = before_bytes(_BATCHES, item.SerializeToString(), _BATCH, len(data))
+                parts += (request.SerializeToString() + head, data)
+                request = produce_pb2.ProduceRequest()
+        return [*parts, request.SerializeToString()] if parts else request.SerializeToString()
 
 
 async def _wait_for_event(event: asyncio.Event, at: float, loop: asyncio.AbstractEventLoop) -> None:

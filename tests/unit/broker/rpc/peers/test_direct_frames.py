@@ -20,7 +20,8 @@ KEY = b"k" * 32
 
 def packed(*messages: Sequence[Parcel]) -> list[bytes]:
     """The bytes of each call."""
-    return [len(frame).to_bytes(4, "big") + frame for frame in map(Direction(KEY).pack, messages)]
+    frames = map(b"".join, map(Direction(KEY).pack, messages))
+    return [len(frame).to_bytes(4, "big") + frame for frame in frames]
 
 
 class Unpacker(FrameBuffer):
@@ -93,5 +94,5 @@ def test_frames_that_were_altered_repeated_dropped_or_mirrored_are_refused() -> 
 
 @given(st.binary(max_size=64), st.lists(st.tuples(st.binary(), st.binary()), min_size=1, max_size=3))
 def test_the_mac_is_the_hmac_of_the_standard_library(key: bytes, parcels: list[Parcel]) -> None:
-    for frame in map(Direction(key).pack, (parcels, parcels)):
+    for frame in map(b"".join, map(Direction(key).pack, (parcels, parcels))):
         assert frame[:16] == hmac.digest(key, frame[16:], "sha256")[:16]
