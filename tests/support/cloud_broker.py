@@ -82,16 +82,20 @@ class SlowCalls:
         self._cold: dict[int, set[int]] = {}
         """The blocks that are not in the page cache, by inode."""
         self._pread, self._preadv, self._pwritev = os.pread, os.preadv, os.pwritev
+        self._sendfile = os.sendfile
 
     def install(self) -> None:
         """Replace the calls of this process."""
         for name in ("fsync", "fdatasync"):
             setattr(os, name, self.slowed(getattr(os, name)))
-        for name in ("pread", "preadv", "pwritev"):
+        for name in ("pread", "preadv", "pwritev", "sendfile"):
             setattr(os, name, getattr(self, name))
         vars(os)["RWF_NOWAIT"] = NO_WAIT  # or the broker would ask the C library, and find all warm
         syncfs = staticmethod(self.slowed(ctypes.CDLL(None, use_errno=True).syncfs))
         setattr(ctypes.CDLL, "syncfs", syncfs)  # noqa: B010 - the type checker knows no such attribute
+        from millpond_broker import platforms  # noqa: PLC0415 - only now, as in `main`
+
+        setattr(platforms, "is_resident", self.is_resident)  # noqa: B010 - `mincore` gets no descriptor
 
     def slowed(self, sync: Callable[[int], Any]) -> Callable[[int], Any]:
         def slow_sync(descriptor: int) -> Any:
@@ -113,6 +117,13 @@ class SlowCalls:
         size = self._pwritev(descriptor, buffers, position, flags)
         self._cold_blocks(descriptor).difference_update(_blocks(position, size))
         return size
+
+    def sendfile(self, connection: int, descriptor: int, position: int, size: int) -> int:
+        self._load(descriptor, position, size, may_wait=True)
+        return self._sendfile(connection, descriptor, position, size)
+
+    def is_resident(self, descriptor: int, position: int, size: int) -> bool:
+        return self._cold_blocks(descriptor).isdisjoint(_blocks(position, size))
 
     def _load(self, descriptor: int, position: int, size: int, *, may_wait: bool) -> None:
         cold, wanted = self._cold_blocks(descriptor), _blocks(position, size)

@@ -263,6 +263,8 @@ def open_file_system(path: Path) -> OsFileSystem | None:
 
 # --- sockets ---------------------------------------------------------------------------------------------
 
+MORE_FOLLOWS: Final[int] = getattr(socket, "MSG_MORE", 0)
+"""The flag of a send that needs no packet of its own."""
 _RETRANSMIT_SECONDS: Final = 0x80
 """TCP_RXT_CONNDROPTIME of macOS, which Python does not name."""
 _SOCKET_DIRECTORY_BYTES_MAX: Final = 60

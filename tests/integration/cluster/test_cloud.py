@@ -95,4 +95,9 @@ def test_a_block_is_cold_from_an_eviction_until_it_is_read_or_written(tmp_path):
         assert probe(0) == probe(1) == 1
         with pytest.raises(BlockingIOError):
             probe(2)
-    assert waits == [0.02]
+        assert waits == [0.02]
+        assert calls.is_resident(file.fileno(), 0, 2 * BLOCK_BYTES)
+        assert not calls.is_resident(file.fileno(), 0, 3 * BLOCK_BYTES)
+        with (tmp_path / "copy").open("wb") as copy:
+            assert calls.sendfile(copy.fileno(), file.fileno(), 2 * BLOCK_BYTES, 1) == 1
+    assert waits == [0.02, 0.02]

@@ -382,7 +382,7 @@ class FetchSession:
             except NotResident:
                 is_cold = True
         stored: list[StoredBatch] | None = []
-        if offset < end and (is_cold or not partition.is_recent(offset)):
+        if offset < end and not partition.is_recent(offset):
             stored = self._ahead.take(subscription, log, range(offset, end), bytes_max, is_cold=is_cold)
         else:
             self._ahead.forget(subscription)

@@ -10,7 +10,6 @@ from __future__ import annotations
 import errno
 import socket
 import struct
-from collections.abc import Container
 from contextlib import suppress
 from typing import Final
 
@@ -19,14 +18,14 @@ from crc32c import crc32c
 from millpond.wire.fields import LARGE_BYTES
 from millpond.wire.frame import FRAME_BYTES, PREFIX_BYTES
 from millpond.wire.header import HEADER_BYTES, LENGTH_END, MAGIC_COLUMNS, Attributes
+from millpond.wire.ranges import OffsetSet
+from millpond_broker.platforms import MORE_FOLLOWS
 from millpond_broker.storage.files import File
 from millpond_broker.storage.segment import Segment
 
 _FRONT_BYTES: Final = FRAME_BYTES + HEADER_BYTES
 _FIELDS: Final = struct.Struct(">I4xqi4xb4xHi").unpack_from
 """The few fields of a frame and a header that are needed. Parsing both whole costs as much as sending."""
-_MORE: Final[int] = getattr(socket, "MSG_MORE", 0)
-"""Keeps a header from getting a packet of its own."""
 
 
 class NotResident(Exception):
@@ -53,11 +52,11 @@ class BatchesInFile:
         return self.size_bytes
 
     def send(self, connection: socket.socket) -> int:
-        """Send as much as the socket takes now, and return how much. Raises OSError."""
+        """Send as much as the socket takes now, and return how much."""
         sent, descriptor, send_to = 0, connection.fileno(), self._file.send_to
-        with suppress(BlockingIOError):
+        with suppress(OSError):  # also for a file system that cannot; a real fault shows again with the rest
             for header, position, size in self.batches:
-                sent += (taken := connection.send(header, _MORE))
+                sent += (taken := connection.send(header, MORE_FOLLOWS))
                 if taken < HEADER_BYTES:
                     break
                 sent += (taken := send_to(descriptor, position, size))
@@ -79,7 +78,7 @@ class BatchesInFile:
 
 
 def find_in_file(
-    segment: Segment, offsets: range, bytes_max: int, aborted: Container[int]
+    segment: Segment, offsets: range, bytes_max: int, aborted: OffsetSet
 ) -> BatchesInFile | None:
     """Return the batches that follow each other from exactly the first of `offsets`: up to `bytes_max`, but
     at least one, and while they are large on average. An aborted batch or anything unusual ends the result,
