@@ -14,7 +14,7 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
@@ -52,6 +52,14 @@ def _brokers_seconds(cluster: LocalCluster) -> float:
     return sum(time.clock_gettime(~broker.pid << 3 | 2) for broker in cluster._brokers if broker.pid)
 
 
+def _warm(cluster: LocalCluster) -> None:
+    """Some virtual machines give idle pages back to their host within seconds."""
+    for path in cluster.data_dir.rglob("turn-*/*.log"):
+        with suppress(FileNotFoundError), path.open("rb", buffering=0) as file:  # of the last turn
+            while file.read(PART_BYTES):
+                pass
+
+
 def _turn(cluster: LocalCluster, code: Path, work: str, *arguments: object) -> tuple[float, float]:
     """Return the CPU time of the brokers and of the client."""
     command = [sys.executable, "-P", __file__, "--client", work, cluster.bootstrap, *map(str, arguments)]
@@ -79,6 +87,8 @@ def _compare(brokers: int, record_bytes: int, parts: int, rounds: int) -> None:
         for turn in range(rounds):
             for code, cluster in clusters.items():
                 for work in (*WORKS, "delete"):
+                    if work == "read":
+                        _warm(cluster)
                     used = _turn(cluster, code, work, f"turn-{turn}", record_bytes, parts)
                     for who, seconds in zip(("brokers", "client"), used, strict=True):
                         found[work, who, code].append(seconds / gigabytes)
