@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -204,12 +205,13 @@ def test_a_damaged_record_is_reported_and_those_behind_it_are_kept():
 def test_earlier_versions_are_shut_out_until_it_is_retired():
     """They would open the logs without it, and the next upgrade would write its copies over theirs."""
     broker = Broker(files := disk()).open()
-    layouts = [read_document(files, DATA / "identity", "identity")["layout"]]
+    identity = partial(read_document, files, DATA / "identity", "identity")
+    assert identity()["layout"] == 1
     broker.write()
-    for step in (files.crash, lambda: Broker(files).journal.retire()):
-        step()
-        layouts.append(read_document(files, DATA / "identity", "identity")["layout"])
-    assert layouts == [1, 2, 1]
+    files.crash()
+    assert identity()["layout"] == 2
+    Broker(files).journal.retire()
+    assert identity()["layout"] == 1
     assert not journal_files(files, DATA)
 
 
