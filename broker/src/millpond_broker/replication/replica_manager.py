@@ -142,8 +142,7 @@ class ReplicaManager:
         self._lacks_descriptors = lacks_descriptors
         journal = Journal(files, directory, has_threads=group_commit.has_threads, damaged=_report_damage)
         self.syncer = Syncer(group_commit, journal, syncs, clock, metrics, failed=self._log_failed)
-        self.has_lease = has_lease
-        self.request_sync = self.syncer.request
+        self.has_lease, self.request_sync = has_lease, self.syncer.request
         self.troubles = troubles or Troubles()
         self._options = options
         self._files = files
