@@ -205,7 +205,7 @@ def _absent_and_doubtful(
     absent, doubts = [], []
     for gap in (*gaps(image, me, logs), *losses):
         topic_id, number = gap.place
-        topic = "" if is_internal(topic_id) else image.topics[topic_id].name
+        topic = "" if not topic_id or is_internal(topic_id) else image.topics[topic_id].name
         if topic and gap.place not in logs:
             absent.append(TopicPartition(topic, number))
         else:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from millpond.wire.errors import InvalidRequest, NotADataDirectory, StorageFailed
@@ -35,6 +36,7 @@ from millpond_broker.storage.directory import DataDirectory, partition_of
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.journal import Journal
 from millpond_broker.storage.missing import describe_loss
+from millpond_broker.storage.set_aside import DAMAGED_JOURNAL, copies_in
 from millpond_broker.system import Blocking
 
 _log: Final = logging.getLogger(__name__)
@@ -175,11 +177,21 @@ async def losses_of(
     """Return the gaps found by verifying the logs of known topics. Logs are verified one after another, so
     that an interrupt need not wait for all of them. Raises StorageFailed.
     """
-    await on_disk(disk, directory, lambda: Journal(files, directory).retire())
-    found = []
+    journal = await on_disk(disk, directory, partial(Journal, files, directory))
+    marks = await on_disk(disk, directory, partial(copies_in, files, directory.path))
+    reason = "may lack the records of the last seconds before a crash: the journal was damaged"
+    found = [Gap("any partition", reason) for mark in marks if mark.name == DAMAGED_JOURNAL]
+
+    def loss_of(log: Path) -> str | None:
+        try:
+            journal.release(log)
+        except OSError as error:
+            return f"those in the journal cannot be written back ({error})"
+        return describe_loss(files, log)
+
     for (topic_id, number), name in logs.items():
         if topic_id in image.topics:
-            read = partial(describe_loss, files, directory.log_directory(name, topic_id.hex()))
+            read = partial(loss_of, directory.log_directory(name, topic_id.hex()))
             if (loss := await on_disk(disk, directory, read)) is not None:
                 found.append(Gap(f"{name.topic}-{number}", f"lacks records: {loss}", (topic_id, number)))
     return found

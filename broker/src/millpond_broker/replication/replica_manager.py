@@ -105,10 +105,6 @@ class ReplicaManagerOptions:
     scrub: ScrubOptions = field(default_factory=ScrubOptions)
 
 
-def _report_damage(journal_file: Path) -> None:
-    event(_log, logging.ERROR, "journal_damaged", file=str(journal_file))
-
-
 class ReplicaManager:
     """The replicas on this broker, by (topic id, number). `run` is its task."""
 
@@ -140,7 +136,7 @@ class ReplicaManager:
         """
         self.broker_id = options.broker_id
         self._lacks_descriptors = lacks_descriptors
-        journal = Journal(files, directory, has_threads=group_commit.has_threads, damaged=_report_damage)
+        journal = Journal(files, directory, has_threads=group_commit.has_threads)
         self.syncer = Syncer(group_commit, journal, syncs, clock, metrics, failed=self._log_failed)
         self.has_lease, self.request_sync = has_lease, self.syncer.request
         self.troubles = troubles or Troubles()

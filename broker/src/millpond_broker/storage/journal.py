@@ -16,17 +16,19 @@ import errno
 import re
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
+from millpond.wire.errors import StorageFailed
 from millpond_broker.storage.atomic_file import put_in_place, write_beside
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.files import File, Files
 from millpond_broker.storage.group_commit import NotJournaled, PendingSync, Synced, sync_result
 from millpond_broker.storage.journal_file import Piece, pack, unpack
 from millpond_broker.storage.prepared import FREE_BYTES_MIN
+from millpond_broker.storage.set_aside import mark_journal_as_damaged
 from millpond_broker.storage.side_by_side import SideBySide
 
 FILE_BYTES: Final = 16 << 20
@@ -43,21 +45,14 @@ _Copies = dict[str, dict[int, bytes | memoryview]]
 class Journal:
     """The journal of an open data directory. All methods that block are thread-safe."""
 
-    def __init__(
-        self,
-        files: Files,
-        directory: DataDirectory,
-        *,
-        has_threads: bool = False,
-        damaged: Callable[[Path], None] = lambda _path: None,
-    ) -> None:
-        """Take over what an earlier start has left. If it `has_threads`, it writes back side by side.
-        `damaged` is told, in any thread, of a file that has lost records. Raises OSError.
+    def __init__(self, files: Files, directory: DataDirectory, *, has_threads: bool = False) -> None:
+        """Take over what an earlier start has left. If it `has_threads`, it writes back side by side. Raises
+        StorageFailed if a file cannot be read, and OSError.
         """
         self._files = files
         self._directory = directory
         self._has_threads = has_threads
-        self._damaged = damaged
+        self._has_marked_damage = False
         self._prefix_length = len(str(directory.partitions)) + 1
         self.device: Final = files.device(directory.path)
         """It takes only logs on this one. Another could be absent at a start, and its logs seem deleted."""
@@ -69,7 +64,11 @@ class Journal:
         left = journal_files(files, directory.path)
         self._latest, self._written_back = max(left.values(), default=0), 0
         # The segments that were copied since the last write-back began.
-        self._segments = set(self._read(left))
+        try:
+            self._segments = set(self._read(left))
+        except OSError as error:  # it may pass, so no record is given up
+            reason = f"its journal (appends-*) is unreadable, or damaged and cannot be marked so: {error}"
+            raise StorageFailed(path=str(directory.path), reason=reason) from error
         # By the name of a log, the latest file that may have copies of it.
         self._held = dict.fromkeys(map(_log_of, self._segments), self._latest)
         self._is_paused = bool(left)
@@ -176,11 +175,13 @@ class Journal:
             last, touched = self._latest, set(self._segments)
         paths = [path for path, at in journal_files(self._files, self._directory.path).items() if at <= last]
         # Segments are synced even if somebody has removed their copies.
-        copies = {segment: {} for segment in sorted(touched)} | self._read(paths)
+        copies: _Copies = {segment: {} for segment in sorted(touched)} | self._read(paths)
         errors = {it: error for it, error in self._write_segments(copies).items() if _log_of(it) != deleted}
         if errors:
             kept = (Piece(segment, *copy) for segment in errors for copy in copies[segment].items())
-            write_beside(self._files, self._path(last), pack(kept, self._directory.directory_id))
+            # Damage to the last record would be taken for an interrupted write, so an empty one follows.
+            records = (pack(pieces, self._directory.directory_id) for pieces in (kept, ()))
+            write_beside(self._files, self._path(last), records)
             put_in_place(self._files, self._path(last))
         for path in paths:
             if not (errors and path == self._path(last)):
@@ -196,14 +197,18 @@ class Journal:
 
     def _read(self, paths: Iterable[Path]) -> _Copies:
         copies: _Copies = defaultdict(dict)
+        is_damaged = False
         for path in paths:
             with closing(self._files.open(path)) as file:
                 content = file.read_at(0, file.size())
             for piece in unpack(content, self._directory.directory_id):
                 if piece is None:
-                    self._damaged(path)
+                    is_damaged = True
                 else:
                     copies[piece.segment][piece.position] = piece.data
+        if is_damaged and not self._has_marked_damage:
+            mark_journal_as_damaged(self._files, self._directory.path)
+            self._has_marked_damage = True
         return copies
 
     def _write_segments(self, copies: _Copies) -> dict[str, OSError]:

@@ -1,7 +1,8 @@
 """Copies of records that a replica had to cut, although they may have been acknowledged (rule 5).
 
 A copy is a file in `<data_dir>/set-aside`, with a line of JSON for each record, as `millpond produce --input
-json` reads it. It stays until an administrator removes it, even if the log is moved or deleted.
+json` reads it. It stays until an administrator removes it, even if the log is moved or deleted. An
+empty file there marks a journal that has lost records (rule 72).
 """
 
 from __future__ import annotations
@@ -24,13 +25,27 @@ READ_BYTES: Final = 1 << 20
 NAME_CHARACTERS_MAX: Final = 180
 """Of the log's name, so that the file's stays below 255."""
 _DIRECTORY, _SUFFIX = "set-aside", ".jsonl"
+DAMAGED_JOURNAL: Final = "journal.damaged"
 
 
 def copies_in(files: Files, data_dir: Path) -> tuple[Path, ...]:
     """Return the copies in a data directory. Raises OSError."""
     directory = data_dir / _DIRECTORY
     names = sorted(files.list(directory)) if files.exists(directory) else []
-    return tuple(directory / name for name in names if name.endswith(_SUFFIX))
+    return tuple(directory / name for name in names if name.endswith((_SUFFIX, DAMAGED_JOURNAL)))
+
+
+def mark_journal_as_damaged(files: Files, data_dir: Path) -> None:
+    """Durably note that any log may lack its last records. Raises OSError."""
+    write_beside(files, path := _make_directory(files, data_dir) / DAMAGED_JOURNAL, b"")
+    put_in_place(files, path)
+
+
+def _make_directory(files: Files, data_dir: Path) -> Path:
+    with suppress(FileExistsError):
+        files.make_directory(data_dir / _DIRECTORY)
+    files.sync_directory(data_dir)
+    return data_dir / _DIRECTORY
 
 
 def set_aside(files: Files, data_dir: Path, log: Log, offset: int) -> Path | None:
@@ -43,9 +58,7 @@ def set_aside(files: Files, data_dir: Path, log: Log, offset: int) -> Path | Non
     name = log.directory.name[-NAME_CHARACTERS_MAX:]
     path = data_dir / _DIRECTORY / f"{name}-{offset}-{log.log_end}-epoch-{log.last_epoch}{_SUFFIX}"
     try:
-        with suppress(FileExistsError):
-            files.make_directory(path.parent)
-        files.sync_directory(data_dir)
+        _make_directory(files, data_dir)
         write_beside(files, path, _within(files.free_bytes(path.parent) // 2, _lines_from(log, offset)))
         put_in_place(files, path)
     except OSError as error:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from millpond_broker.cluster.takeover import logs_in, losses_of
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, DeleteTopic
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.replication import group_sync
@@ -92,3 +93,24 @@ async def test_a_full_journal_is_written_back_at_once(monkeypatch):
         await cluster.send(bytes(1000))
         journal = cluster.leader().partitions.syncer.journal
         await until(lambda: journal._written_back, seconds=group_sync.WRITE_BACK_SECONDS / 2)
+
+
+@pytest.mark.parametrize("fault", [None, "journal", "segment"])
+async def test_a_takeover_or_a_backup_reads_the_journal_and_reports_what_it_cannot_restore(fault):
+    async with brokers(FEATURE_LEVEL) as cluster:
+        await cluster.create()
+        for value in b"first", b"second":
+            await cluster.send(value)
+        node = cluster.leader()
+        image, segment = node.partitions._image, node.log().directory / f"{0:020d}.log"
+        await node.crash()
+        files, directory = node.files, node.directory
+        files.cut(segment, 0)
+        if fault == "journal":
+            files.flip_bit(min(journal_files(files, directory.path)), 8 * 40)
+        elif fault == "segment":
+            files.fail_writes(segment)
+        for _ in ("a dry run", "the real one"):
+            gaps = await losses_of(files, directory, node.partitions._disk, image, logs_in(files, directory))
+            assert any("journal" in gap.reason for gap in gaps) == bool(fault)
+        assert fault or (not gaps and b"second" in files.open(segment).read_at(0, 1000))

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from millpond.wire.errors import StorageFailed
 from millpond.wire.record import TopicPartition
 from millpond_broker.storage import appending
 from millpond_broker.storage import journal as journal_module
@@ -15,6 +16,7 @@ from millpond_broker.storage.document import read_document
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.journal import Journal, journal_files
 from millpond_broker.storage.log import Log
+from millpond_broker.storage.set_aside import copies_in
 from tests.sim.disk import SimulatedCrash
 from tests.support.builders.storage import batch, begun, contents, disk, expected, fill, per_segment, tiny
 
@@ -28,8 +30,7 @@ class Broker:
     def __init__(self, files, options=None):
         self.files = files
         directory = DataDirectory.open(files, DATA, role="broker", new_id="disk")
-        self.damaged = []
-        self.journal = Journal(files, directory, damaged=self.damaged.append)
+        self.journal = Journal(files, directory)
         self.commit = GroupCommit(files, directory.partitions, one_by_one_max=3)
         self.paths = [directory.partitions / f"orders-{number}" for number in range(3)]
         self.options, self.logs = replace(options or tiny(), postpones_files=True), []
@@ -59,7 +60,7 @@ class Broker:
         after = Broker(self.files, self.options).open()
         after.journal.write_back()  # a file without a whole record holds no log
         assert not journal_files(self.files, DATA)
-        assert not after.damaged
+        assert not copies_in(self.files, DATA)
         for old, new in zip(self.logs, after.logs, strict=True):
             assert new.corruption is None
             assert old.durable_end <= new.log_end
@@ -196,10 +197,21 @@ def test_a_damaged_record_is_reported_and_those_behind_it_are_kept():
     for path in broker.paths:
         files.cut(path / FIRST, 0)
     started = Broker(files).open()
-    assert set(started.damaged) == {DATA / "appends-1"}
+    assert copies_in(files, DATA) == (DATA / "set-aside/journal.damaged",)
     for log, before in zip(started.logs, whole, strict=True):
         assert log.corruption is not None
         assert files.open(log.directory / FIRST).read_at(0, len(before)).endswith(before[-100:])
+
+
+def test_an_unreadable_journal_stops_the_start_and_stays():
+    broker = Broker(files := disk()).open()
+    broker.write()
+    files.crash()
+    files.fail_reads(DATA / "appends-1")
+    with pytest.raises(StorageFailed, match="its journal"):
+        Broker(files)
+    files.heal()
+    broker.check_after_a_power_loss()
 
 
 def test_earlier_versions_are_shut_out_until_it_is_retired():

@@ -26,7 +26,7 @@ class Gap(NamedTuple):
     partition: str
     reason: str
     place: tuple[bytes, int] = (b"", 0)
-    """The partition's topic id and number."""
+    """The partition's topic id and number; no id if it may be any partition."""
 
 
 def successor_id(cluster_id: bytes, random_id: bytes) -> bytes:
