@@ -19,8 +19,8 @@ from millpond_broker.observe.logs import event
 from millpond_broker.replication.bookkeeper import Bookkeeper
 from millpond_broker.replication.cleaner import Cleaner
 from millpond_broker.replication.group_sync import Syncer
-from millpond_broker.replication.partition import Partition
-from millpond_broker.storage.directory import DataDirectory, remove_log, topic_id_of
+from millpond_broker.replication.partition import Key, Partition
+from millpond_broker.storage.directory import DataDirectory, partition_of, remove_log
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.inventory import Inventory, KnownEnd
 from millpond_broker.storage.log import Log, LogOptions
@@ -455,17 +455,17 @@ class LogWork:
         except MillpondError as error:
             event(_log, logging.ERROR, "log_not_closed", log=str(log.directory), error=str(error))
 
-    async def remove_logs_of_unknown_topics(self, known: frozenset[str]) -> None:
-        """Delete the logs of all topics except those given by their ids in hex, since their deletion was
-        interrupted. This broker has registered by now, and so reported which logs are missing.
+    async def remove_orphans(self, is_orphan: Callable[[Key], bool]) -> None:
+        """Delete the logs whose deletion was interrupted. Each is judged when its turn comes, since topics
+        come and go meanwhile. This broker has registered by now, and so reported which logs are missing.
         """
         try:
             await self._disk.run(self.inventory.complete)
         except OSError as error:  # the next start checks again
             event(_log, logging.WARNING, "inventory_not_written", error=str(error))
         for name in await self._disk.run(lambda: self._files.list(self._directory.partitions)):
-            topic_id = topic_id_of(name)
-            if topic_id is not None and topic_id not in known:
+            found = partition_of(name)
+            if found is not None and is_orphan((bytes.fromhex(found[1]), found[0].partition)):
                 await self._remove_log_directory(self._directory.partitions / name)
 
     async def _remove_log_directory(self, where: Path) -> None:

@@ -394,8 +394,8 @@ class ReplicaManager:
 
     async def remove_orphans(self) -> None:
         """Delete logs of topics that are not in the metadata, including logs that could not be opened."""
-        await self._work.remove_logs_of_unknown_topics(
-            frozenset(topic_id.hex() for topic_id in self._image.topics)
+        await self._work.remove_orphans(
+            lambda key: key[0] not in self._image.topics and key not in self._held
         )
 
     # --- following the metadata -----------------------------------------------------------------------

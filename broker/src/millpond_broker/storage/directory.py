@@ -117,12 +117,6 @@ class DataDirectory:
         self._lock.release()
 
 
-def topic_id_of(log_directory: str) -> str | None:
-    """Return the topic id in the name of a log directory; None if it is not such a name."""
-    match = _LOG_DIRECTORY.fullmatch(log_directory)
-    return None if match is None else match[3]
-
-
 def partition_of(log_directory: str) -> tuple[TopicPartition, str] | None:
     """Return the partition and the topic id in the name of a log directory; None if it is not such a name. A
     long topic name is returned in its shortened form.

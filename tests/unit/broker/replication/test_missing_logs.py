@@ -117,6 +117,22 @@ async def test_without_an_inventory_the_metadata_say_which_logs_are_missing() ->
             assert Inventory(node.files, Path("/data")).was_complete
 
 
+async def test_the_log_of_a_topic_that_is_created_during_the_search_for_orphans_stays(monkeypatch) -> None:
+    async with brokers() as cluster:
+        partitions = cluster.nodes[1].partitions
+        run = partitions._disk.run
+
+        async def slowly(call):
+            monkeypatch.undo()
+            await cluster.create()
+            await cluster.settled()
+            return await run(call)
+
+        monkeypatch.setattr(partitions._disk, "run", slowly)
+        await partitions.remove_orphans()
+        assert cluster.nodes[1].files.exists(cluster.nodes[1].log().directory)
+
+
 async def test_a_log_that_is_removed_under_a_running_broker_is_copied_anew() -> None:
     async with brokers() as cluster:
         await cluster.create()

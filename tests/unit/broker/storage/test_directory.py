@@ -13,7 +13,7 @@ import pytest
 
 from millpond.wire.errors import DirectoryInUse, MillpondError, NotADataDirectory, UnsupportedFormat
 from millpond.wire.record import TopicPartition
-from millpond_broker.storage.directory import LAYOUT, DataDirectory, partition_of, remove_log, topic_id_of
+from millpond_broker.storage.directory import LAYOUT, DataDirectory, partition_of, remove_log
 from millpond_broker.storage.document import write_document
 from millpond_broker.storage.files import Files, OsFiles
 from tests.sim.disk import SimFiles, SimulatedCrash
@@ -269,7 +269,7 @@ def test_every_topic_name_has_a_log_directory(held: DataDirectory, length: int, 
     directory.mkdir()
     found = partition_of(directory.name)
     assert found is not None
-    assert (found[0].partition, found[1], topic_id_of(directory.name)) == (number, topic_id, topic_id)
+    assert (found[0].partition, found[1]) == (number, topic_id)
     assert partition.topic.startswith(found[0].topic.removesuffix("~"))
     assert held.log_directory(found[0], topic_id) == directory
 
