@@ -96,7 +96,7 @@ def test_brokers_tell_when_the_window_shrinks_and_the_next_leader_keeps_it(bound
         await within(20, lambda: not log.producers.keys.count)
 
     if bound == "broker":
-        monkeypatch.setattr(process, "config_of", small)
+        monkeypatch.setattr("tests.sim.cluster.world.config_of", small)
     with patch.object(idempotency, "event", wraps=idempotency.event) as warned:
         play(story)
 
@@ -269,6 +269,7 @@ def test_a_leader_asks_for_the_keys_that_an_older_leader_did_not_mention():
         await within(35, lambda: 2 in state_of(world, "orders").isr)
         world.hosts[1].kill()
         await within(20, lambda: state_of(world, "orders").leader == 2)
+        await asyncio.sleep(5)  # some upkeeps find the only lender away
         world.hosts[1].start()
         await within(30, lambda: replica(world, 2, "orders").log.producers.keys.count == 30)
         await send(client, range(30))

@@ -241,8 +241,12 @@ class ReplicaManager:
         return mender, KeyLoans(others, self._disk, self._clock, self._lenders_of_keys)
 
     def _lenders_of_keys(self, key: Key) -> list[int]:
-        leader = None if (found := self._state_of(key)) is None else found[1].leader
-        return sorted(self._replicas_to_borrow_from(key), key=lambda member: member != leader)
+        """Return all other replicas: one that is away may have the only copy."""
+        if (found := self._state_of(key)) is None:
+            return []
+        state = found[1]
+        others = (member for member in state.replicas if member != self._options.broker_id)
+        return sorted(others, key=lambda member: (member != state.leader, member not in state.isr))
 
     def _make_scrubber(self) -> Scrubber:
         return Scrubber(
