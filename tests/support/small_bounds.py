@@ -65,7 +65,7 @@ def small_bounds() -> Iterator[None]:
 
 
 JOURNAL_FROM = 1000
-"""From this seed on, the journal takes most writes in half of all runs. Planted bugs lie below."""
+"""From this seed on, the journal takes most writes in half of all runs. Other planted bugs lie below."""
 
 
 @contextmanager

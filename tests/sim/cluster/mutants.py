@@ -24,7 +24,7 @@ from millpond_broker.core.replication import isr as in_sync
 from millpond_broker.core.replication.messages import Acknowledgement, Serving
 from millpond_broker.core.storage import producer_state
 from millpond_broker.replication import full_disk, mender, partition, replica_manager, scrubber
-from millpond_broker.storage import group_commit, missing
+from millpond_broker.storage import group_commit, journal, missing
 from tests.sim.cluster.disks import ROT, STAYS_FULL
 from tests.sim.cluster.firewall import BLOCKED
 from tests.sim.cluster.nemesis import Mix
@@ -424,6 +424,16 @@ MUTANTS: Final = (
         ("poll-skip", "nonmonotonic-poll"),
         found_by=5,
         clients="sdk",
+    ),
+    Mutant(
+        "the journal is dropped without being written back (rule 72)",
+        journal,
+        "_rewrite",
+        lambda _file, _copies: None,
+        ("isr-reaches-hw",),
+        found_by=1004,
+        kinds=("power all",),
+        seconds=6.0,
     ),
     Mutant(
         "brokers take clocks that are days apart for equal (rule 45)",
