@@ -10,6 +10,8 @@ from __future__ import annotations
 from typing import Final, Literal, NamedTuple
 from urllib.parse import urljoin
 
+from millpond.wire.fields import varint
+
 SCHEMAS_TOPIC: Final = "__schemas"
 """The internal topic whose single partition stores all schemas."""
 
@@ -97,13 +99,7 @@ def _position_bytes(position: tuple[int, ...]) -> bytes:
 
 
 def _encode_varint(number: int) -> bytes:
-    left = number << 1  # zigzag; there are no negative ones
-    found = bytearray()
-    while left > 0x7F:
-        found.append(left & 0x7F | 0x80)
-        left >>= 7
-    found.append(left)
-    return bytes(found)
+    return varint(number << 1)  # zigzag; there are no negative ones
 
 
 def _read_varint(data: bytes, start: int) -> tuple[int, int]:
