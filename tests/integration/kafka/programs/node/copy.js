@@ -20,6 +20,21 @@ async function copier(producer) {
   };
 }
 
+// After a failed heartbeat, KafkaJS 1 fetches again while it still hands out the batches of the fetch before. So a
+// batch can come twice, and two at once. What is fetched after a join is not filtered: that tests the group's offsets.
+function onceAndInTurn(consumer, copy) {
+  const copiedTo = new Map();
+  let previous = Promise.resolve();
+  consumer.on(consumer.events.GROUP_JOIN, () => copiedTo.clear());
+  return ({ partition, messages: all }) =>
+    (previous = previous.then(async () => {
+      const messages = all.filter(({ offset }) => Number(offset) > (copiedTo.get(partition) ?? -1));
+      if (messages.length === 0) return;
+      await copy({ partition, messages });
+      copiedTo.set(partition, Number(messages.at(-1).offset));
+    }));
+}
+
 // Copies until the first error. The next producer aborts the transaction that this one leaves open.
 async function work() {
   const exact = { transactionalId: groupId, idempotent: true, maxInFlightRequests: 1 };
@@ -30,7 +45,7 @@ async function work() {
   consumer.on(consumer.events.CRASH, ({ payload }) => fail(payload.error));
   try {
     await producer.connect();
-    const copy = await copier(producer);
+    const copy = onceAndInTurn(consumer, await copier(producer));
     await consumer.connect();
     await consumer.subscribe({ topic: input, fromBeginning: true });
     await consumer.run({
