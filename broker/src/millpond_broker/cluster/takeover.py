@@ -184,7 +184,7 @@ async def losses_of(
 
     def loss_of(log: Path) -> str | None:
         try:
-            journal.release(log)
+            journal.release_to_open(log)
         except OSError as error:
             return f"those in the journal cannot be written back ({error})"
         return describe_loss(files, log)

@@ -337,7 +337,7 @@ class LogWork:
 
         def open_it() -> None:
             try:
-                self._syncer.journal.release(where)
+                self._syncer.journal.release_to_open(where)
             except OSError as error:
                 raise StorageFailed(path=str(where), reason=str(error)) from error
             opened.append(open_log(self._files, self.inventory, where, name, options))
@@ -470,7 +470,7 @@ class LogWork:
 
     async def _remove_log_directory(self, where: Path) -> None:
         def remove() -> None:
-            self._syncer.journal.release(where, is_deleted=True)
+            self._syncer.journal.release_to_delete(where)
             self.inventory.forget(where.name)
             remove_log(self._files, where)
 

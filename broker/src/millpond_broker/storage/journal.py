@@ -16,10 +16,10 @@ import errno
 import re
 import threading
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from millpond.wire.errors import StorageFailed
 from millpond_broker.storage.atomic_file import put_in_place, write_beside
@@ -40,6 +40,18 @@ _NAME: Final = re.compile(r"appends-([0-9]+)(\.new)?")
 
 _Copies = dict[str, dict[int, bytes | memoryview]]
 """By the path of a segment below the directory of logs, and by position."""
+
+
+class _Stuck(NamedTuple):
+    """A write-back could neither write some copies nor keep them apart, so all files of the journal stay."""
+
+    error: OSError
+    free_bytes: int
+    """Until there are more, only `write_back` tries again."""
+    last: int
+    """The number of the last file that it has read."""
+    written: dict[str, list[str]]
+    """The segments of each log whose copies are durable there all the same."""
 
 
 class Journal:
@@ -73,6 +85,8 @@ class Journal:
         self._held = dict.fromkeys(map(_log_of, self._segments), self._latest)
         self._is_paused = bool(left)
         self._writing_back = threading.Lock()
+        """Guards the following."""
+        self._stuck: _Stuck | None = None
 
     @property
     def has_room(self) -> bool:
@@ -145,16 +159,39 @@ class Journal:
 
     # --- writing back -----------------------------------------------------------------------------------
 
-    def release(self, log: Path, *, is_deleted: bool = False) -> None:
+    def release(self, log: Path) -> None:
         """Let the log in this directory change in other ways than by appends. Until it has, none of the
-        bytes that change may be passed to `sync`. Raises OSError, unless only a log that `is_deleted` fails.
+        bytes that change may be passed to `sync`. Raises OSError.
         """
-        if self.holds(log):
-            with self._writing_back:
-                if self.holds(log):  # unless another thread has done it meanwhile
-                    error = self._write_back(log.name if is_deleted else None).get(log.name)
-                    if error is not None:
-                        raise error
+        self._release(log, None)
+
+    def release_to_open(self, log: Path) -> None:
+        """As `release`, but it is enough that the log's segments have their copies."""
+        try:
+            self._release(log, None)
+        except OSError:
+            stuck = self._stuck
+            if stuck is None or log.name not in stuck.written or self._held.get(log.name, 0) > stuck.last:
+                raise
+            # A segment that is made anew must not get the copies of a deleted one.
+            if not all(self._files.exists(self._directory.partitions / it) for it in stuck.written[log.name]):
+                raise
+
+    def release_to_delete(self, log: Path) -> None:
+        """Drop the copies of a log if that is possible now. Deleting it may be what makes room."""
+        with suppress(OSError):
+            self._release(log, log.name)
+
+    def _release(self, log: Path, deleted: str | None) -> None:
+        if not self.holds(log):
+            return
+        with self._writing_back:
+            if not self.holds(log):  # another thread has done it meanwhile
+                return
+            if self._stuck and self._files.free_bytes(self._directory.path) <= self._stuck.free_bytes:
+                raise OSError(self._stuck.error.errno, self._stuck.error.strerror)
+            if (error := self._write_back(deleted).get(log.name)) is not None:
+                raise error
 
     def write_back(self) -> None:
         """Make all that it has so far durable in the segments, and drop it. Raises OSError."""
@@ -178,11 +215,8 @@ class Journal:
         copies: _Copies = {segment: {} for segment in sorted(touched)} | self._read(paths)
         errors = {it: error for it, error in self._write_segments(copies).items() if _log_of(it) != deleted}
         if errors:
-            kept = (Piece(segment, *copy) for segment in errors for copy in copies[segment].items())
-            # Damage to the last record would be taken for an interrupted write, so an empty one follows.
-            records = (pack(pieces, self._directory.directory_id) for pieces in (kept, ()))
-            write_beside(self._files, self._path(last), records)
-            put_in_place(self._files, self._path(last))
+            self._keep_apart(copies, errors, last, deleted)
+        self._stuck = None
         for path in paths:
             if not (errors and path == self._path(last)):
                 with suppress(FileNotFoundError):
@@ -194,6 +228,24 @@ class Journal:
             self._segments = {it for it in self._segments if _log_of(it) in self._held}
             self._written_back, self._is_paused = last, bool(errors)
         return failed
+
+    def _keep_apart(self, copies: _Copies, failed: Collection[str], last: int, deleted: str | None) -> None:
+        """Replace the last file by one with the copies of the failed segments. Raises OSError."""
+        kept = (Piece(segment, *copy) for segment in failed for copy in copies[segment].items())
+        # Damage to the last record would be taken for an interrupted write, so an empty one follows.
+        records = (pack(pieces, self._directory.directory_id) for pieces in (kept, ()))
+        try:
+            write_beside(self._files, self._path(last), records)
+        except OSError as error:
+            self._is_paused = True
+            written, unwritten = defaultdict(list), {deleted, *map(_log_of, failed)}
+            # Opening a log with a hole may cut it before its copies.
+            for segment in () if self._has_marked_damage else copies:
+                if _log_of(segment) not in unwritten:
+                    written[_log_of(segment)].append(segment)
+            self._stuck = _Stuck(error, self._files.free_bytes(self._directory.path), last, written)
+            raise
+        put_in_place(self._files, self._path(last))
 
     def _read(self, paths: Iterable[Path]) -> _Copies:
         copies: _Copies = defaultdict(dict)

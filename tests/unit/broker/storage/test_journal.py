@@ -11,7 +11,7 @@ from millpond.wire.errors import StorageFailed
 from millpond.wire.record import TopicPartition
 from millpond_broker.storage import appending
 from millpond_broker.storage import journal as journal_module
-from millpond_broker.storage.directory import DataDirectory
+from millpond_broker.storage.directory import DataDirectory, remove_log
 from millpond_broker.storage.document import read_document
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.journal import Journal, journal_files
@@ -37,7 +37,7 @@ class Broker:
 
     def open(self):
         for number, path in enumerate(self.paths):
-            self.journal.release(path)
+            self.journal.release_to_open(path)
             self.logs.append(Log.open(self.files, path, TopicPartition("orders", number), self.options))
         return self
 
@@ -182,9 +182,50 @@ def test_a_log_that_cannot_be_written_can_be_deleted():
     broker = Broker(disk()).open()
     broker.write()
     broker.files.fail_writes(broker.paths[0] / FIRST)
-    broker.journal.release(broker.paths[0], is_deleted=True)
+    broker.journal.release_to_delete(broker.paths[0])
     assert broker.journal.is_empty
     assert not journal_files(broker.files, DATA)
+
+
+def stuck():
+    """A start at which the first log cannot be written, and nothing new either."""
+    broker = Broker(files := disk()).open()
+    broker.write()
+    files.crash()
+    files.fail_writes(broker.paths[0] / FIRST)
+    files.fail_writes(DATA / "appends-1.new")
+    started = Broker(files)
+    with pytest.raises(OSError, match="Input/output"):
+        started.journal.release_to_open(started.paths[0])
+    return started
+
+
+def test_other_logs_open_and_take_appends_while_the_whole_journal_has_to_stay():
+    broker, synced = stuck(), []
+    broker.files.on_sync = synced.append
+    for path in broker.paths[1:]:
+        broker.journal.release_to_open(path)
+        with pytest.raises(OSError, match="Input/output"):
+            broker.journal.release(path)
+    assert not synced, "the write-back is not repeated for each"
+    log = Log.open(broker.files, broker.paths[1], TopicPartition("orders", 1), broker.options)
+    broker.logs = [log]
+    assert broker.write() == 0
+    broker.files.crash()
+    broker.files.heal()
+    logs = Broker(broker.files).open().logs
+    assert [contents(log) for log in logs] == [expected(0, end) for end in (2, 4, 2)]
+
+
+def test_a_log_that_is_deleted_meanwhile_is_not_made_anew_before_its_copies_are_gone():
+    broker = stuck()
+    broker.journal.release_to_delete(path := broker.paths[1])
+    remove_log(broker.files, path)
+    with pytest.raises(OSError, match="Input/output"):
+        broker.journal.release_to_open(path)
+    broker.files.heal()
+    broker.journal.write_back()
+    assert [log.log_end for log in broker.open().logs] == [2, 0, 2]
 
 
 def test_a_damaged_record_is_reported_and_those_behind_it_are_kept():
