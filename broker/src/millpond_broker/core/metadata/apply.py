@@ -29,6 +29,7 @@ from millpond_broker.core.metadata.commands import (
     LEAVING_LEVEL,
     OTHER_KEYS_LEVEL,
     OWNERS_LEVEL,
+    PROPOSERS_LEVEL,
     QUEUE_SETTINGS_LEVEL,
     REPLICAS_LEVEL,
     REPLICATION_LEVEL,
@@ -104,8 +105,7 @@ __all__ = [
 
 PROPOSERS_MAX: Final = 64
 """The number of proposers whose results are remembered. Each incarnation of a broker is a proposer, and a
-second one if its log proposes barriers. In a large cluster one may be forgotten before it retries, which it
-can tell: see `may_have_forgotten`.
+second one if its log proposes barriers. Larger clusters remember more: see `proposers_max`.
 """
 RESULTS_REMEMBERED: Final = 256
 """The number of results remembered for each proposer: as many as it has in progress at once, so that each of
@@ -288,12 +288,17 @@ def earlier_result(image: MetadataImage, envelope: Envelope) -> CommandResult | 
     return next((result for sequence, result in proposer.results if sequence == envelope.sequence), None)
 
 
+def proposers_max(image: MetadataImage) -> int:
+    """Return how many proposers are remembered: enough for every broker to start again during one retry."""
+    return max(PROPOSERS_MAX, 2 * len(image.brokers) if image.feature_level >= PROPOSERS_LEVEL else 0)
+
+
 def may_have_forgotten(image: MetadataImage, since: int) -> bool:
     """Whether a proposal that was applied after version `since` may have been forgotten with its proposer.
     All those that were remembered at that moment had proposed later, and so have their successors.
     """
     proposers = image.proposers.values()
-    return len(proposers) >= PROPOSERS_MAX and all(each.last_index > since for each in proposers)
+    return len(proposers) >= proposers_max(image) and all(each.last_index > since for each in proposers)
 
 
 def _proposers_with_result(
@@ -308,7 +313,7 @@ def _proposers_with_result(
     dropped, kept = results[:-RESULTS_REMEMBERED], results[-RESULTS_REMEMBERED:]
     forgotten_below = dropped[-1][0] + 1 if dropped else known.forgotten_below if known else 0
     proposers[envelope.proposer] = ProposerImage(index, forgotten_below, tuple(kept))
-    if len(proposers) > PROPOSERS_MAX:
+    if len(proposers) > proposers_max(image):
         # Indexes are distinct, so all voters drop the same proposer.
         del proposers[min(proposers, key=lambda name: proposers[name].last_index)]
     return proposers

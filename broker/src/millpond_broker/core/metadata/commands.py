@@ -137,6 +137,8 @@ IDEMPOTENCY_LEVEL: Final = 11
 """The feature level from which topics have `idempotency_keys_max`."""
 OWNERS_LEVEL: Final = 11
 """The feature level from which `CreateTopic` may have `owner_id`."""
+PROPOSERS_LEVEL: Final = 11
+"""The feature level from which the number of remembered proposers follows that of the brokers (rule 12)."""
 GROUP_NAMES_LEVEL: Final = 9
 """The feature level from which any text can name a consumer group, in rules too: older brokers would refuse
 its members.

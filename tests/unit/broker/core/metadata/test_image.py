@@ -483,6 +483,17 @@ def test_the_proposer_that_was_silent_longest_is_forgotten_first() -> None:
     assert names[1] not in c.image.proposers
 
 
+@pytest.mark.parametrize(("level", "remembered"), [(10, 64), (11, 200)])
+def test_a_large_cluster_remembers_two_proposers_for_each_broker(level: int, remembered: int) -> None:
+    c = cluster(*range(1, 101))
+    c.image = replace(c.image, feature_level=level)
+    for number in range(300):
+        c.send(Envelope(id_of(f"p{number}"), 1, 0, Barrier()))
+    assert len(c.image.proposers) == remembered
+    assert not apply.may_have_forgotten(c.image, c.image.version - remembered + 1)
+    assert apply.may_have_forgotten(c.image, c.image.version - remembered)
+
+
 def test_a_proposal_without_a_name_is_refused_and_not_remembered() -> None:
     c = cluster(1)
     for proposer, sequence in ((b"", 1), (b"x" * 17, 1), (id_of("p"), 0)):
