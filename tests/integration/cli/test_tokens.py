@@ -27,7 +27,7 @@ def test_a_token_is_shown_once_and_works_until_it_is_revoked(
     (listed,) = [each for each in cli.json("token", "ls") if each["name"] == "billing"]
     assert listed["expires"] > listed["created"]
     assert token not in cli.text("token", "list")
-    (tmp_path / "token").write_text(f"{token}\n")
+    (tmp_path / "token").write_text(f"{token}\r\n", encoding="utf-16")  # as PowerShell saves it
     monkeypatch.delenv("MILLPOND_TOKEN")
     assert "set MILLPOND_TOKEN" in cli.refusal("topic", "list")
     assert cli.text("topic", "list", "--token-file", str(tmp_path / "token"))
@@ -51,7 +51,10 @@ def test_users_come_and_go_with_passwords_from_standard_input(
     assert cli.run("user", "create", "anna", stdin=b"correct horse\n").stdout == b"created anna\n"
     assert cli.json("user", "ls") == [{"name": "anna"}]
     assert "already exists" in cli.refusal("user", "create", "anna", stdin=b"other\n")
-    assert cli.run("user", "password", "anna", stdin=b"battery staple\n").stdout == b"changed anna\n"
+    assert (
+        cli.run("user", "password", "anna", stdin="battery staple\r\n".encode("utf-16")).stdout
+        == b"changed anna\n"
+    )
     assert "no password" in cli.refusal("user", "password", "anna", status=2)
     monkeypatch.setenv("MILLPOND_USER", "anna")
     monkeypatch.setenv("MILLPOND_PASSWORD", "battery staple")

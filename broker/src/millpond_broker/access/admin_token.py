@@ -16,6 +16,7 @@ from typing import Final
 
 from millpond.wire.credentials import SECRET_BYTES, hash_of, is_principal_name, make_token
 from millpond.wire.errors import MillpondError
+from millpond.wire.text_files import text_of
 from millpond_broker.core.metadata.commands import ACCESS_LEVEL, SetToken
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event
@@ -98,7 +99,7 @@ async def _propose_with_retries(metadata: Metadata, command: SetToken) -> None:
 
 def _read_token(path: Path) -> str | None:
     try:
-        return path.read_text(encoding="ascii", errors="replace").strip()
+        return text_of(path.read_bytes(), "replace").strip()
     except FileNotFoundError:
         return None
 

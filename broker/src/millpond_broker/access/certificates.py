@@ -23,6 +23,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from millpond._streams.trial_handshake import why_clients_refuse
 from millpond.wire.errors import InvalidConfig
+from millpond.wire.text_files import text_of
 from millpond_broker.observe.logs import event
 from millpond_broker.platforms import private_file
 
@@ -303,7 +304,7 @@ def _read_file(key: str, path: Path) -> bytes:
         raise InvalidConfig(key=key, reason=f"{path} cannot be read: {error.strerror}") from None
     if len(data) > FILE_BYTES_MAX:
         raise InvalidConfig(key=key, reason=f"{path} has more than {FILE_BYTES_MAX} bytes")
-    return data
+    return text_of(data, "replace").encode()
 
 
 def _parse_certificates(key: str, path: Path, data: bytes) -> list[x509.Certificate]:

@@ -8,7 +8,6 @@ app.py sees the whole configuration; each part of the broker declares the option
 from __future__ import annotations
 
 import dataclasses
-import json
 import socket
 import tomllib
 from collections.abc import Mapping
@@ -20,6 +19,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from millpond.wire.errors import InvalidConfig
+from millpond.wire.text_files import NotText, text_of
 from millpond_broker.config.address import Address, parse_shared_name
 from millpond_broker.config.paths import relocate_paths
 
@@ -357,14 +357,10 @@ def _read_file_values(path: Path | None) -> dict[str, object]:
         raise InvalidConfig(key=str(path), reason=f"cannot be read: {reason}") from None
     if len(data) > FILE_BYTES_MAX:
         raise InvalidConfig(key=str(path), reason=f"has more than {FILE_BYTES_MAX} bytes")
-    if (encoding := json.detect_encoding(data)) not in ("utf-8", "utf-8-sig"):
-        raise InvalidConfig(key=str(path), reason=f"is {encoding[:6].upper()}; save it as UTF-8")
     try:
-        # Some editors write a byte order mark, which tomllib refuses.
-        document = tomllib.loads(data.decode("utf-8-sig"))
-    except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise InvalidConfig(key=str(path), reason=f"line {line} is not UTF-8; save it as UTF-8") from None
+        document = tomllib.loads(text_of(data))
+    except NotText as error:
+        raise InvalidConfig(key=str(path), reason=str(error)) from None
     except (ValueError, RecursionError) as error:  # RecursionError: arrays nested a thousand deep
         reason = "is nested too deeply" if isinstance(error, RecursionError) else f"is not TOML: {error}"
         raise InvalidConfig(key=str(path), reason=reason) from None

@@ -18,6 +18,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+from millpond.wire.text_files import read_text
+
 DATA_DIR: Final = "broker.data_dir"
 SECRET_FILE: Final = "cluster.secret_file"  # noqa: S105 - the name of a setting
 CERTIFICATE_FILES: Final = ("tls.certificate", "tls.key", "tls.peer_ca")
@@ -70,14 +72,13 @@ def _is_written_in(path: Path, home: Path) -> bool:
     """Whether a comment in the configuration file says that it was written in `home`. Earlier versions wrote
     none; their files tell it only by the path of the secret, which a single broker does not have.
     """
-    with path.open(encoding="utf-8") as lines:
-        return any(line == f"# Written in: {json.dumps(str(home), ensure_ascii=False)}\n" for line in lines)
+    return f"# Written in: {json.dumps(str(home), ensure_ascii=False)}" in read_text(path).split("\n")
 
 
 def _refers_to_data_dir(path: Path, data_dir: Path) -> bool:
     """Whether the configuration file at `path` refers to this data directory."""
     try:
-        document = tomllib.loads(path.read_text(encoding="utf-8"))
+        document = tomllib.loads(read_text(path))
         return bool(document["broker"]["data_dir"] == str(data_dir))
     except (OSError, ValueError, KeyError, TypeError):
         return False

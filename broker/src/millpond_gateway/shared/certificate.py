@@ -37,6 +37,8 @@ def load_tls_context(files: Sequence[str], option: str) -> ssl.SSLContext | None
 def unusable_files_error(files: Sequence[str], option: str, error: OSError) -> InvalidConfig:
     """Return the InvalidConfig for certificate or key files that cannot be loaded."""
     reason = f"{' and '.join(files)} cannot be used: {error.strerror or error}"
+    if isinstance(error, ssl.SSLError):
+        reason += "; they must be in PEM format, and not saved as UTF-16"
     return InvalidConfig(key=option, reason=reason)
 
 

@@ -13,6 +13,7 @@ from millpond._local.atomic_file import write_whole
 from millpond._local.ports import LOOPBACK, free_ports
 from millpond._local.up.checks import CONFIG, SECRET
 from millpond.wire.errors import InvalidConfig
+from millpond.wire.text_files import read_text
 
 _OWN_KEYS: Final = (
     "broker.id",
@@ -140,7 +141,7 @@ def _peer_addresses(homes: Sequence[Path]) -> dict[int, str]:
 def _read_cluster_section(home: Path) -> Mapping[str, Any]:
     """The [cluster] section of a broker's configuration, or an empty mapping if it cannot be read."""
     try:
-        cluster = tomllib.loads((home / CONFIG).read_text(encoding="utf-8"))["cluster"]
+        cluster = tomllib.loads(read_text(home / CONFIG))["cluster"]
     except (OSError, ValueError, KeyError):
         return {}
     return cluster if isinstance(cluster, dict) else {}

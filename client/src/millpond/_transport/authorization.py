@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from millpond.wire.credentials import token_id_of
 from millpond.wire.errors import InvalidConfig, Unauthenticated
+from millpond.wire.text_files import text_of
 
 TOKEN_VARIABLE: Final = "MILLPOND_TOKEN"  # noqa: S105 - the name of a variable
 TOKEN_FILE_VARIABLE: Final = "MILLPOND_TOKEN_FILE"  # noqa: S105 - the name of a variable
@@ -21,7 +22,7 @@ PASSWORD_VARIABLE: Final = "MILLPOND_PASSWORD"  # noqa: S105 - the name of a var
 AUTHORIZATION_KEY: Final = "authorization"
 """Key in the metadata of every call. The value is that of the HTTP header of this name."""
 TOKEN_BYTES_MAX: Final = 4096
-"""The most characters that are read from a token file."""
+"""The most bytes that are read from a token file."""
 READ_SECONDS: Final = 1.0
 """How often a token's file is read again, at most, while the token is accepted."""
 OUTDATED_SECONDS: Final = 2.0
@@ -80,8 +81,8 @@ class TokenFile:
 
     def _read(self) -> str:
         try:
-            with self._path.open(encoding="utf-8", errors="replace") as file:
-                text = file.read(TOKEN_BYTES_MAX).strip()
+            with self._path.open("rb") as file:
+                text = text_of(file.read(TOKEN_BYTES_MAX), "replace").strip()
         except (OSError, ValueError) as error:  # ValueError: a NUL in the path
             reason = error.strerror if isinstance(error, OSError) else error
             raise InvalidConfig(key=self._key, reason=f"{self._path} cannot be read: {reason}") from None
@@ -115,7 +116,7 @@ def authorization_of(
     if token is not None and not isinstance(token, str):
         raise TypeError(f"token must be a str, not {type(token).__name__}")
     key, text = ("token", token) if token is not None else (TOKEN_VARIABLE, environ.get(TOKEN_VARIABLE, ""))
-    if text := text.strip():
+    if text := text.removeprefix("\ufeff").strip():  # as from `$(cat FILE)`
         return _bearer_header(key, text, "is not a token")
     if token is None and (path := environ.get(TOKEN_FILE_VARIABLE)):
         return TokenFile(path, TOKEN_FILE_VARIABLE)

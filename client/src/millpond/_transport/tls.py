@@ -19,6 +19,7 @@ import grpc
 from millpond._core.cluster_view import NotTrusted
 from millpond._streams.frame_socket import connect
 from millpond.wire.errors import InvalidConfig
+from millpond.wire.text_files import text_of
 
 TLS_VARIABLE: Final = "MILLPOND_TLS"
 CA_VARIABLE: Final = "MILLPOND_CA"
@@ -139,9 +140,12 @@ def _read(key: str, path: str) -> bytes:
     except (OSError, ValueError) as error:  # ValueError: a NUL in the path
         reason = error.strerror if isinstance(error, OSError) else error
         raise InvalidConfig(key=key, reason=f"{path} cannot be read: {reason}") from None
-    if b"-----BEGIN " not in data or len(data) > FILE_BYTES_MAX:
+    text = text_of(data, "replace")
+    if "-----BEGIN " not in text or len(data) > FILE_BYTES_MAX:
         raise InvalidConfig(key=key, reason=f"{path} is not a file in PEM format")
-    return data
+    if key != "ca" and b"-----BEGIN " not in data:  # OpenSSL reads these files itself
+        raise InvalidConfig(key=key, reason=f"{path} is UTF-16; save it as UTF-8")
+    return text.encode()
 
 
 def _system_authorities() -> bytes | None:

@@ -18,6 +18,7 @@ import click
 from millpond.cli.csv_rows import CsvRows, looks_like_csv
 from millpond.cli.json_values import JsonValues, is_cut_off
 from millpond.cli.streams import Lines
+from millpond.wire.text_files import BYTE_ORDER_MARKS, NotText, guess_encoding, mark_of, text_of
 
 FORMS: Final = ("lines", "text", "bytes", "json", "json-values", "csv", "file")
 JSON_FORMS: Final = ("json", "json-values")
@@ -25,15 +26,6 @@ JSON_FORMS: Final = ("json", "json-values")
 RECORD_BYTES_MAX: Final = 64 << 20
 """The limit for lines, JSON values and files. No topic accepts larger records."""
 
-_BYTE_ORDER_MARKS: Final[Mapping[bytes, str]] = MappingProxyType(
-    {
-        codecs.BOM_UTF32_LE: "utf-32-le",  # before UTF-16, because its mark begins with that of UTF-16
-        codecs.BOM_UTF32_BE: "utf-32-be",
-        codecs.BOM_UTF16_LE: "utf-16-le",
-        codecs.BOM_UTF16_BE: "utf-16-be",
-        codecs.BOM_UTF8: "utf-8",
-    }
-)
 _COMPRESSED_FORMATS: Final[Mapping[bytes, str]] = MappingProxyType(
     {
         b"\x1f\x8b": "compressed (gzip); unpack it first, as in: gunzip -c FILE | millpond produce …",
@@ -47,8 +39,7 @@ _COMPRESSED_FORMATS: Final[Mapping[bytes, str]] = MappingProxyType(
     }
 )
 """The first bytes of compressed files, and what to do with each format."""
-_BEGINNINGS: Final = (*_BYTE_ORDER_MARKS, *_COMPRESSED_FORMATS)
-_SNIFFED_BYTES: Final = 64
+_BEGINNINGS: Final = (*BYTE_ORDER_MARKS, *_COMPRESSED_FORMATS)
 _SAMPLE_BYTES: Final = 1 << 16
 _JSON_DOCUMENT: Final = re.compile(r'\s*(\[\s*\{\s*"|\[\s*\n|\{\s*\n\s*")')
 """The beginning of an array of objects, or of JSON that is spread over lines."""
@@ -56,16 +47,10 @@ _JSON_DOCUMENT: Final = re.compile(r'\s*(\[\s*\{\s*"|\[\s*\n|\{\s*\n\s*")')
 
 def read_text(file: BinaryIO) -> str:
     """Return a whole file of text in any Unicode encoding, with each line end as a line feed."""
-    data = file.read()
-    mark = next((mark for mark in _BYTE_ORDER_MARKS if data.startswith(mark)), b"")
-    encoding = _BYTE_ORDER_MARKS[mark] if mark else _guess_encoding(data)
     try:
-        text = data[len(mark) :].decode(encoding)
-    except UnicodeDecodeError as error:
-        line = error.object[: error.start].decode(encoding).count("\n") + 1
-        name = getattr(file, "name", "the input")
-        raise click.UsageError(f"line {line} of {name} is not {encoding.upper()}; save it as UTF-8") from None
-    return text.replace("\r\n", "\n").replace("\r", "\n")
+        return text_of(file.read())
+    except NotText as error:
+        raise click.UsageError(f"{getattr(file, 'name', 'the input')}: {error}") from None
 
 
 class _Splitter(Protocol):
@@ -145,11 +130,11 @@ class Input:
             if start.startswith(begin):
                 self.wrong = f"is {what}; --input bytes sends its lines as they are"
                 return b""
-        mark = next((mark for mark in _BYTE_ORDER_MARKS if start.startswith(mark)), b"")
+        mark = mark_of(start)
         if mark:
-            encoding = _BYTE_ORDER_MARKS[mark]
+            encoding = BYTE_ORDER_MARKS[mark]
         else:
-            encoding = json.detect_encoding(start[:4]) if self._form in JSON_FORMS else _guess_encoding(start)
+            encoding = json.detect_encoding(start[:4]) if self._form in JSON_FORMS else guess_encoding(start)
         if not mark and encoding != "utf-8" and self._form == "lines":
             self.wrong = (
                 f"seems to be {encoding.upper()} without a byte order mark; --input text reads it as that,"
@@ -252,18 +237,6 @@ def _is_array_or_multiline_json(text: str) -> bool:
     except (ValueError, RecursionError):
         pass
     return False
-
-
-def _guess_encoding(start: bytes) -> str:
-    """Return the encoding of text without a byte order mark. In most UTF-16 text, every second byte is 0."""
-    start = start[:_SNIFFED_BYTES]
-    start = start[: len(start) // 2 * 2]
-    if len(start) >= 4:
-        if not any(start[1::2]) and all(start[::2]):
-            return "utf-16-le"
-        if not any(start[::2]) and all(start[1::2]):
-            return "utf-16-be"
-    return "utf-8"
 
 
 class _Decoder:

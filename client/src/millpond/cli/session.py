@@ -26,6 +26,7 @@ from millpond.cli import Terminated
 from millpond.cli.hints import is_default_cluster, remember
 from millpond.cli.output import FORMATS, FORMATS_HELP, object_text
 from millpond.wire.errors import InvalidConfig, MillpondError
+from millpond.wire.text_files import text_of
 
 if TYPE_CHECKING:
     from millpond.client import Client
@@ -137,10 +138,11 @@ def _token_variables(path: Path) -> dict[str, str]:
     """Return the variables for the token in a file. Clients read a regular file themselves, and again when it
     is renewed; a pipe can be read only once. A token is never an argument: other users can see those.
     """
-    with path.open(encoding="utf-8", errors="replace") as file:
+    with path.open("rb") as file:
         if path.is_file():
             return {"MILLPOND_TOKEN": "", "MILLPOND_TOKEN_FILE": str(path.absolute())}
-        return {"MILLPOND_TOKEN": file.read(TOKEN_BYTES_MAX).strip(), "MILLPOND_TOKEN_FILE": ""}
+        token = text_of(file.read(TOKEN_BYTES_MAX), "replace").strip()
+        return {"MILLPOND_TOKEN": token, "MILLPOND_TOKEN_FILE": ""}
 
 
 def _checked_bootstrap(_context: click.Context, _parameter: click.Parameter, value: str) -> str:

@@ -169,7 +169,7 @@ def test_a_whole_file_is_the_same_text_in_each_encoding_and_with_any_line_ends(e
 
 
 def test_a_whole_file_in_an_encoding_of_windows_is_refused_by_its_line():
-    with pytest.raises(click.UsageError, match="line 2 of the input is not UTF-8"):
+    with pytest.raises(click.UsageError, match="the input: line 2 is not UTF-8"):
         read_text(io.BytesIO("{}\né\n".encode("cp1252")))
 
 

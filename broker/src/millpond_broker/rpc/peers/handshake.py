@@ -22,7 +22,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
+from millpond.wire.text_files import mark_of, text_of
 from millpond_broker.peers.voter_port import PeerIdentity
+from millpond_broker.rpc.peers.secret import SECRET_BYTES_MIN
 from millpond_broker.v1 import peer_pb2 as pb
 
 VERSION: Final = 1
@@ -105,7 +107,35 @@ class AuthenticatedPeer:
     """The port on which the server accepts direct connections (`direct_port`); 0 if it accepts none."""
 
 
-class Opener:
+class _Side:
+    """What both sides sign.
+
+    A secret that was saved with a byte order mark counts as its text, and also as its bytes, which is how
+    earlier versions read it.
+    """
+
+    def __init__(self, secret: bytes) -> None:
+        text = text_of(secret, "ignore").removesuffix("\n").encode() if mark_of(secret) else b""
+        self._secrets = (secret, text) if len(text) >= SECRET_BYTES_MIN else (secret,)
+        self._secret = secret
+        self._hello: pb.PeerHello | None = None
+        self._challenge: pb.PeerChallenge | None = None
+
+    def _choose_secret(self, mac: bytes, label: bytes) -> bool:
+        """Go on with the form of the secret that the peer has signed with. Return whether there is one."""
+        for secret in self._secrets:
+            self._secret = secret
+            if hmac.compare_digest(mac, self._mac(label)):
+                return True
+        return False
+
+    def _mac(self, label: bytes) -> bytes:
+        assert self._hello is not None, "it was sent or received"
+        assert self._challenge is not None, "it was sent or received"
+        return _mac(self._secret, label, self._hello, self._challenge)
+
+
+class Opener(_Side):
     """The client side of the handshake. The methods must be called once each, in this order."""
 
     def __init__(
@@ -120,8 +150,8 @@ class Opener:
         wants_direct: bool = False,
     ) -> None:
         assert len(nonce) == NONCE_BYTES
-        self._secret = secret
-        self._hello = pb.PeerHello(
+        super().__init__(secret)
+        self._hello: pb.PeerHello = pb.PeerHello(
             version=VERSION,
             role=role,
             opener=_encode_identity(identity, role, incarnation),
@@ -129,7 +159,6 @@ class Opener:
             nonce=nonce,
         )
         self._wants_direct = wants_direct
-        self._challenge: pb.PeerChallenge | None = None
 
     def hello(self) -> pb.PeerFrame:
         """Return the first frame of the stream."""
@@ -144,8 +173,13 @@ class Opener:
             wanted = self._hello.wanted_broker_id
             raise LinkRefused(Reason.WRONG_PEER, f"broker {server.broker_id} answers there, not {wanted}")
         self._challenge = answer.challenge
-        direct_mac = self._mac(_WANTS_DIRECT) if self._wants_direct else b""
-        return pb.PeerFrame(proof=pb.PeerProof(mac=self._mac(b"opener"), direct_mac=direct_mac))
+        macs = [
+            _mac(secret, label, self._hello, self._challenge) if label else b""
+            for secret in self._secrets
+            for label in (b"opener", _WANTS_DIRECT if self._wants_direct else b"")
+        ]
+        proof = pb.PeerProof(mac=macs[0], direct_mac=macs[1], text_macs=macs[2:])
+        return pb.PeerFrame(proof=proof)
 
     def finish(self, answer: pb.PeerFrame) -> AuthenticatedPeer:
         """Verify the proof of the server and return its identity. Raises LinkRefused, with NOT_ADMITTED if
@@ -154,11 +188,11 @@ class Opener:
         assert self._challenge is not None, "`prove` comes first"
         if answer.WhichOneof("kind") == "refusal":
             reason = answer.refusal.reason
-            if not hmac.compare_digest(answer.refusal.mac, self._mac(_refusal_label(reason))):
+            if not self._choose_secret(answer.refusal.mac, _refusal_label(reason)):
                 raise LinkRefused(Reason.SECRET, "its refusal is wrong: it has another cluster secret")
             raise LinkRefused(Reason.NOT_ADMITTED, reason)
         _check_kind(answer, "accepted")
-        if not hmac.compare_digest(answer.accepted.mac, self._mac(b"server")):
+        if not self._choose_secret(answer.accepted.mac, b"server"):
             raise LinkRefused(Reason.SECRET, "its proof is wrong: it has another cluster secret")
         port, port_mac = answer.accepted.direct_port, answer.accepted.direct_mac
         if (port or port_mac) and not hmac.compare_digest(port_mac, self._mac(_direct_label(port))):
@@ -167,12 +201,8 @@ class Opener:
             _authenticated_peer(self._challenge.server, self._hello.role, self._mac), direct_port=port
         )
 
-    def _mac(self, label: bytes) -> bytes:
-        assert self._challenge is not None, "`prove` comes first"
-        return _mac(self._secret, label, self._hello, self._challenge)
 
-
-class Server:
+class Server(_Side):
     """The server side of the handshake. The methods must be called once each, in this order."""
 
     def __init__(
@@ -185,10 +215,11 @@ class Server:
         incarnation: bytes = b"",
     ) -> None:
         assert len(nonce) == NONCE_BYTES
-        self._secret = secret
+        super().__init__(secret)
         self._role = role
-        self._challenge = pb.PeerChallenge(server=_encode_identity(identity, role, incarnation), nonce=nonce)
-        self._hello: pb.PeerHello | None = None
+        self._challenge: pb.PeerChallenge = pb.PeerChallenge(
+            server=_encode_identity(identity, role, incarnation), nonce=nonce
+        )
         self.wants_direct = False
         """Whether the opener has made an authenticated request for a direct connection."""
 
@@ -213,10 +244,13 @@ class Server:
         """Verify the proof of the opener and return its identity. Raises LinkRefused."""
         _check_kind(answer, "proof")
         assert self._hello is not None, "`challenge` comes first"
-        if not hmac.compare_digest(answer.proof.mac, self._mac(b"opener")):
+        mac, direct_mac = answer.proof.mac, answer.proof.direct_mac
+        if len(answer.proof.text_macs) == 2 and not self._choose_secret(mac, b"opener"):
+            mac, direct_mac = answer.proof.text_macs
+        if not self._choose_secret(mac, b"opener"):
             raise LinkRefused(Reason.SECRET, "its proof is wrong: it has another cluster secret")
-        if answer.proof.direct_mac:
-            if not hmac.compare_digest(answer.proof.direct_mac, self._mac(_WANTS_DIRECT)):
+        if direct_mac:
+            if not hmac.compare_digest(direct_mac, self._mac(_WANTS_DIRECT)):
                 raise LinkRefused(Reason.SECRET, "the direct-connection request failed authentication")
             self.wants_direct = True
         return _authenticated_peer(self._hello.opener, self._role, self._mac)
@@ -230,10 +264,6 @@ class Server:
     def refuse(self, reason: str) -> pb.PeerFrame:
         """Return a refusal with its reason. Only for a peer that has passed `check`."""
         return pb.PeerFrame(refusal=pb.PeerRefusal(reason=reason, mac=self._mac(_refusal_label(reason))))
-
-    def _mac(self, label: bytes) -> bytes:
-        assert self._hello is not None, "`challenge` comes first"
-        return _mac(self._secret, label, self._hello, self._challenge)
 
 
 def _refusal_label(reason: str) -> bytes:

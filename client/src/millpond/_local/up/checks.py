@@ -24,6 +24,7 @@ from typing import Any, Final, NamedTuple
 from millpond._local.atomic_file import BESIDE
 from millpond._local.up.cluster_file import BROKERS_MAX, RECORD, ClusterRecord, read_record
 from millpond.wire.errors import InvalidConfig, NotADataDirectory
+from millpond.wire.text_files import read_text
 
 BROKERS: Final = 3
 """The default number of brokers: the smallest cluster that tolerates the loss of one."""
@@ -222,7 +223,7 @@ def was_secure(directory: Path, record: ClusterRecord) -> bool:
         return record.is_secure
     for home in broker_directories(directory).values():
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-            return bool(tomllib.loads((home / CONFIG).read_text(encoding="utf-8"))["security"]["required"])
+            return bool(tomllib.loads(read_text(home / CONFIG))["security"]["required"])
     return False
 
 
@@ -235,7 +236,7 @@ def _read_settings(path: Path) -> _ConfiguredCluster | None:
     damaged.
     """
     try:
-        found: dict[str, Any] = tomllib.loads(path.read_text(encoding="utf-8"))
+        found: dict[str, Any] = tomllib.loads(read_text(path))
         cluster = found.get("cluster", {})
         return _ConfiguredCluster(
             found["broker"]["id"], cluster.get("peer_listen"), tuple(cluster.get("voters", ()))

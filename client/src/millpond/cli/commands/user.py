@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, BinaryIO, Final
 
 import click
 
@@ -11,6 +11,7 @@ from millpond.cli.app import CommandGroup
 from millpond.cli.hints import here
 from millpond.cli.output import counted, print_table, say
 from millpond.cli.session import CommonOptions, common, with_client
+from millpond.wire.text_files import BYTE_ORDER_MARKS, NotText, guess_encoding, mark_of, text_of
 
 if TYPE_CHECKING:
     from millpond.client import Client
@@ -20,6 +21,10 @@ class UserGroup(CommandGroup):
     """Accepts `ls` for `list`."""
 
     aliases = {"ls": "list"}  # noqa: RUF012 - as the base class declares it
+
+
+LINE_BYTES_MAX: Final = 1 << 16
+"""Brokers refuse far shorter passwords, so none is cut unnoticed."""
 
 
 @click.group("user", cls=UserGroup)
@@ -125,12 +130,24 @@ def delete(common: CommonOptions, name: str, *, with_tokens: bool) -> None:
 def _read_new_password(name: str) -> str:
     """Ask for a password, which is never an argument: other users of a machine can see those."""
     if sys.stdin is None or not sys.stdin.isatty():
-        text = "" if sys.stdin is None else sys.stdin.readline().rstrip("\r\n")
+        text = "" if sys.stdin is None else _first_line(sys.stdin.buffer)
         if not text:
             raise click.UsageError("standard input has no password")
         return text
     text = click.prompt(f"Password of {name}", hide_input=True, confirmation_prompt="Again", err=True)
     return str(text)
+
+
+def _first_line(file: BinaryIO) -> str:
+    """Return it without waiting for the end of a pipe."""
+    line = file.readline(LINE_BYTES_MAX)
+    encoding = BYTE_ORDER_MARKS.get(mark_of(line)) or guess_encoding(line)
+    if encoding != "utf-8":  # a byte 10 may be half of any character
+        line += file.read(LINE_BYTES_MAX)
+    try:
+        return text_of(line).partition("\n")[0]
+    except NotText as error:
+        raise click.UsageError(f"standard input: {error}") from None
 
 
 def _print_user_change(common: CommonOptions, name: str, done: str) -> None:

@@ -29,6 +29,7 @@ from millpond_broker.rpc.peers.handshake import (
     Reason,
     Server,
 )
+from millpond_broker.rpc.peers.secret import read_secret
 from millpond_broker.v1 import peer_pb2 as pb
 
 SECRET = b"a secret of the whole cluster"
@@ -140,6 +141,7 @@ HANDSHAKE_FIELDS = [
         }.items()
     )
     for path in fields_of(message)
+    if path != ("text_macs",)  # a second proof, which counts only in place of the first: see its own test
 ]
 
 
@@ -330,3 +332,44 @@ def test_a_proven_peer_too_is_held_to_the_form() -> None:
     )
     many = pb.PeerFrame(pieces=pb.PeerPieces(pieces=[pb.PeerPiece()] * (FRAME_PIECES_MAX + 1)))
     assert refused(lambda: list(FrameJoiner(KEY).join(many))) is Reason.MALFORMED
+
+
+def saved(tmp_path, encoding: str) -> bytes:
+    """SECRET as a broker reads it from a file that Windows has saved."""
+    (path := tmp_path / "secret").write_bytes(f"\ufeff{SECRET.decode()}\r\n".encode(encoding))
+    path.chmod(0o600)
+    return read_secret(path)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_a_secret_with_a_byte_order_mark_counts_as_its_text(tmp_path, encoding: str) -> None:
+    marked = saved(tmp_path, encoding)
+    for one, two in (marked, SECRET), (SECRET, marked), (marked, saved(tmp_path, "utf-32-le")):
+        at_opener, at_server = handshake(opener_secret=one, server_secret=two)
+        assert at_opener.key == at_server.key
+    assert refused(lambda: handshake(opener_secret=marked, server_secret=SECRET + b"!")) is Reason.SECRET
+
+
+@pytest.mark.parametrize("at", [0, 1])
+def test_an_altered_proof_with_the_text_is_refused(tmp_path, at: int) -> None:
+    def alter(frame: pb.PeerFrame) -> pb.PeerFrame:
+        frame.proof.text_macs[at] = b"x" * 32
+        return frame
+
+    marked = saved(tmp_path, "utf-8")
+    assert refused(lambda: handshake((same, same, alter, same), opener_secret=marked)) is Reason.SECRET
+
+
+def test_a_secret_with_a_byte_order_mark_still_counts_as_its_bytes(tmp_path, monkeypatch) -> None:
+    """Brokers of earlier versions know only those."""
+    marked = saved(tmp_path, "utf-16-le")
+    for marks in [b"", b"mark"], [b"mark", b""]:  # the opener is made first
+        monkeypatch.setattr("millpond_broker.rpc.peers.handshake.mark_of", lambda _, it=marks: it.pop(0))
+
+        def without_text(frame: pb.PeerFrame) -> pb.PeerFrame:
+            frame.proof.ClearField("text_macs")
+            return frame
+
+        wire = same, same, without_text, same
+        at_opener, at_server = handshake(wire, opener_secret=marked, server_secret=marked)
+        assert at_opener.key == at_server.key
