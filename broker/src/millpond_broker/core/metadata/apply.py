@@ -295,10 +295,11 @@ def proposers_max(image: MetadataImage) -> int:
 
 def may_have_forgotten(image: MetadataImage, since: int) -> bool:
     """Whether a proposal that was applied after version `since` may have been forgotten with its proposer.
-    All those that were remembered at that moment had proposed later, and so have their successors.
+    All those that were remembered at that moment had proposed later, and so have their successors. The bound
+    may have been lower then.
     """
     proposers = image.proposers.values()
-    return len(proposers) >= proposers_max(image) and all(each.last_index > since for each in proposers)
+    return len(proposers) >= PROPOSERS_MAX and all(each.last_index > since for each in proposers)
 
 
 def _proposers_with_result(

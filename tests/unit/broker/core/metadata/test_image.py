@@ -492,6 +492,8 @@ def test_a_large_cluster_remembers_two_proposers_for_each_broker(level: int, rem
     assert len(c.image.proposers) == remembered
     assert not apply.may_have_forgotten(c.image, c.image.version - remembered + 1)
     assert apply.may_have_forgotten(c.image, c.image.version - remembered)
+    c.must(replace(registration(101), feature_level=11))  # the bound grows, but what is forgotten stays so
+    assert apply.may_have_forgotten(c.image, c.image.version - remembered - 1)
 
 
 def test_a_proposal_without_a_name_is_refused_and_not_remembered() -> None:
