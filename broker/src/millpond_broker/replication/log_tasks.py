@@ -324,23 +324,30 @@ class LogWork:
             self.set_aside = tuple(sorted({*self.set_aside, path}))
 
     async def forget_removed_copies(self) -> None:
-        """Drop the files from `set_aside` that an administrator has removed."""
-        if known := self.set_aside:
+        """Drop the files from `set_aside` that an administrator has removed, and add the journal's mark."""
+        if (known := self.set_aside) or self._syncer.journal.has_found_damage:
             with suppress(OSError):  # the next round looks again
                 there = await self._disk.run(lambda: copies_in(self._files, self._directory.path))
-                self.set_aside = tuple(path for path in self.set_aside if path in there or path not in known)
+                self.set_aside = tuple(sorted({*there, *(it for it in self.set_aside if it not in known)}))
 
     async def _open(self, partition: Partition, options: LogOptions) -> None:
         where, name = self.directory_of(partition), partition.name
         # The result is kept here, so that a log is closed properly even if this task is cancelled.
         opened: list[tuple[Log, Missing | None]] = []
 
-        def open_it() -> None:
+        def release(log: Log | None) -> None:
             try:
                 self._syncer.journal.release_to_open(where)
             except OSError as error:
+                if log is not None:
+                    log.abandon()
                 raise StorageFailed(path=str(where), reason=str(error)) from error
-            opened.append(open_log(self._files, self.inventory, where, name, options))
+
+        def open_it() -> None:
+            release(None)
+            found = open_log(self._files, self.inventory, where, name, options)
+            release(found[0])
+            opened.append(found)
             opened[0][0].read_ahead()
 
         try:
@@ -442,7 +449,7 @@ class LogWork:
 
         def close() -> None:
             try:
-                self._syncer.journal.release(log.directory)
+                self._syncer.journal.release_to_open(log.directory)
             except OSError as error:  # the log is then left as by a crash
                 event(_log, logging.ERROR, "log_not_closed", log=str(log.directory), error=str(error))
                 log.fail(error)

@@ -35,6 +35,8 @@ FILE_BYTES: Final = 16 << 20
 """A file of this size is due to be written back. That costs one sync for each log."""
 FILES_MAX: Final = 2
 """One is written back while the other takes records. If that is full too, logs sync their own files."""
+COMPARED_BYTES: Final = 256
+"""So much of a segment's last copy tells whether the segment still has it."""
 
 _NAME: Final = re.compile(r"appends-([0-9]+)(\.new)?")
 
@@ -50,8 +52,8 @@ class _Stuck(NamedTuple):
     """Until there are more, only `write_back` tries again."""
     last: int
     """The number of the last file that it has read."""
-    written: dict[str, list[str]]
-    """The segments of each log whose copies are durable there all the same."""
+    written: dict[str, list[Piece]]
+    """By log whose copies are durable in its segments all the same: the end of the last copy in each."""
 
 
 class Journal:
@@ -64,7 +66,7 @@ class Journal:
         self._files = files
         self._directory = directory
         self._has_threads = has_threads
-        self._has_marked_damage = False
+        self.has_found_damage = False
         self._prefix_length = len(str(directory.partitions)) + 1
         self.device: Final = files.device(directory.path)
         """It takes only logs on this one. Another could be absent at a start, and its logs seem deleted."""
@@ -84,6 +86,8 @@ class Journal:
         # By the name of a log, the latest file that may have copies of it.
         self._held = dict.fromkeys(map(_log_of, self._segments), self._latest)
         self._is_paused = bool(left)
+        self._failed = 0
+        """The latest file that may end in a failed write. No other may follow it: see `_read`."""
         self._writing_back = threading.Lock()
         """Guards the following."""
         self._stuck: _Stuck | None = None
@@ -123,6 +127,7 @@ class Journal:
                 self._write(record, [each.segment for each in pieces])
             except OSError as failed:  # a failed sync is never repeated on the same file (rule 40)
                 error, self._is_paused = NotJournaled(failed.errno, str(failed)), True
+                self._failed = self._latest
                 self._close_file()
         return [sync_result(each, error, is_alone=False) for each in pending]
 
@@ -166,16 +171,23 @@ class Journal:
         self._release(log, None)
 
     def release_to_open(self, log: Path) -> None:
-        """As `release`, but it is enough that the log's segments have their copies."""
+        """As `release`, but it is enough that the log's segments have their copies. Call it again once the
+        log is open and before it takes appends, since recovery may have cut a damaged log before them.
+        """
         try:
             self._release(log, None)
         except OSError:
             stuck = self._stuck
             if stuck is None or log.name not in stuck.written or self._held.get(log.name, 0) > stuck.last:
                 raise
-            # A segment that is made anew must not get the copies of a deleted one.
-            if not all(self._files.exists(self._directory.partitions / it) for it in stuck.written[log.name]):
+            # Retention removes the first segments. Those of a deleted log would be made anew.
+            first = min((name for name in self._files.list(log) if name.endswith(".log")), default="")
+            if not all(self._is_in_segment(it) for it in stuck.written[log.name] if _file_of(it) >= first):
                 raise
+
+    def _is_in_segment(self, piece: Piece) -> bool:
+        with closing(self._files.open(self._directory.partitions / piece.segment)) as file:
+            return file.read_at(piece.position, len(piece.data)) == piece.data
 
     def release_to_delete(self, log: Path) -> None:
         """Drop the copies of a log if that is possible now. Deleting it may be what makes room."""
@@ -226,7 +238,7 @@ class Journal:
         with self._writing:
             self._held = {log: at for log, at in self._held.items() if at > last or log in failed}
             self._segments = {it for it in self._segments if _log_of(it) in self._held}
-            self._written_back, self._is_paused = last, bool(errors)
+            self._written_back, self._is_paused = last, bool(errors) or self._failed > last
         return failed
 
     def _keep_apart(self, copies: _Copies, failed: Collection[str], last: int, deleted: str | None) -> None:
@@ -239,28 +251,32 @@ class Journal:
         except OSError as error:
             self._is_paused = True
             written, unwritten = defaultdict(list), {deleted, *map(_log_of, failed)}
-            # Opening a log with a hole may cut it before its copies.
-            for segment in () if self._has_marked_damage else copies:
-                if _log_of(segment) not in unwritten:
-                    written[_log_of(segment)].append(segment)
+            for segment, its in copies.items():
+                if _log_of(segment) not in unwritten and its:
+                    end = bytes(its[at := max(its)][-COMPARED_BYTES:])
+                    written[_log_of(segment)].append(Piece(segment, at + len(its[at]) - len(end), end))
             self._stuck = _Stuck(error, self._files.free_bytes(self._directory.path), last, written)
             raise
         put_in_place(self._files, self._path(last))
 
     def _read(self, paths: Iterable[Path]) -> _Copies:
+        """Files are read as one, since only the end of the last can be an interrupted write. One that was
+        being written beside another has nothing of its own.
+        """
+        contents = []
+        for path in sorted((it for it in paths if not it.suffix), key=lambda it: (len(it.name), it.name)):
+            with closing(self._files.open(path)) as file:
+                contents.append(file.read_at(0, file.size()))
         copies: _Copies = defaultdict(dict)
         is_damaged = False
-        for path in paths:
-            with closing(self._files.open(path)) as file:
-                content = file.read_at(0, file.size())
-            for piece in unpack(content, self._directory.directory_id):
-                if piece is None:
-                    is_damaged = True
-                else:
-                    copies[piece.segment][piece.position] = piece.data
-        if is_damaged and not self._has_marked_damage:
+        for piece in unpack(b"".join(contents), self._directory.directory_id):
+            if piece is None:
+                is_damaged = True
+            else:
+                copies[piece.segment][piece.position] = piece.data
+        if is_damaged:
             mark_journal_as_damaged(self._files, self._directory.path)
-            self._has_marked_damage = True
+            self.has_found_damage = True
         return copies
 
     def _write_segments(self, copies: _Copies) -> dict[str, OSError]:
@@ -290,6 +306,10 @@ def journal_files(files: Files, directory: Path) -> dict[Path, int]:
 
 def _log_of(segment: str) -> str:
     return segment.partition("/")[0]
+
+
+def _file_of(piece: Piece) -> str:
+    return piece.segment.partition("/")[2]
 
 
 def _rewrite(file: File, copies: dict[int, bytes | memoryview]) -> None:

@@ -37,7 +37,11 @@ def copies_in(files: Files, data_dir: Path) -> tuple[Path, ...]:
 
 def mark_journal_as_damaged(files: Files, data_dir: Path) -> None:
     """Durably note that any log may lack its last records. Raises OSError."""
-    write_beside(files, path := _make_directory(files, data_dir) / DAMAGED_JOURNAL, b"")
+    if files.exists(path := data_dir / _DIRECTORY / DAMAGED_JOURNAL):  # the disk may be full by now
+        files.sync_directory(path.parent)
+        return
+    _make_directory(files, data_dir)
+    write_beside(files, path, b"")
     put_in_place(files, path)
 
 

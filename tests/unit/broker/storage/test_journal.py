@@ -15,6 +15,7 @@ from millpond_broker.storage.directory import DataDirectory, remove_log
 from millpond_broker.storage.document import read_document
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.journal import Journal, journal_files
+from millpond_broker.storage.journal_file import pack
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.set_aside import copies_in
 from tests.sim.disk import SimulatedCrash
@@ -221,11 +222,68 @@ def test_a_log_that_is_deleted_meanwhile_is_not_made_anew_before_its_copies_are_
     broker = stuck()
     broker.journal.release_to_delete(path := broker.paths[1])
     remove_log(broker.files, path)
-    with pytest.raises(OSError, match="Input/output"):
+    with pytest.raises(FileNotFoundError):
         broker.journal.release_to_open(path)
     broker.files.heal()
     broker.journal.write_back()
     assert [log.log_end for log in broker.open().logs] == [2, 0, 2]
+
+
+def start_stuck(broker):
+    broker.files.fail_writes(broker.paths[0] / FIRST)
+    broker.files.fail_writes(DATA / "appends-1.new")
+    return Broker(broker.files, broker.options)
+
+
+def test_a_log_that_retention_has_trimmed_opens_meanwhile():
+    broker = Broker(files := disk(), per_segment(3, 8)).open()
+    for _ in range(3):
+        broker.write()
+    broker.logs[1].trim(3)
+    broker.logs[1].postponed.catch_up()
+    assert not files.exists(broker.paths[1] / FIRST)
+    files.crash()
+    start_stuck(broker).journal.release_to_open(broker.paths[1])
+
+
+def test_a_log_that_recovery_cuts_before_its_copies_takes_no_appends_meanwhile():
+    """The next write-back would put the copies over them."""
+    broker = Broker(files := disk()).open()
+    fill(log := broker.logs[1], 2)
+    own = log.begin_sync()
+    for each in broker.logs:
+        fill(each, 2)  # these batches cannot say that the first ones are durable
+    own.file.sync()
+    log.confirm(own)
+    assert broker.write(0) == 3
+    files.crash()
+    files.flip_bit(log.directory / FIRST, 8 * 60)
+    started = start_stuck(broker)
+    started.journal.release_to_open(log.directory)
+    assert Log.open(files, log.directory, TopicPartition("orders", 1), broker.options).log_end == 0
+    with pytest.raises(OSError, match="Input/output"):
+        started.journal.release_to_open(log.directory)
+
+
+def test_damage_at_the_end_of_an_earlier_file_is_marked_and_needs_no_room_twice(monkeypatch):
+    monkeypatch.setattr(journal_module, "FILE_BYTES", 1)
+    broker = Broker(files := disk()).open()
+    assert [broker.write(), broker.write()] == [3, 3]
+    files.crash()
+    files.flip_bit(DATA / "appends-1", 8 * 40)
+    Broker(files)
+    assert copies_in(files, DATA) == (DATA / "set-aside/journal.damaged",)
+    files.kill()
+    files.capacity_bytes = 0
+    assert Broker(files).journal.has_found_damage
+
+
+def test_a_file_that_was_being_written_beside_another_is_no_damage():
+    broker = Broker(files := disk()).open()
+    broker.write()
+    files.open(DATA / "appends-1.new", create=True).write_at(0, [b"torn", pack((), "disk")])
+    files.kill()
+    assert not Broker(files).journal.has_found_damage
 
 
 def test_a_damaged_record_is_reported_and_those_behind_it_are_kept():
