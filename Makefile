@@ -137,13 +137,14 @@ check-systems: $(VENV)/.installed-dev ## types as on macOS, and the client's as 
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin client/src broker/src
 	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent client/src
 
-# aiokafka and google-re2, of the extra `kafka`, have no wheels for Alpine. pysyncobj has none at all, and is only Python.
+# On Alpine and older macOS, `all` lacks `kafka`: see deploy/extras.py. pysyncobj has no wheel at all, and is only Python.
 wheel-check: .tools/uv/.installed ## no compiler is needed: each dependency has a wheel for each system, on the oldest and the newest Python
 	@set -e; for version in 3.11 3.15; do \
-		for system in $(foreach cpu,x86_64 aarch64,$(cpu)-manylinux_2_28 $(cpu)-unknown-linux-musl $(cpu)-apple-darwin) x86_64-pc-windows-msvc; do \
-			case $$system in *musl) extras='$(addprefix --extra=,backup broker cli http mqtt schemas tracing)';; *) extras=--extra=all;; esac; \
-			MACOSX_DEPLOYMENT_TARGET=15.0 $(UV) pip compile pyproject.toml $$extras --python .tools/uv/bin/python --python-version $$version \
-				--python-platform $$system --only-binary :all: --no-binary pysyncobj >/dev/null || { echo "on $$system" >&2; exit 1; }; \
+		for system in $(foreach cpu,x86_64 aarch64,$(cpu)-manylinux_2_28 $(cpu)-unknown-linux-musl $(cpu)-apple-darwin $(cpu)-apple-darwin@13.0) x86_64-pc-windows-msvc; do \
+			case $$system in *musl|*@*) extras=backup,broker,cli,http,mqtt,schemas,tracing;; *) extras=all;; esac; \
+			case $$system in *@*) macos=$${system#*@};; *) macos=15.0;; esac; \
+			echo "millpond[$$extras] @ ." | MACOSX_DEPLOYMENT_TARGET=$$macos $(UV) pip compile - --python .tools/uv/bin/python --python-version $$version \
+				--python-platform $${system%@*} --only-binary :all: --no-binary pysyncobj,millpond >/dev/null || { echo "on $$system" >&2; exit 1; }; \
 		done; echo "there are wheels for Python $$version"; done
 
 install-check: wheel-check ## the main job outside the checkout: from a wheel with pip, on the lowest dependencies with uv, from git with uvx

@@ -114,8 +114,8 @@ WINE := WINEPREFIX='$(CURDIR)/.wine/prefix' WINEDLLOVERRIDES='mscoree,mshtml=' W
 	@command -v wine >/dev/null || { echo "wine was not found (Debian, Ubuntu: apt install wine wine64)" >&2; exit 1; }
 	rm -rf .wine
 	CONDA_OVERRIDE_WIN=10 micromamba create --yes --quiet --prefix '$(CURDIR)/.wine/python' --platform win-64 --channel conda-forge python=3.12
-	$(BIN)/python -c 'import tomllib; p = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
-		print(*(each.partition(";")[0] for each in p["dependencies"] + p["optional-dependencies"]["cli"]), sep="\n")' > .wine/requirements.txt
+	$(BIN)/python -c 'import tomllib; p = tomllib.load(open("pyproject.toml", "rb")); \
+		print(*(each.partition(";")[0] for each in p["project"]["dependencies"] + p["tool"]["hatch"]["metadata"]["hooks"]["custom"]["extras"]["cli"]), sep="\n")' > .wine/requirements.txt
 	$(BIN)/python $(PIP_INSTALL) --target .wine/python/Lib/site-packages --platform win_amd64 --python-version 3.12 \
 		--only-binary :all: --requirement .wine/requirements.txt colorama pytest
 	$(WINE) wine winecfg -v win10

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import tomllib
 import venv
 import zipfile
 from pathlib import Path
@@ -16,6 +17,7 @@ from pathlib import Path
 import pytest
 
 import millpond
+from deploy import extras
 
 ROOT = Path(__file__).parents[2]
 
@@ -149,3 +151,21 @@ def test_the_embedded_queue_loads_no_transport_no_raft_and_no_codec() -> None:
     modules = loaded_by(Path(sys.executable), "from millpond import embedded")
     assert "millpond_broker.storage.log" in modules
     assert foreign(modules) == {"crc32c", "millpond", "millpond_broker", "mmh3"}
+
+
+@pytest.mark.parametrize(
+    ("platforms", "has_kafka"),
+    [
+        (["manylinux_2_28_x86_64", "linux_x86_64"], True),
+        (["musllinux_1_2_aarch64", "linux_aarch64"], False),
+        (["macosx_15_0_arm64", "macosx_11_0_arm64"], True),
+        (["macosx_14_0_arm64", "macosx_10_16_universal2"], False),
+    ],
+)
+def test_all_has_the_kafka_gateway_only_where_that_needs_no_compiler(monkeypatch, platforms, has_kafka):
+    monkeypatch.setattr(extras, "platform_tags", lambda: platforms)
+    found = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["metadata"]["hooks"][
+        "custom"
+    ]
+    extras.Extras(str(ROOT), found).update(metadata := {})
+    assert ("kafka" in metadata["optional-dependencies"]["all"][0]) is has_kafka
