@@ -49,6 +49,8 @@ class CsvRows:
         self._lines = 0
         """How many lines came before `_text`."""
         self._delimiter = ""
+        self._is_spaced = False
+        """Whether a space follows each delimiter, and belongs to no cell."""
         self._titles = 0
         """How many rows above the header are still to come."""
         self._names: list[str] | None = None
@@ -87,6 +89,11 @@ class CsvRows:
                         "short",
                         f"line {line:,} is the first with fewer cells than the header; they were left empty",
                     )
+                if not self._is_spaced and len(cells) > 1 and all(cell[:1] == " " for cell in cells[1:]):
+                    self._note(
+                        "spaces",
+                        f"line {line:,}, unlike the header, has spaces before its cells; they were kept",
+                    )
                 row = dict(zip_longest(self._names, cells[: len(self._names)], fillvalue=""))
                 found.append(json.dumps(row, ensure_ascii=False, separators=(",", ":")).encode())
             if self.wrong is not None:
@@ -97,6 +104,7 @@ class CsvRows:
         if stated := _STATED_DELIMITER.match(self._text):
             self._text, self._lines = self._text[stated.end() :], 1
         self._delimiter = stated[1] if stated else _guess_delimiter(self._text)
+        self._is_spaced = _is_spaced(self._text, self._delimiter)
         rows = _sample_rows(self._text, self._delimiter)
         self._titles = _count_title_rows(rows)
         if self._titles:
@@ -126,7 +134,8 @@ class CsvRows:
         """Yield the complete rows that are not blank, each with the number of its first line."""
         lines = io.StringIO(self._text, newline="\n").readlines()
         unfinished = "" if is_end or not lines or lines[-1].endswith("\n") else lines.pop()
-        reader, taken = csv.reader(lines, delimiter=self._delimiter, strict=True), 0
+        reader = csv.reader(lines, delimiter=self._delimiter, skipinitialspace=self._is_spaced, strict=True)
+        taken = 0
         try:
             for cells in reader:
                 first, taken = self._lines + taken + 1, reader.line_num
@@ -146,11 +155,24 @@ def _names_of(cells: list[str]) -> list[str]:
     return [name.lstrip("\ufeff").strip() or f"column {number}" for number, name in enumerate(cells, 1)]
 
 
+def _is_spaced(text: str, delimiter: str) -> bool:
+    """Whether every name in the header, except the first, has a space before it."""
+    rows = _read_rows(text, delimiter, is_spaced=False)
+    names = rows[_count_title_rows(_read_rows(text, delimiter, is_spaced=True)) :][:1] or [[]]
+    return len(names[0]) > 1 and all(name.startswith(" ") for name in names[0][1:] if name)
+
+
 def _sample_rows(text: str, delimiter: str) -> list[list[str]]:
     """Return the first rows that are not blank."""
+    return _read_rows(text, delimiter, is_spaced=_is_spaced(text, delimiter))
+
+
+def _read_rows(text: str, delimiter: str, *, is_spaced: bool) -> list[list[str]]:
     rows: list[list[str]] = []
     with suppress(csv.Error):  # reported when the row is converted
-        for cells in csv.reader(io.StringIO(text, newline="\n"), delimiter=delimiter):
+        for cells in csv.reader(
+            io.StringIO(text, newline="\n"), delimiter=delimiter, skipinitialspace=is_spaced
+        ):
             if any(cell.strip() for cell in cells):
                 rows.append(cells)
             if len(rows) == SAMPLE_LINES:

@@ -266,3 +266,18 @@ def test_json_lines_of_arrays_are_not_taken_apart(size):
     assert (
         found(b"[1,2]\n\n", "json-values", size) == found(b"[1,\n2]\n", "json-values", size) == [b"1", b"2"]
     )
+
+
+@pytest.mark.parametrize("title", ["", "Orders\n"])
+def test_a_space_after_each_comma_of_csv_belongs_to_no_cell(title):
+    rows = found(f'{title}item, who, note\npen, c1, "Lee, Ann"\nink, c2, " kept"\n'.encode(), "csv")
+    assert [[*json.loads(row).values()] for row in rows] == [
+        ["pen", "c1", "Lee, Ann"],
+        ["ink", "c2", " kept"],
+    ]
+
+
+def test_spaces_that_the_header_lacks_are_kept_and_mentioned():
+    records = read(b"item,who\npen, c1\n", "csv")
+    assert json.loads(records.found[0])["who"] == " c1"
+    assert "spaces" in records.notice
