@@ -59,7 +59,7 @@ def is_allowed(rights: Rights, name: str, operation: Operation, resource: Resour
         if kind == "cluster":
             if granted == "administer" or operation == "describe":
                 return True
-            if operation == "read" and resource.kind == "cluster":
+            if operation in ("view", "read") and resource.kind == "cluster":
                 return True
             continue
         names = [resource.name, *resource.owners]
@@ -69,7 +69,11 @@ def is_allowed(rights: Rights, name: str, operation: Operation, resource: Resour
         if (
             kind == resource.kind
             and is_about
-            and (granted in ("administer", operation) or operation == "describe")
+            and (
+                granted in ("administer", operation)
+                or operation == "describe"
+                or (granted, operation) == ("read", "view")
+            )
         ):
             return True
     return False

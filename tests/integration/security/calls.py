@@ -47,16 +47,20 @@ TOPIC, GROUP = "acme.orders", "acme.billing"
 CALLERS: Final[Mapping[str, str]] = {
     "anonymous": "",
     "another tenant": "mallory",
+    "viewer": "viewer",
     "reader": "reader",
     "writer": "writer",
     "administrator": ADMINISTRATOR,
 }
-"""By the title of their column. `mallory` may do everything in a tenant of her own, `reader` may read the
-topic and the group of another one, and `writer` may write to the topic.
+"""By the title of their column. `mallory` may do everything in a tenant of her own, `viewer` may view all,
+`reader` may read the topic and the group of another tenant, and `writer` may write to the topic.
 """
 RULES: Final = (
     ("tenant:other", "administer", "topic", "*"),
     ("tenant:other", "administer", "group", "*"),
+    ("viewer", "view", "cluster", ""),
+    ("viewer", "view", "topic", "*"),
+    ("viewer", "view", "group", "*"),
     ("reader", "read", "topic", TOPIC),
     ("reader", "read", "group", "acme.*"),
     ("writer", "write", "topic", TOPIC),

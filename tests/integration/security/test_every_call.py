@@ -27,4 +27,4 @@ async def test_who_may_call_what_is_as_the_manual_says(tmp_path: Path) -> None:
         names = {topic.name for topic in await cluster.admin.admin.list_topics()}
         assert {"acme.orders", "other.acme.new"} <= names, "another tenant reached only its own names"
     assert in_page(PAGE.read_text(encoding="utf-8")) == table(codes)
-    assert len(CALLERS) == 5
+    assert len(CALLERS) == 6

@@ -167,6 +167,8 @@ class Caller:
         """Raise Forbidden unless the principal may perform the operation on the resource."""
         decision = self.decide(operation, resource)
         if not decision.allowed:
+            if operation is Operation.VIEW:  # programs expect `read` here, and most of them need that
+                operation, decision = Operation.READ, self.decide(Operation.READ, resource)
             self._refusals.add(self.name, method, operation, resource, decision.reason)
             raise Forbidden(principal=self.name, operation=operation, resource=str(resource))
 

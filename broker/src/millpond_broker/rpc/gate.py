@@ -275,7 +275,7 @@ def reading_paced() -> Callable[[], float] | None:
 def sees_cluster() -> bool:
     """Whether the caller may read the cluster's administrative information."""
     its = gate()
-    return its is None or its.caller.decide(Operation.READ, CLUSTER).allowed
+    return its is None or its.caller.decide(Operation.VIEW, CLUSTER).allowed
 
 
 def sees_group(group: str, operation: Operation = Operation.DESCRIBE) -> bool:

@@ -62,7 +62,7 @@ def _take(session: KeySession, its_gate: Gate | None, request: pb.KeyRequest) ->
         session.ping()
     for group in request.reads:
         calls = Calls(group.topic_id, group.partition, group.first_id, len(group.reads))
-        if its_gate is None or _admit(session, its_gate, calls, group.ByteSize(), Operation.READ):
+        if its_gate is None or _admit(session, its_gate, calls, group.ByteSize(), Operation.VIEW):
             session.read(calls, map(_decode_read, group.reads))
     for round_ in request.writes:
         writes = [_decode_write(each) for each in round_.writes]

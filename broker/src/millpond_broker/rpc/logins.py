@@ -23,6 +23,7 @@ TICKETS_MAX: Final = 500
 """The most tickets of one request, which blocks the event loop for some tens of milliseconds."""
 _TESTED_FOR_CALLER: Final = tuple(product(GRANTED, TOPICS))
 _TESTED_FOR_OTHERS: Final = (
+    (Operation.VIEW, MESSAGES),
     (Operation.READ, MESSAGES),
     (Operation.WRITE, MESSAGES),
     (Operation.ADMINISTER, SESSIONS),
@@ -86,6 +87,7 @@ class LoginChecker:
             return login
         login.publishes.extend(caller.mqtt_filters(Operation.WRITE))
         login.subscribes.extend(caller.mqtt_filters(Operation.READ))
+        login.views.extend(it for it in caller.mqtt_filters(Operation.VIEW) if it not in login.subscribes)
         login.allowed.extend(
             f"{operation} {topic}"
             for operation, topic in tested

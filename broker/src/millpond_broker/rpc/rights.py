@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from millpond_broker.core.access.rules import Kind, Operation
 
-_DESCRIBE, _READ, _WRITE, _ADMINISTER = Operation
+_DESCRIBE, _VIEW, _READ, _WRITE, _ADMINISTER = Operation
 
 
 class RequiredRight(NamedTuple):
@@ -51,7 +51,7 @@ def _group(operation: Operation, field: str = "group") -> RequiredRight:
 
 
 _ADMINISTRATOR: Final = MethodRights((RequiredRight(_ADMINISTER, Kind.CLUSTER),))
-_SEES_ALL: Final = MethodRights((RequiredRight(_READ, Kind.CLUSTER),))
+_SEES_ALL: Final = MethodRights((RequiredRight(_VIEW, Kind.CLUSTER),))
 _END_TRANSACTION: Final = MethodRights(
     (_group(_READ, "groups"), _group(_READ, "acknowledged.group")), each=_WRITE
 )
@@ -61,14 +61,15 @@ _SUBJECT_NOTE: Final = "the subject `orders-value` has the rights of `orders`"
 _DEAD_LETTER_NOTE: Final = "to make dead letters: write to the topic or to its dead letters"
 _OWNER_NOTE: Final = "to replace or cancel the message of another principal: administer the topic"
 _SEES_SUBJECT: Final = MethodRights((_topic(_DESCRIBE, "subject"),))
+_SEES_QUEUE: Final = MethodRights((_topic(_VIEW, "topic_id"), _group(_VIEW)))
 _CONSUME_RIGHTS: Final = (_topic(_READ, "topic_id"), _group(_READ))
 
 ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
     {
         "ProduceService/Produce": MethodRights(each=_WRITE),
         "ProducerService/InitProducer": MethodRights(),
-        "FetchService/Fetch": MethodRights(each=_READ),
-        "KeyService/Use": MethodRights(each=_READ, note="to write: write to it; with a condition: both"),
+        "FetchService/Fetch": MethodRights(each=_VIEW),
+        "KeyService/Use": MethodRights(each=_VIEW, note="to write: write to it; with a condition: read too"),
         "MetadataService/Describe": MethodRights(note=_FILTERED_NOTE),
         "MetadataService/Watch": MethodRights(note=_FILTERED_NOTE),
         "MetadataService/Tunnel": MethodRights(note="the broker at its end checks each call inside"),
@@ -123,8 +124,8 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
             (_group(_READ, "worker.group"),), each=_READ, note=_DEAD_LETTER_NOTE
         ),
         "QueueService/Describe": MethodRights((_topic(_DESCRIBE, "topic_id"), _group(_DESCRIBE))),
-        "QueueService/List": MethodRights(_CONSUME_RIGHTS),
-        "QueueService/Find": MethodRights(_CONSUME_RIGHTS),
+        "QueueService/List": _SEES_QUEUE,
+        "QueueService/Find": _SEES_QUEUE,
         "QueueService/Cancel": MethodRights(_CONSUME_RIGHTS),
         "QueueService/Change": MethodRights((_group(_ADMINISTER), _topic(_READ, "topic_id"))),
         "QueueService/Receive": MethodRights(_CONSUME_RIGHTS),
@@ -136,7 +137,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "RightsService/ListRules": _SEES_ALL,
         "RightsService/TestAccess": _SEES_ALL,
         "RightsService/ChangeQuota": _ADMINISTRATOR,
-        "RightsService/DescribeQuotas": MethodRights(note="without `read` for the cluster: the caller's own"),
+        "RightsService/DescribeQuotas": MethodRights(note="without `view` for the cluster: the caller's own"),
         "BackupService/ReadMetadata": _ADMINISTRATOR,
         "BackupService/ReadProgress": _ADMINISTRATOR,
         "BackupService/ReadScheduled": _ADMINISTRATOR,
@@ -146,12 +147,12 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "ScheduleService/Schedule": MethodRights(each=_WRITE, note=_OWNER_NOTE),
         "ScheduleService/ScheduleInTransaction": MethodRights(each=_WRITE, note=_OWNER_NOTE),
         "ScheduleService/Cancel": MethodRights((_topic(_WRITE, "topic_id"),), note=_OWNER_NOTE),
-        "ScheduleService/Find": MethodRights((_topic(_READ, "topic_id"),)),
-        "ScheduleService/List": MethodRights((_topic(_READ, "topic_id"),)),
+        "ScheduleService/Find": MethodRights((_topic(_VIEW, "topic_id"),)),
+        "ScheduleService/List": MethodRights((_topic(_VIEW, "topic_id"),)),
         "ScheduleService/Scan": MethodRights(
-            (_topic(_READ, "topic_id"),),
+            (_topic(_VIEW, "topic_id"),),
             unless=(lambda request: not request.topic_id, ()),
-            note="without a topic: shows those that the caller may read",
+            note="without a topic: shows those that the caller may view",
         ),
         "SchemaService/Register": MethodRights(
             (_topic(_WRITE, "subject"), _topic(_DESCRIBE, "schema.references.subject")), note=_SUBJECT_NOTE
@@ -180,8 +181,8 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "TransactionService/Delegate": MethodRights(note="as `Take`"),
         "TransactionService/Add": MethodRights((_group(_READ, "groups"),), each=_WRITE, note=_OWN_ID_NOTE),
         "TransactionService/Finish": MethodRights(note=_OWN_ID_NOTE),
-        "TransactionService/ListProducers": MethodRights((_topic(_READ, "topic_id"),)),
-        "TransactionService/List": MethodRights(note="without `read` for the cluster: the caller's own"),
+        "TransactionService/ListProducers": MethodRights((_topic(_VIEW, "topic_id"),)),
+        "TransactionService/List": MethodRights(note="without `view` for the cluster: the caller's own"),
         "TransactionService/Abort": _ADMINISTRATOR,
     }
 )

@@ -17,6 +17,7 @@ from millpond_broker.core.access.rules import TENANT, Kind, Operation, Resource,
 from millpond_broker.core.metadata.commands import (
     ACCESS_LEVEL,
     DEVICES_LEVEL,
+    VIEW_LEVEL,
     ChangeMembers,
     ChangeQuota,
     ChangeRules,
@@ -49,6 +50,9 @@ class RightsService:
         is_for_mqtt = any(rule.kind == Kind.MQTT for rule in request.added)
         if is_for_mqtt and self._broker.metadata().feature_level < DEVICES_LEVEL:
             raise BrokerNotReady(reason="rules for MQTT are available once all brokers have been upgraded")
+        is_for_viewer = any(rule.operation == Operation.VIEW for rule in request.added)
+        if is_for_viewer and self._broker.metadata().feature_level < VIEW_LEVEL:
+            raise BrokerNotReady(reason="the right to view is available once all brokers have been upgraded")
         return await self._propose_change(
             ChangeRules(_rule_texts(request.added), _rule_texts(request.removed))
         )

@@ -112,7 +112,7 @@ class ScheduleService:
             if request.topic_id not in (b"", topic_id) or (topic := image.topics.get(topic_id)) is None:
                 return False
             return (
-                its is None or its.caller.decide(*permission_for_topic(image, Operation.READ, topic)).allowed
+                its is None or its.caller.decide(*permission_for_topic(image, Operation.VIEW, topic)).allowed
             )
 
         found, has_more = await self._broker.schedules().scan(

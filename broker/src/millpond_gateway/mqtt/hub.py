@@ -136,8 +136,8 @@ class Hub:
                     self._has_others = True  # until their heartbeats, or the lack of them, tell
             self._is_open = True
             await self._keeper.load()
-            await (self._log.open() if self._may("read", MESSAGES) else self._log.open_for_writing())
-            if self._may("read", MESSAGES, LIVE):
+            await (self._log.open() if self._may("view", MESSAGES) else self._log.open_for_writing())
+            if self._may("view", MESSAGES, LIVE):
                 await self._live.open()
                 if isinstance(table, MemoryTable):
                     self._unannounced.add(self)
@@ -153,7 +153,7 @@ class Hub:
         self.logins = Logins(client)
         await self.logins.open()
         self._login = self.logins.own
-        if not (self._may("read", MESSAGES) or self._may("write", MESSAGES)):
+        if not (self._may("view", MESSAGES) or self._may("write", MESSAGES)):
             resource = (
                 f"topic:{MESSAGES} (rules for MQTT topics need a gateway with a token for topic:mqtt.*)"
             )
@@ -177,7 +177,7 @@ class Hub:
             sessions = client.table(SESSIONS, on_change=self._on_session_changed)
             stack.push_async_callback(_close_table, sessions)
             await sessions
-        if self._may("read", RETAINED):
+        if self._may("view", RETAINED):
             retained = client.table(RETAINED, on_change=self._retained.on_table_changed)
             stack.push_async_callback(_close_table, retained)
             await retained
@@ -576,7 +576,10 @@ class Hub:
         """Return the refusal for a filter that the client, or this hub, may not read, or None."""
         if not may_subscribe(client.login, topic_filter):
             return answer_for_error(_forbidden(client.login.principal, "read", topic_filter))
-        if not (self._may("read", MESSAGES) or self.queues.owns(topic_filter)):
+        needed = "view" if self._is_ordinary_filter(topic_filter) else "read"
+        if not (
+            self._may(needed, MESSAGES) or (self.queues.owns(topic_filter) and self._may("write", MESSAGES))
+        ):
             return answer_for_error(_forbidden(self._login.principal, "read", topic_filter))
         return None
 

@@ -15,13 +15,15 @@ _SETTLING: Final = ("/$ack", "/$nack", "/$reject")
 
 def may(login: Login, operation: str, topic: str) -> bool:
     """Whether a login allows an operation on one of the cluster's topics that hold MQTT's data."""
+    if operation == "view" and may(login, "read", topic):  # earlier brokers name only that
+        return True
     return login.is_unrestricted or f"{operation} {topic}" in login.allowed
 
 
 def may_connect(login: Login) -> bool:
     """Whether a login allows anything."""
-    has_rules = bool(login.publishes or login.subscribes)
-    return has_rules or may(login, "read", MESSAGES) or may(login, "write", MESSAGES)
+    has_rules = bool(login.publishes or login.subscribes or login.views)
+    return has_rules or may(login, "view", MESSAGES) or may(login, "write", MESSAGES)
 
 
 def may_publish(login: Login, topic: str) -> bool:
@@ -36,9 +38,13 @@ def may_publish(login: Login, topic: str) -> bool:
 
 
 def may_subscribe(login: Login, topic_filter: str) -> bool:
-    """Whether a login allows reading all that a filter matches, shared or not."""
+    """Whether a login allows reading all that a filter matches. A viewer takes nothing from others."""
     if topic_filter.startswith(SHARE):
         topic_filter = topic_filter.split("/", 2)[-1]
+    elif is_ordinary(topic_filter) and (
+        may(login, "view", MESSAGES) or any(covers(allowed, topic_filter) for allowed in login.views)
+    ):
+        return True
     if login.is_unrestricted or (is_ordinary(topic_filter) and may(login, "read", MESSAGES)):
         return True
     return any(covers(allowed, topic_filter) for allowed in login.subscribes)

@@ -12,7 +12,7 @@ from millpond._transport.admin import rights as calls
 from millpond._transport.connection import Connection
 from millpond.wire.errors import InvalidConfig, InvalidRequest
 
-Granted = Literal["read", "write", "administer"]
+Granted = Literal["view", "read", "write", "administer"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,6 +73,14 @@ class RightsAdmin:
         """
         rule = _parse_rule(subject, operation, resource)
         await calls.change_rules(self._connection, self._connection.deadline(timeout), added=[rule])
+
+    async def add_viewer(self, subject: str, *, timeout: Duration | None = None) -> list[AccessRule]:
+        """Let a subject see all topics, groups and jobs, or all of its tenant, and change nothing. Return the
+        rules for that, which are added together. Raises InvalidRequest.
+        """
+        rules = [_parse_rule(subject, "view", resource) for resource in ("cluster", "group:*", "topic:*")]
+        await calls.change_rules(self._connection, self._connection.deadline(timeout), added=rules)
+        return list(map(_to_access_rule, rules))
 
     async def remove_rule(
         self, subject: str, operation: Granted, resource: str, *, timeout: Duration | None = None

@@ -89,6 +89,7 @@ class Admin:
     trace_stats = _as_blocking(asyncio_admin.Admin.trace_stats)
     redrive = _as_blocking(asyncio_admin.Admin.redrive)
     purge = _as_blocking(asyncio_admin.Admin.purge)
+    add_viewer = _as_blocking(asyncio_admin.Admin.add_viewer)
     add_rule = _as_blocking(asyncio_admin.Admin.add_rule)
     remove_rule = _as_blocking(asyncio_admin.Admin.remove_rule)
     list_rules = _as_blocking(asyncio_admin.Admin.list_rules)

@@ -153,7 +153,7 @@ class CheckLoginsResponse(_message.Message):
     def __init__(self, own: _Optional[_Union[Login, _Mapping]] = ..., logins: _Optional[_Iterable[_Union[Login, _Mapping]]] = ..., version: _Optional[int] = ..., changed_version: _Optional[int] = ...) -> None: ...
 
 class Login(_message.Message):
-    __slots__ = ("refusal", "principal", "ticket", "expires_ms", "is_unrestricted", "is_foreign", "publishes", "subscribes", "allowed")
+    __slots__ = ("refusal", "principal", "ticket", "expires_ms", "is_unrestricted", "is_foreign", "publishes", "subscribes", "allowed", "views")
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     PRINCIPAL_FIELD_NUMBER: _ClassVar[int]
     TICKET_FIELD_NUMBER: _ClassVar[int]
@@ -163,6 +163,7 @@ class Login(_message.Message):
     PUBLISHES_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIBES_FIELD_NUMBER: _ClassVar[int]
     ALLOWED_FIELD_NUMBER: _ClassVar[int]
+    VIEWS_FIELD_NUMBER: _ClassVar[int]
     refusal: str
     principal: str
     ticket: str
@@ -172,4 +173,5 @@ class Login(_message.Message):
     publishes: _containers.RepeatedScalarFieldContainer[str]
     subscribes: _containers.RepeatedScalarFieldContainer[str]
     allowed: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, refusal: _Optional[str] = ..., principal: _Optional[str] = ..., ticket: _Optional[str] = ..., expires_ms: _Optional[int] = ..., is_unrestricted: bool = ..., is_foreign: bool = ..., publishes: _Optional[_Iterable[str]] = ..., subscribes: _Optional[_Iterable[str]] = ..., allowed: _Optional[_Iterable[str]] = ...) -> None: ...
+    views: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, refusal: _Optional[str] = ..., principal: _Optional[str] = ..., ticket: _Optional[str] = ..., expires_ms: _Optional[int] = ..., is_unrestricted: bool = ..., is_foreign: bool = ..., publishes: _Optional[_Iterable[str]] = ..., subscribes: _Optional[_Iterable[str]] = ..., allowed: _Optional[_Iterable[str]] = ..., views: _Optional[_Iterable[str]] = ...) -> None: ...

@@ -112,6 +112,7 @@ def test_the_help_lists_exactly_the_commands_of_this_version() -> None:
         "check",
         "acl add",
         "acl add-member",
+        "acl add-viewer",
         "acl list",
         "acl members",
         "acl remove",

@@ -143,9 +143,11 @@ def with_quota(
     return replace(rights, quotas=sorted_read_only(quotas))
 
 
-def parse_rule(subject: str, operation: str, kind: str, name: str, *, knows_mqtt: bool = True) -> Rule:
-    """Build a rule from its parts as strings. `knows_mqtt`: by the feature level. Raises InvalidRequest."""
-    if operation not in GRANTED:
+def parse_rule(
+    subject: str, operation: str, kind: str, name: str, *, knows_mqtt: bool = True, knows_view: bool = True
+) -> Rule:
+    """Build a rule from its parts as strings. The flags go by the feature level. Raises InvalidRequest."""
+    if operation not in GRANTED or (operation == Operation.VIEW and not knows_view):
         raise InvalidRequest(reason=f"no rule can allow {operation[:100]!r}")
     if kind not in tuple(Kind) or (kind == Kind.MQTT and not knows_mqtt):
         raise InvalidRequest(reason=f"there are no rules for a {kind[:100]!r}")

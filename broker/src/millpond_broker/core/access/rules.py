@@ -1,8 +1,8 @@
 """Who may do what: allow rules for principals, roles and tenants on topics, groups and the cluster.
 
-Nothing is allowed without a rule. `administer` includes the other operations. A rule for the cluster also
-applies to every topic and group: `read` allows describing them, but not reading records, and `administer`
-allows everything. A companion topic follows the topic that it belongs to.
+Nothing is allowed without a rule. `administer` includes the other operations, and `read` includes `view`. A
+rule for the cluster also applies to every topic and group: `view` and `read` allow describing them, but not
+reading records, and `administer` allows everything. A companion topic follows the topic that it belongs to.
 
 A tenant owns the names that begin with the tenant's name and a dot, except for the companions of a topic that
 is named like the tenant. Its principals reach nothing else, whatever the rules say.
@@ -34,12 +34,19 @@ class Operation(enum.StrEnum):
 
     DESCRIBE = "describe"
     """See that a resource exists, and its settings. Any rule for the resource allows this."""
+    VIEW = "view"
+    """See records, messages and jobs, but neither commit, lease nor settle."""
     READ = "read"
     WRITE = "write"
     ADMINISTER = "administer"
 
+    def includes(self, other: Operation) -> bool:
+        """Whether a rule with this operation allows the other one on the same resource."""
+        is_viewing = (self, other) == (Operation.READ, Operation.VIEW)
+        return other in (self, Operation.DESCRIBE) or self is Operation.ADMINISTER or is_viewing
 
-GRANTED: Final = (Operation.READ, Operation.WRITE, Operation.ADMINISTER)
+
+GRANTED: Final = (Operation.VIEW, Operation.READ, Operation.WRITE, Operation.ADMINISTER)
 """The operations that a rule can grant."""
 
 
@@ -80,17 +87,9 @@ class Rule(NamedTuple):
     def covers(self, operation: Operation, resource: Resource) -> bool:
         """Whether the rule allows its subject this operation on this resource."""
         if self.kind is Kind.CLUSTER:
-            is_seen = operation is Operation.DESCRIBE or (operation, resource.kind) == (
-                Operation.READ,
-                self.kind,
-            )
-            return is_seen or self.operation is Operation.ADMINISTER
-        if self.kind is not resource.kind:
-            return False
-        if (
-            operation not in (self.operation, Operation.DESCRIBE)
-            and self.operation is not Operation.ADMINISTER
-        ):
+            is_seen = resource.kind is Kind.CLUSTER and operation in (Operation.VIEW, Operation.READ)
+            return is_seen or operation is Operation.DESCRIBE or self.operation is Operation.ADMINISTER
+        if self.kind is not resource.kind or not self.operation.includes(operation):
             return False
         return any(self.matches_name(name) for name in (resource.name, *resource.owners))
 
@@ -226,7 +225,7 @@ class Permissions:
             topic_filter: rule
             for rule in self._rules
             if rule.kind is Kind.MQTT
-            and (operation in (rule.operation, Operation.DESCRIBE) or rule.operation is Operation.ADMINISTER)
+            and rule.operation.includes(operation)
             and (topic_filter := mqtt_rights.filter_for(rule.name, self._name))
         }
 

@@ -139,6 +139,8 @@ OWNERS_LEVEL: Final = 11
 """The feature level from which `CreateTopic` may have `owner_id`."""
 PROPOSERS_LEVEL: Final = 11
 """The feature level from which the number of remembered proposers follows that of the brokers (rule 12)."""
+VIEW_LEVEL: Final = 11
+"""The feature level from which rules can allow `view`."""
 GROUP_NAMES_LEVEL: Final = 9
 """The feature level from which any text can name a consumer group, in rules too: older brokers would refuse
 its members.

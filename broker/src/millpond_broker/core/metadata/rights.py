@@ -11,6 +11,7 @@ from millpond_broker.core.metadata.commands import (
     DEVICES_LEVEL,
     GROUP_NAMES_LEVEL,
     OWN_RIGHTS_LEVEL,
+    VIEW_LEVEL,
     ChangeMembers,
     ChangeQuota,
     ChangeRules,
@@ -23,11 +24,10 @@ from millpond_broker.core.metadata.results import Applied
 
 def change_rules(image: MetadataImage, _index: int, command: ChangeRules) -> tuple[MetadataImage, Applied]:
     """Add and remove rules, all or none."""
-    knows_mqtt = image.feature_level >= DEVICES_LEVEL
     rights = changes.with_rules(
         image.access.rights,
-        _parse_rules(command.added, knows_mqtt=knows_mqtt),
-        _parse_rules(command.removed, knows_mqtt=knows_mqtt),
+        _parse_rules(command.added, image.feature_level),
+        _parse_rules(command.removed, image.feature_level),
         any_group_name=image.feature_level >= GROUP_NAMES_LEVEL,
     )
     return _with_rights(image, rights, removes=bool(command.removed)), Applied()
@@ -56,8 +56,9 @@ def change_quota(image: MetadataImage, _index: int, command: ChangeQuota) -> tup
     return _with_rights(image, rights), Applied()
 
 
-def _parse_rules(rules: Iterable[RuleTexts], *, knows_mqtt: bool) -> list[Rule]:
-    return [changes.parse_rule(*texts, knows_mqtt=knows_mqtt) for texts in rules]
+def _parse_rules(rules: Iterable[RuleTexts], level: int) -> list[Rule]:
+    knows_mqtt, knows_view = level >= DEVICES_LEVEL, level >= VIEW_LEVEL
+    return [changes.parse_rule(*texts, knows_mqtt=knows_mqtt, knows_view=knows_view) for texts in rules]
 
 
 def _with_rights(image: MetadataImage, rights: Rights, *, removes: bool = False) -> MetadataImage:

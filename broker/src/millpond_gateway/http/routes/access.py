@@ -50,7 +50,7 @@ class AccessQuestion(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """What a principal would do. Give all three."""
 
     principal: Subject = ""
-    operation: Literal["describe", "read", "write", "administer"] = "read"
+    operation: Literal["describe", "view", "read", "write", "administer"] = "read"
     resource: Resource = ""
 
 

@@ -310,6 +310,11 @@ async def _fetch_group_offsets(call: Call, name: str, topics: Iterable[Any] | No
 async def _fetch_stable_offsets(
     client: millpond.Client, name: str, keys: Iterable[TopicPartition]
 ) -> dict[TopicPartition, GroupOffset]:
-    """Fetch offsets as a member of the group, which waits while a transaction is committing them."""
-    async with group_delegate(client, name, on_change=lambda: None) as delegate:
-        return await delegate.committed(keys, timeout=STABLE_SECONDS)
+    """Fetch offsets as a member of the group, which waits while a transaction is committing them. A viewer
+    cannot be one, and gets none. It commits nothing either, so the stored ones will do.
+    """
+    try:
+        async with group_delegate(client, name, on_change=lambda: None) as delegate:
+            return await delegate.committed(keys, timeout=STABLE_SECONDS)
+    except Forbidden:
+        return {}

@@ -19,7 +19,7 @@ class Login(NamedTuple):
 
     ticket: checks the login again; empty if nothing could be revoked. is_unrestricted: the cluster does not
     require security. is_foreign: it is outside of the asking client's tenant, and its rights are left out.
-    publishes, subscribes: MQTT topic filters. allowed: rights such as "read mqtt.messages".
+    publishes, subscribes, views: MQTT topic filters. allowed: rights such as "read mqtt.messages".
     """
 
     version: int = 0
@@ -32,6 +32,7 @@ class Login(NamedTuple):
     publishes: tuple[str, ...] = ()
     subscribes: tuple[str, ...] = ()
     allowed: tuple[str, ...] = ()
+    views: tuple[str, ...] = ()
 
 
 class CheckedLogins(NamedTuple):
@@ -73,4 +74,5 @@ def _to_login(found: pb.Login, version: int) -> Login:
         publishes=tuple(found.publishes),
         subscribes=tuple(found.subscribes),
         allowed=tuple(found.allowed),
+        views=tuple(found.views),
     )

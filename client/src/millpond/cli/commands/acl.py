@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from millpond.admin.rights import AccessDecision, AccessRule, Granted
     from millpond.client import Client
 
-GRANTED = ("read", "write", "administer")
+GRANTED = ("view", "read", "write", "administer")
 
 
 class AclGroup(CommandGroup):
@@ -29,9 +29,9 @@ def command() -> None:
     """Say what principals may do. Without a rule, nothing is allowed.
 
     SUBJECT is the name of a principal, role:NAME, tenant:NAME, or * for everybody. RESOURCE is topic:NAME,
-    group:NAME or cluster; a name that ends in * stands for all that begin like it. `administer` includes the
-    rest. Rules count in clusters that require security. RESOURCE can also be mqtt:FILTER, an MQTT topic
-    filter in which {name} stands for the principal's name.
+    group:NAME or cluster; a name that ends in * stands for all that begin like it. `view` only looks, `read`
+    also commits and settles, and `administer` includes all. Rules count in clusters that require security.
+    RESOURCE can also be mqtt:FILTER, an MQTT topic filter in which {name} stands for the principal's name.
 
     Examples:
       millpond acl add role:sensors write 'mqtt:sensors/{name}/#'
@@ -53,7 +53,7 @@ def _rule_arguments(function: click.Command) -> click.Command:
 @_rule_arguments  # type: ignore[arg-type]  # a decorator of functions, as click's own
 @common
 def add(common: CommonOptions, subject: str, operation: Granted, resource: str) -> None:
-    """Allow SUBJECT to read, write or administer RESOURCE.
+    """Allow SUBJECT to view, read, write or administer RESOURCE.
 
     A consumer in a group needs `read` for both the topic and the group.
 
@@ -68,6 +68,26 @@ def add(common: CommonOptions, subject: str, operation: Granted, resource: str) 
 
     with_client(common, work)
     _print_change(common, subject, operation, resource, "added")
+
+
+@command.command("add-viewer")
+@click.argument("subject")
+@common
+def add_viewer(common: CommonOptions, subject: str) -> None:
+    """Allow SUBJECT to see all messages, groups and jobs, but not to commit, take or change any.
+
+    This adds `view` for the cluster, all topics and all groups. A member of a tenant sees only the tenant's.
+
+    Examples:
+      millpond acl add-viewer support && millpond token create support
+      millpond acl add-viewer role:on-call
+    """
+
+    async def work(client: Client) -> list[AccessRule]:
+        return await client.admin.add_viewer(subject)
+
+    for rule in with_client(common, work):
+        _print_change(common, rule.subject, rule.operation, rule.resource, "added")
 
 
 @command.command("remove")

@@ -14,7 +14,7 @@ export function useRights() {
   return (operation, kind, name) =>
     rules.some((rule) => {
       if (rule.operation === "administer" && rule.resource === "cluster") return true;
-      if (rule.operation !== "administer" && rule.operation !== operation) return false;
+      if (!["administer", operation, operation === "view" && "read"].includes(rule.operation)) return false;
       if (name === undefined) return rule.resource.split(":")[0] === kind;
       const names = kind === "topic" ? [name, name.replace(/\.dlq$/, ""), name.replace(COMPANION, "")] : [name];
       return names.some((each) => matches(rule.resource, `${kind}:${each}`));

@@ -5,9 +5,9 @@ import {
 } from "../frame/index.js";
 import { State } from "./states.js";
 
-const OPERATIONS = ["read", "write", "administer"].map((each) => [each, each]);
+const OPERATIONS = ["view", "read", "write", "administer"].map((each) => [each, each]);
 const RULE_COLUMNS = [
-  { label: "May", cell: (rule) => html`<${Badge} tone=${{ read: "quiet", write: "info", administer: "warn" }[rule.operation]}>${rule.operation}<//>` },
+  { label: "May", cell: (rule) => html`<${Badge} tone=${{ view: "quiet", read: "quiet", write: "info", administer: "warn" }[rule.operation]}>${rule.operation}<//>` },
   { label: "On", wide: true, cell: (rule) => html`<code>${rule.resource}</code>` },
 ];
 const textOf = (rule) => [rule.subject, rule.operation, rule.resource].filter(Boolean).join(" ");
@@ -93,9 +93,9 @@ const Users = listOf("users", "Nobody has a password.", (row) => row.name, [name
 
 // Each tab, with the operation on the cluster that it needs.
 const TABS = [
-  ["rules", "Rules", Rules, "read"],
-  ["check", "Check", Check, "read"],
-  ["members", "Roles and tenants", Members, "read"],
+  ["rules", "Rules", Rules, "view"],
+  ["check", "Check", Check, "view"],
+  ["members", "Roles and tenants", Members, "view"],
   ["tokens", "Tokens", Tokens, "administer"],
   ["users", "Users", Users, "administer"],
   ["own", "Your rights", Own],

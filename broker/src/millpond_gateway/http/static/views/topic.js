@@ -78,7 +78,7 @@ async function askToDelete(name, signal) {
 export function Topic({ topic: name }) {
   const result = useData(url`/v1/topics/${name}`);
   const may = useRights();
-  const mayRead = may("read", "topic", name);
+  const mayRead = may("view", "topic", name);
   const mayChange = may("administer", "topic", name);
   const tab = useTab(mayRead ? "messages" : "partitions");
   async function remove() {

@@ -33,7 +33,7 @@ function Whereabouts({ found }) {
     ...found.groups.map((each) => ({ ...each, link: href(["groups", each.group]) })),
   ];
   const parent = found.message && headersOf(found.message).find(([name]) => name === "traceparent");
-  const traceId = useRights()("read", "topic", "millpond.traces") && SAMPLED.exec(parent?.[1] ?? "")?.[1];
+  const traceId = useRights()("view", "topic", "millpond.traces") && SAMPLED.exec(parent?.[1] ?? "")?.[1];
   return html`
     <${Facts} items=${[
       ["Message", offset === null ? found.id : html`<a href=${href(["topics", topic], { tab: "messages", from: "offset", partition, offset })}>${found.id}</a>`],
