@@ -8,7 +8,6 @@ from __future__ import annotations
 import inspect
 import os
 import re
-import sys
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 from typing import Any, Final
@@ -17,6 +16,8 @@ import click
 
 from millpond.cli import COMMANDS, COMPLETION_VARIABLE, FAILED, INTERRUPTED, USAGE_ERROR
 from millpond.cli.hints import described
+from millpond.cli.output import say
+from millpond.cli.terminal import guarding
 from millpond.wire import errors
 from millpond.wire.credentials import without_secrets
 
@@ -84,7 +85,7 @@ def run(arguments: Sequence[str]) -> int:
     Raises BrokenPipeError and KeyboardInterrupt, which end a command but are not errors of it.
     """
     try:
-        with root.make_context("millpond", list(arguments)) as context:
+        with guarding(), root.make_context("millpond", list(arguments)) as context:
             try:
                 result = root.invoke(context)
             except errors.MillpondError as error:
@@ -133,5 +134,5 @@ def complete() -> int:
 
 
 def _print_error(message: str, status: int) -> int:
-    print("millpond: " + without_secrets(" ".join(message.split())), file=sys.stderr)
+    say("millpond: " + without_secrets(" ".join(message.split())))
     return status

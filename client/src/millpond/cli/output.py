@@ -10,6 +10,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from millpond.cli.terminal import harmless
 from millpond.cli.yaml_text import yaml_document
 
 FORMATS: Final = ("table", "json", "yaml")
@@ -55,7 +56,7 @@ def printable(text: str) -> str:
 
 def say(message: str) -> None:
     """Print one line on standard error."""
-    print(message, file=sys.stderr)
+    print(harmless(message), file=sys.stderr)
 
 
 def counted(number: int, noun: str) -> str:

@@ -9,6 +9,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self, TextIO
 
 from millpond.cli.output import say
+from millpond.cli.terminal import unguarded
 
 if TYPE_CHECKING:
     from millpond.admin.rebalance import RebalanceProgress
@@ -63,7 +64,7 @@ class ProgressBar:
             TransferSpeedColumn(),
             TextColumn("{task.fields[records]:,} records"),
             TimeElapsedColumn(),
-            console=Console(file=stream),
+            console=Console(file=unguarded(stream)),
             transient=True,
         )
         self._task = self._bar.add_task("", total=total_bytes, records=0)
@@ -116,7 +117,7 @@ class _Bar:
         from rich.progress import Progress as RichProgress  # noqa: PLC0415 - likewise
 
         columns = BarColumn(), TextColumn(text), TimeRemainingColumn()
-        self._bar = RichProgress(*columns, console=Console(file=self._stream), transient=True)
+        self._bar = RichProgress(*columns, console=Console(file=unguarded(self._stream)), transient=True)
         self._task = self._bar.add_task("", total=total, **fields)
         self._bar.start()
 

@@ -19,6 +19,7 @@ from concurrent.futures import Future
 from typing import Final, TypeVar
 
 from millpond import _system
+from millpond.cli.terminal import harmless
 
 READ_BYTES: Final = 4 << 20
 """The limit for one read: many batches, to keep a producer busy, but few enough to hold several in memory."""
@@ -170,7 +171,11 @@ class Sink:
         return sys.stdout.isatty()
 
     async def write(self, data: bytes) -> None:
-        """Write all bytes. Raises BrokenPipeError once the reader has closed its end."""
+        """Write all bytes, to a terminal as harmless text. Raises BrokenPipeError once the reader has closed
+        its end.
+        """
+        if self.interactive:
+            data = harmless(data.decode("utf-8", "backslashreplace")).encode()
         if self._ready is None:
             sys.stdout.buffer.write(data)
             return

@@ -113,6 +113,7 @@ def command(
     Each value is printed as it is, followed by a newline. With -o json each record is an object with topic,
     partition, offset, timestamp, key, value and headers, which `millpond produce --input json` can read.
     Bytes that are not UTF-8 are written as {"base64": "…"}. Records of one partition are printed in order.
+    A terminal shows control characters as escapes; pipes and files get the bytes.
 
     Avro and Protobuf values are printed as JSON. With -o json that is "decoded", beside the bytes in "value".
 
