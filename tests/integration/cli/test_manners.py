@@ -262,3 +262,20 @@ def test_a_broker_that_stays_away_is_a_failure_that_says_how_far_it_came(
     assert said.splitlines()[-1].endswith(b"; 1 record acknowledged")
     summary = json.loads(out)
     assert (summary["sent"], summary["acknowledged"]) == (3, 1)
+
+
+def test_a_terminal_shows_control_sequences_as_text_and_a_pipe_gets_the_bytes(cli: Cli) -> None:
+    topic, value = cli.topic(), "\x1b[8mM\u00fcller\x9b\u202e\t.".encode() + b"\x9b"
+    cli.run("produce", topic, "--input", "bytes", stdin=value)
+    assert cli.run("consume", topic).stdout == value + b"\n"
+    with terminal() as (person, end), cli.start("consume", topic, "--no-follow", stdout=end):
+        assert read_until(person, b"\n").decode() == "\\x1b[8mM\u00fcller\\x9b\\u202e\t.\\x9b\r\n"
+
+
+def test_a_misspelt_name_gets_the_right_one_suggested(cli: Cli) -> None:
+    topic = cli.topic()
+    cli.run("consume", topic, "--group", f"billing-{topic}")
+    for words in ("consume", topic[:-1]), ("topic", "describe", topic.upper()), ("produce", f"{topic}s"):
+        assert f"did you mean {topic!r}?" in cli.refusal(*words, stdin=b"x")
+    assert f"did you mean 'billing-{topic}'?" in cli.refusal("group", "describe", f"biling-{topic}")
+    assert "create it with" in cli.refusal("consume", "nothing-like-it")

@@ -30,6 +30,8 @@ class HintContext(NamedTuple):
     topic: str = "NAME"
     encryption: str = ""
     """The options that encrypt connections, as they were given."""
+    meant: str | None = None
+    """A name that exists, if the command has failed on a similar one."""
 
 
 def remember(bootstrap: str, options: Mapping[str, Any], encryption: Mapping[str, Any] | None = None) -> None:
@@ -44,6 +46,11 @@ def remember(bootstrap: str, options: Mapping[str, Any], encryption: Mapping[str
     topic = topic if isinstance(topic, str) else HintContext().topic
     words = [_option_text(name, value) for name, value in (encryption or {}).items() if value is not None]
     context.meta[_KEY] = HintContext(bootstrap if is_named else None, is_default, topic, "".join(words))
+
+
+def remember_meant(name: str) -> None:
+    """Store the name that is similar to the unknown one of the command's error."""
+    click.get_current_context().meta[_KEY] = _current_hint_context()._replace(meant=name)
 
 
 def _option_text(name: str, value: str | bool) -> str:
@@ -91,6 +98,9 @@ HINTS: Final[Mapping[type[errors.MillpondError], str]] = {
 
 def described(error: errors.MillpondError, command: str | None = None) -> str:
     """Return the error as one line, followed by advice. `command` is the subcommand that failed."""
+    is_unknown = isinstance(error, errors.UnknownTopic | errors.UnknownGroup | errors.UnknownSchema)
+    if is_unknown and (meant := _current_hint_context().meant) is not None:
+        return f"{error} (did you mean {meant!r}?)"
     if isinstance(error, errors.UnknownTopic) and command == "topic":
         # A command that deletes or alters a topic is not fixed by creating one: the name is probably wrong.
         return here(f"{error}; list them with: millpond topic list{{b}}")

@@ -24,7 +24,9 @@ import click
 from millpond import _system
 from millpond.cli import Terminated
 from millpond.cli.hints import is_default_cluster, remember
-from millpond.cli.output import FORMATS, FORMATS_HELP, object_text
+from millpond.cli.output import FORMATS, FORMATS_HELP, object_text, say
+from millpond.cli.similar import suggesting
+from millpond.cli.terminal import harmless
 from millpond.wire.errors import InvalidConfig, MillpondError
 from millpond.wire.text_files import text_of
 
@@ -245,7 +247,8 @@ def with_client(
                 ) as client:
                     if common.timeout is None:
                         client.connection.timeout = patience
-                    return await work(client)
+                    async with suggesting(client):
+                        return await work(client)
         except Exception:  # a failure while a signal ends the work is a result of the signal
             # Before Python 3.13, a task group in which a task fails leaves its caller `cancelling`, too.
             if task.cancelling() and (is_terminated or interrupts):
@@ -321,7 +324,7 @@ class _OneLineHandler(logging.Handler):
     """Prints warnings of the client and its libraries in one line."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        print("millpond: " + " ".join(record.getMessage().split()), file=sys.stderr)
+        say("millpond: " + " ".join(record.getMessage().split()))
 
 
 def warn_on_stderr() -> None:
@@ -339,7 +342,9 @@ class _FallbackLogHandler(logging.Handler):
             return
         line, _, rest = record.getMessage().partition("\n")  # a traceback of another process may follow
         trace = record.exc_info and logging.Formatter().formatException(record.exc_info)
-        sys.stderr.write("".join(f"{part}\n" for part in (f"millpond: {line}", rest, trace) if part))
+        sys.stderr.write(
+            harmless("".join(f"{part}\n" for part in (f"millpond: {line}", rest, trace) if part))
+        )
 
 
 def log_beside_program(level: str | None, *, logs_jobs: bool) -> None:
