@@ -16,6 +16,7 @@ import time
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -559,3 +560,18 @@ def test_a_broker_is_added_and_a_lost_one_replaced(tmp_path: Path, first: int, l
     (tmp_path / "kept" / "cluster.json").unlink()
     with running() as client, client.consumer("old", "t", stop="end") as consumer:
         assert [record.value for record in consumer] == [b"kept"] * 2
+
+
+def test_a_healthy_start_names_the_console_in_a_few_lines(tmp_path: Path) -> None:
+    command = (*COMMAND, "up", "--ephemeral", "--port", "0")
+    with subprocess.Popen(
+        command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    ) as one:
+        try:
+            before = list(takewhile(lambda line: "the console at http://" not in line, one.stdout))
+            assert one.poll() is None, before
+        finally:
+            one.terminate()
+            one.communicate(timeout=DEADLINE_SECONDS)
+    assert any(line.startswith("ready: 3 brokers") for line in before)
+    assert [line for line in before if " info " in line] == []

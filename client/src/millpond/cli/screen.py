@@ -19,6 +19,7 @@ import click
 
 from millpond._local.up.log_tail import LogTail
 from millpond.cli.log_lines import colour_of, readable
+from millpond.cli.terminal import harmless
 
 STDOUT: Final = 1
 STDERR: Final = 2
@@ -35,7 +36,9 @@ PREFIX_COLOURS: Final = ("cyan", "magenta", "green", "blue", "bright_cyan", "bri
 class Screen:
     """Shows messages and the lines of log files. Nothing raises an error if the reader has closed its end."""
 
-    def __init__(self, *, colours: bool) -> None:
+    def __init__(self, *, colours: bool, is_verbose: bool = True) -> None:
+        """Unless it `is_verbose`, it leaves out the log lines that need no attention."""
+        self._is_verbose = is_verbose
         self._tails: Mapping[str, LogTail] = {}
         self._colours = colours
         self._said: deque[tuple[int, str]] = deque(maxlen=SAID_MAX)
@@ -53,7 +56,7 @@ class Screen:
 
     def say(self, line: str, descriptor: int = STDERR) -> None:
         """Write a line after everything that the brokers have logged so far. Never waits."""
-        self._said.append((descriptor, line))
+        self._said.append((descriptor, harmless(line)))
         self._something.set()
 
     def close(self) -> None:
@@ -77,21 +80,24 @@ class Screen:
         said = [self._said.popleft() for _ in range(len(self._said))]
         tails = self._tails  # `follow` may replace them meanwhile
         width = max(map(len, tails), default=0)
-        shown = []
+        shown, has_read = list[str](), False
         for (name, tail), colour in zip(tails.items(), itertools.cycle(PREFIX_COLOURS), strict=False):
-            shown += self._format_new_lines(tail, self._colourize(f"{name:<{width}} |", colour))
+            lines = self._format_new_lines(tail, self._colourize(f"{name:<{width}} |", colour))
+            shown += (line for level, line in lines if self._is_verbose or level not in ("debug", "info"))
+            has_read |= bool(lines)
         if shown:
             self._write(STDERR, "\n".join([*shown, ""]))
         for descriptor, line in said:
             self._write(descriptor, f"{line}\n")
-        return bool(shown)
+        return has_read
 
-    def _format_new_lines(self, tail: LogTail, prefix: str) -> list[str]:
+    def _format_new_lines(self, tail: LogTail, prefix: str) -> list[tuple[str, str]]:
+        """Return each with its level."""
         left_out, lines = tail.lines()
-        shown = [f"{prefix} … {left_out:,} bytes left out here: {tail.path}"] if left_out else []
+        shown = [("", f"{prefix} … {left_out:,} bytes left out here: {tail.path}")] if left_out else []
         for line in lines:
             level, text = readable(line)
-            shown.append(f"{prefix} {self._colourize(text, colour_of(level))}")
+            shown.append((level, f"{prefix} {self._colourize(text, colour_of(level))}"))
         return shown
 
     def _colourize(self, text: str, colour: str | None) -> str:

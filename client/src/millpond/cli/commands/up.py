@@ -97,6 +97,9 @@ class _NonEmptyPath(click.Path):
     "--restart/--no-restart", default=True, help="Restart brokers that end unexpectedly.  [default: yes]"
 )
 @click.option(
+    "-v", "--verbose", is_flag=True, help="Show the brokers' whole logs, not only warnings and errors."
+)
+@click.option(
     "-o",
     "--output",
     type=click.Choice(FORMATS),
@@ -116,13 +119,15 @@ def command(
     ephemeral: bool,
     restart: bool,
     secure: bool | None,
+    verbose: bool,
 ) -> int:
     """Run a local cluster in the foreground.
 
     Each broker is a process of its own, and can be reached from this machine only. Standard output says when
-    the cluster is ready; the brokers' logs go to standard error. Ctrl-C stops it cleanly, and a second Ctrl-C
-    at once. Brokers that end unexpectedly are restarted, after longer pauses each time. Added brokers
-    get existing partitions with `cluster rebalance`, and a vote with `cluster add-voter`.
+    the cluster is ready; the brokers' warnings go to standard error, and their whole logs to the data
+    directory. Ctrl-C stops it cleanly, and a second Ctrl-C at once. Brokers that end unexpectedly are
+    restarted, after longer pauses each time. Added brokers get existing partitions with
+    `cluster rebalance`, and a vote with `cluster add-voter`.
 
     Examples:
       millpond up
@@ -161,14 +166,16 @@ def command(
         else persistent_directory(options.directory, lambda: check(options)) as directory,
     ):
         options = replace(options, directory=directory)
-        return asyncio.run(_UpCommand(options, interrupts, output=output, gateway=gateway).run())
+        return asyncio.run(
+            _UpCommand(options, interrupts, output=output, gateway=gateway, verbose=verbose).run()
+        )
 
 
 class _UpCommand:
     """Runs the cluster, stops it at signals, and prints what happens."""
 
     def __init__(
-        self, options: SupervisorOptions, interrupts: Interrupts, *, output: str, gateway: bool
+        self, options: SupervisorOptions, interrupts: Interrupts, *, output: str, gateway: bool, verbose: bool
     ) -> None:
         self._interrupts = interrupts
         self._wants_gateway = gateway
@@ -179,7 +186,7 @@ class _UpCommand:
         self._output = output
         self._port = options.port
         self._supervisor = Supervisor(options, self._on_event)
-        self._screen = Screen(colours=shows_colours(STDERR))
+        self._screen = Screen(colours=shows_colours(STDERR), is_verbose=verbose or output != "table")
         self._task: asyncio.Task[int] | None = None
         self._signals = 0
         self._is_late = False
@@ -247,6 +254,9 @@ class _UpCommand:
         for protocol, offset in OFFSETS.items():
             address = f"{LOOPBACK}:{self._port + offset if self._port else 0}"
             if is_missing(protocol):
+                self._on_event(
+                    "protocol_not_installed", {"protocol": protocol, "needs": EXTRAS[protocol].install}
+                )
                 continue
             if self._port and is_taken(address):
                 self._on_event("protocol_not_served", {"protocol": protocol, "taken": address})
@@ -282,7 +292,7 @@ class _UpCommand:
             self._held.append((event, facts))
             self._start_gateway(facts["bootstrap"], facts.get("ca"))
             return
-        if event == "protocol_not_served":
+        if event in ("protocol_not_served", "protocol_not_installed"):
             self._held.append((event, facts))
             return
         is_given_up = event == "gateway_ended" and facts["restart_in_seconds"] is None
@@ -354,10 +364,11 @@ def _describe_event(event: str, facts: Mapping[str, Any]) -> str:
             return f"broker {facts['broker']} {describe_exit(facts['status'])} instead of stopping cleanly"
         case "gateway_ready":
             also = "".join(f"; {name} at {facts[key]}" for key, name in NAMES.items() if key in facts)
-            http = "HTTP for other programs: http://{http}, with its documentation at /docs".format_map(facts)
-            return http + also
+            return "open the console at http://{http} (/docs has the HTTP API)".format_map(facts) + also
         case "gateway_not_started":
             return str(facts["reason"])
+        case "protocol_not_installed":
+            return f"{NAMES[facts['protocol']]} is not served; for that: pip install '{facts['needs']}'"
         case "protocol_not_served":
             return f"{NAMES[facts['protocol']]} is not served, because {facts['taken']} is taken"
         case "gateway_said":
