@@ -28,6 +28,7 @@ from millpond_broker.core.metadata.commands import (
     AllocateProducerIds,
     Barrier,
     ChangePartitions,
+    ChangeRules,
     ClaimController,
     Command,
     CreateTopic,
@@ -533,3 +534,14 @@ def test_facts_of_a_refusal_are_bounded_and_rebuild_every_error_apply_can_give()
         error: MillpondError = ERRORS[code](**facts)
         again = Refused.of(error).error
         assert (type(again), again.facts()) == (type(error), error.facts())
+
+
+def test_the_right_to_view_needs_its_feature_level() -> None:
+    """Earlier versions refuse it with the same words."""
+    c, command = cluster(1), ChangeRules((("ann", "view", "topic", "*"),))
+    c.image = replace(c.image, feature_level=10)
+    result = c.send(Envelope(id_of("old"), 1, 1, command))
+    assert isinstance(result, Refused)
+    assert result.error.facts()["reason"] == "no rule can allow 'view'"
+    c.image = replace(c.image, feature_level=11)
+    c.must(command)
