@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final
 from millpond.wire._loading import loading
 from millpond.wire.allocator import keep_freed_memory
 from millpond.wire.errors import BrokerNotReady, InvalidConfig, MillpondError
+from millpond_broker.access.admin_token import read_first_token
 from millpond_broker.broker import LOGS_AT_ONCE, Broker, Phase
 from millpond_broker.cluster.own_address import watch_own_address
 from millpond_broker.cluster.takeover import Alone, DryRunEnded
@@ -339,6 +340,7 @@ def _broker_options(config: Config) -> BrokerOptions:
         stop_seconds_max=limits.stop_timeout_ms / 1000,
         security_required=config.security.required,
         administrators=config.security.administrators,
+        first_token=read_first_token(config.security.first_token_file),
         webhook_networks=config.queues.webhook_networks,
     )
 

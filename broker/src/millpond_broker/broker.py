@@ -148,8 +148,7 @@ class Broker:
         self.troubles = Troubles()
         self.tunnel_ends: Final = TunnelEnds()
         self.identity: Final = Identity(self, clock, is_required=options.security_required)
-        administrators = options.administrators if options.security_required else ()
-        self._admin_token = AdminToken(options.broker_id, options.data_dir, administrators, clock)
+        self._admin_token = _admin_token(options, clock)
         self._clients = Clients()
         self.quotas: Final = Quotas(
             clock, LocalResources(lambda: self._partitions or (), lambda: self.groups().names())
@@ -683,3 +682,8 @@ class _Parts:
     end_following: Callable[[], None]
     features: Features
     disks: SlowDisks
+
+
+def _admin_token(options: BrokerOptions, clock: Clock) -> AdminToken:
+    administrators = options.administrators if options.security_required else ()
+    return AdminToken(options.broker_id, options.data_dir, administrators, clock, options.first_token)

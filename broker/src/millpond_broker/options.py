@@ -46,6 +46,8 @@ class BrokerOptions:
     """Whether callers have to authenticate."""
     administrators: tuple[str, ...] = ()
     """The principals that always have all permissions."""
+    first_token: str | None = field(default=None, repr=False)
+    """A token that a new cluster accepts for its first administrator."""
     webhook_networks: tuple[Network, ...] = ()
     """The networks that webhooks of queues may be in, besides public addresses."""
     original: MetadataImage | None = None

@@ -2,6 +2,8 @@
 
 Anyone who can read that directory can read all data anyway. Every broker of the cluster accepts the token. If
 it is missing or was revoked, the next start replaces it.
+
+A new cluster can also be given a token that was made beforehand: the first token.
 """
 
 from __future__ import annotations
@@ -14,10 +16,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from millpond.wire.credentials import SECRET_BYTES, hash_of, is_principal_name, make_token
-from millpond.wire.errors import MillpondError
+from millpond.wire.credentials import SECRET_BYTES, hash_of, is_principal_name, make_token, token_id_of
+from millpond.wire.errors import InvalidConfig, MillpondError
 from millpond.wire.text_files import text_of
-from millpond_broker.core.metadata.commands import ACCESS_LEVEL, SetToken
+from millpond_broker.core.metadata.commands import ACCESS_LEVEL, WITHDRAWALS_LEVEL, SetToken
+from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event
 from millpond_broker.system import Clock, until_stopped
@@ -25,6 +28,9 @@ from millpond_broker.system import Clock, until_stopped
 _log: Final = logging.getLogger(__name__)
 
 FILE: Final = "admin-token"
+OWN_PREFIX: Final = "admin-"
+"""How the ids of the tokens in data directories begin."""
+FILE_BYTES_MAX: Final = 4096
 RETRY_SECONDS: Final = 1.0
 READY_SECONDS_MAX: Final = 10.0
 """How long a broker waits for its token before it reports itself ready anyway."""
@@ -33,9 +39,18 @@ READY_SECONDS_MAX: Final = 10.0
 class AdminToken:
     """Provides the administrator's token at startup. The broker is not ready while it waits for the token."""
 
-    def __init__(self, broker_id: int, data_dir: Path, administrators: Sequence[str], clock: Clock) -> None:
+    def __init__(
+        self,
+        broker_id: int,
+        data_dir: Path,
+        administrators: Sequence[str],
+        clock: Clock,
+        first_token: str | None = None,
+    ) -> None:
         """`administrators` is empty if security is not required."""
-        self._token_id = f"admin-{broker_id}"
+        self._broker_id = broker_id
+        self._first_token = first_token
+        self._token_id = f"{OWN_PREFIX}{broker_id}"
         self._path = data_dir / FILE
         self._administrators = administrators
         self._clock = clock
@@ -53,8 +68,7 @@ class AdminToken:
         name = next(filter(is_principal_name, self._administrators), None)
         if name is None:
             return []
-        renewal = _ensure_token(name, self._token_id, self._path, metadata, self._clock)
-        writing = tasks.create_task(renewal, name="admin token")
+        writing = tasks.create_task(self._ensure_tokens(name, metadata), name="admin token")
         if metadata.image.feature_level < ACCESS_LEVEL and metadata.image.topics:  # not a new cluster
             reason = "brokers of an older version are running"
         else:
@@ -65,6 +79,53 @@ class AdminToken:
         if not writing.done() and not stopping.is_set():
             event(_log, logging.WARNING, "admin_token_waits", reason=reason)
         return [writing]
+
+    async def _ensure_tokens(self, name: str, metadata: Metadata) -> None:
+        await _ensure_token(name, self._token_id, self._path, metadata, self._clock)
+        if self._first_token is not None:
+            await self._add_first_token(name, self._first_token, metadata)
+
+    async def _add_first_token(self, name: str, token: str, metadata: Metadata) -> None:
+        """Add the first token, unless it may have been revoked. Only one broker does: storing a token again
+        would end the calls that were made with it.
+        """
+        token_id = token_id_of(token)
+        assert token_id is not None, "it was checked when it was read"
+
+        def is_settled(image: MetadataImage) -> bool:
+            return token_id in image.access.tokens or image.access.has_withdrawals
+
+        def is_own_turn(image: MetadataImage) -> bool:
+            is_lowest = self._broker_id == min(image.voters, default=self._broker_id)
+            return is_lowest and image.feature_level >= WITHDRAWALS_LEVEL
+
+        await metadata.wait(lambda image: is_settled(image) or is_own_turn(image))
+        if is_settled(metadata.image):
+            return
+        try:
+            command = SetToken(token_id, name, hash_of(token), self._clock.now_ms())
+            await _propose_with_retries(metadata, command)
+        except MillpondError as error:
+            event(_log, logging.ERROR, "admin_token_not_written", token=token_id, reason=str(error))
+
+
+def read_first_token(path: Path | None) -> str | None:
+    """Return the token in the file that `security.first_token_file` names, if any. Raises InvalidConfig."""
+    if path is None:
+        return None
+    key = "security.first_token_file"
+    try:
+        if not path.is_file():  # opening a pipe would block until it has a writer
+            raise InvalidConfig(key=key, reason=f"{path} is not a file")
+        with path.open("rb") as file:
+            token = text_of(file.read(FILE_BYTES_MAX), "replace").strip()
+    except OSError as error:
+        raise InvalidConfig(key=key, reason=f"{path} cannot be read: {error.strerror}") from None
+    token_id = token_id_of(token)
+    if token_id is None or token_id.startswith(OWN_PREFIX):
+        reason = f"{path} does not have mpt_first_ and {2 * SECRET_BYTES} hexadecimal digits"
+        raise InvalidConfig(key=key, reason=reason)
+    return token
 
 
 async def _ensure_token(name: str, token_id: str, path: Path, metadata: Metadata, clock: Clock) -> None:

@@ -18,6 +18,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
+from millpond.wire.credentials import is_principal_name
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.text_files import NotText, text_of
 from millpond_broker.config.address import Address, parse_shared_name
@@ -210,6 +211,11 @@ class SecurityConfig:
     certificates. With `required`, the broker writes a token for the first of them to the file `admin-token`
     in its data directory.
     """
+    first_token_file: Path | None = _setting(FILE_PATH, default=None)  # noqa: RUF009 - as above
+    """A file with a token that you have made beforehand: `mpt_first_` and 48 random hexadecimal digits. A
+    new cluster accepts it for the first administrator, so that none has to be fetched from a broker. A
+    cluster from which any token, user, rule or member was ever removed does not add it.
+    """
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -341,6 +347,7 @@ def _build_config(values: Mapping[str, Any]) -> Config:
     _check_discovery(config.cluster)
     _check_voters(config)
     _check_tls(config.tls)
+    _check_security(config.security)
     _check_limits(config.limits)
     _check_ports(config)
     return config
@@ -581,6 +588,13 @@ def _check_tls(tls: TlsConfig) -> None:
     for name in ("key", "client_ca", "peer_ca", "optional"):
         if getattr(tls, name) and tls.certificate is None:
             raise InvalidConfig(key="tls.certificate", reason=f"is required, because tls.{name} is set")
+
+
+def _check_security(security: SecurityConfig) -> None:
+    has_administrator = security.required and any(map(is_principal_name, security.administrators))
+    if security.first_token_file is not None and not has_administrator:
+        reason = "needs security.required, and an administrator whose name a token can have"
+        raise InvalidConfig(key="security.first_token_file", reason=reason)
 
 
 _AT_LEAST: Final = (

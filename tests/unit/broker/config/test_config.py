@@ -40,6 +40,10 @@ optional = true
 [http]
 listen = "[::1]:7072"
 
+[security]
+required = true
+first_token_file = "/etc/millpond/first-token"
+
 [limits]
 batch_bytes_max = 1_048_576
 streams_max = 5
