@@ -48,6 +48,7 @@ from millpond.wire.batch import (
     encode_batch,
 )
 from millpond.wire.batch import Producer as BatchProducer
+from millpond.wire.companions import BUILT_IN_TOPICS
 from millpond.wire.compression import Codec, compress
 from millpond.wire.credentials import without_secrets
 from millpond.wire.errors import MillpondError, NotLeader
@@ -58,6 +59,7 @@ from millpond.wire.positions import CUT, positions_in
 from millpond.wire.record import Headers, TopicPartition
 
 __all__ = [
+    "BUILT_IN_TOPICS",
     "CUT",
     "QUEUE_SETTINGS",
     "TICKETS_MAX",

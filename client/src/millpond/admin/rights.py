@@ -10,7 +10,7 @@ from millpond._core.as_dict import AsDict
 from millpond._core.durations import Duration
 from millpond._transport.admin import rights as calls
 from millpond._transport.connection import Connection
-from millpond.wire.errors import InvalidConfig, InvalidRequest
+from millpond.wire.errors import InvalidConfig
 
 Granted = Literal["view", "read", "write", "administer"]
 
@@ -71,14 +71,14 @@ class RightsAdmin:
         """Add an `AccessRule`. It is in effect on every running broker when this returns. Adding a rule again
         changes nothing. Raises InvalidRequest.
         """
-        rule = _parse_rule(subject, operation, resource)
+        rule = calls.rule_of(subject, operation, resource)
         await calls.change_rules(self._connection, self._connection.deadline(timeout), added=[rule])
 
     async def add_viewer(self, subject: str, *, timeout: Duration | None = None) -> list[AccessRule]:
         """Let a subject see all topics, groups and jobs, or all of its tenant, and change nothing. Return the
         rules for that, which are added together. Raises InvalidRequest.
         """
-        rules = [_parse_rule(subject, "view", resource) for resource in ("cluster", "group:*", "topic:*")]
+        rules = [calls.rule_of(subject, "view", resource) for resource in ("cluster", "group:*", "topic:*")]
         await calls.change_rules(self._connection, self._connection.deadline(timeout), added=rules)
         return list(map(_to_access_rule, rules))
 
@@ -88,7 +88,7 @@ class RightsAdmin:
         """Remove a rule. Principals that lose a right by this are refused from then on, also on open streams.
         Raises InvalidRequest if there is no such rule.
         """
-        rule = _parse_rule(subject, operation, resource)
+        rule = calls.rule_of(subject, operation, resource)
         await calls.change_rules(self._connection, self._connection.deadline(timeout), removed=[rule])
 
     async def list_rules(self, *, timeout: Duration | None = None) -> list[AccessRule]:
@@ -105,7 +105,7 @@ class RightsAdmin:
         timeout: Duration | None = None,
     ) -> AccessDecision:
         """Tell whether a principal may do something, and by which rule, without doing it."""
-        asked = _parse_rule(principal, operation, resource)
+        asked = calls.rule_of(principal, operation, resource)
         found = await calls.test_access(self._connection, asked, self._connection.deadline(timeout))
         return AccessDecision(
             allowed=found.allowed,
@@ -201,15 +201,6 @@ def _checked_limit(name: str, value: object) -> int:
     if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value < 1 << 63:
         raise InvalidConfig(key=name, reason=f"{value!r} is not a whole number of at least 1")
     return value
-
-
-def _parse_rule(subject: str, operation: str, resource: str) -> calls.Rule:
-    kind, _, name = resource.partition(":")  # brokers check the name
-    if kind not in ("topic", "group", "mqtt", "cluster"):
-        raise InvalidRequest(reason=f"{resource!r} is not topic:NAME, group:NAME, mqtt:FILTER or cluster")
-    if subject.partition(":")[0].lower() == "user":
-        raise InvalidRequest(reason=f"{subject!r}: the name of a principal takes no prefix")
-    return calls.Rule(subject, operation, kind, name)
 
 
 def _to_access_rule(rule: calls.Rule) -> AccessRule:

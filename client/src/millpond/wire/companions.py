@@ -32,6 +32,12 @@ REPLIES: Final = "millpond.replies"
 TRACES: Final = "millpond.traces"
 """The topic for the spans of traced messages."""
 
+BUILT_IN_TOPICS: Final = frozenset(
+    "kafka.gateways kafka.groups kafka.refusals kafka.transactions millpond.replies millpond.traces"
+    " mqtt.live mqtt.messages mqtt.queues mqtt.retained mqtt.sessions".split()
+)
+"""The topics that gateways and the SDK create for themselves."""
+
 LAST_RUN: Final = "millpond-last-run"
 """Header of a message of a cron schedule: when the run before was due, as text, in ms since 1970."""
 

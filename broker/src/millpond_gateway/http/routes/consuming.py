@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from datetime import datetime
-from typing import Annotated, Final, get_args
+from typing import Annotated, get_args
 
 import msgspec
 
 from millpond import TopicPartition
 from millpond.errors import InvalidRequest
+from millpond.gateways import BUILT_IN_TOPICS
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import (
     Call,
@@ -24,12 +25,6 @@ from millpond_gateway.http.operations import (
     datetime_of,
 )
 from millpond_gateway.http.values import Message, messages_of
-
-BUILT_IN_TOPICS: Final = frozenset(
-    "kafka.gateways kafka.groups kafka.refusals kafka.transactions millpond.replies millpond.traces"
-    " mqtt.live mqtt.messages mqtt.queues mqtt.retained mqtt.sessions".split()
-)
-"""The topics that gateways and the SDK create for themselves."""
 
 
 class Consume(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):

@@ -10,11 +10,11 @@ import msgspec
 
 from millpond.admin.activity import GroupFigures, QueueFigures, TopicFigures
 from millpond.errors import UnknownSchema
+from millpond.gateways import BUILT_IN_TOPICS
 from millpond.tasks import app_in, app_of_queue
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Call, Operation, TopicName
 from millpond_gateway.http.pages import Listing, Next, Total, listing_of
-from millpond_gateway.http.routes.consuming import BUILT_IN_TOPICS
 
 Complete = Annotated[bool, msgspec.Meta(description="False if the share of a broker is missing.")]
 

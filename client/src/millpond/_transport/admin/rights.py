@@ -46,6 +46,16 @@ class Tested(NamedTuple):
     reason: str
 
 
+def rule_of(subject: str, operation: str, resource: str) -> Rule:
+    """Return the rule with a resource such as `topic:orders`. Raises InvalidRequest."""
+    kind, _, name = resource.partition(":")  # brokers check the name
+    if kind not in ("topic", "group", "mqtt", "cluster"):
+        raise InvalidRequest(reason=f"{resource!r} is not topic:NAME, group:NAME, mqtt:FILTER or cluster")
+    if subject.partition(":")[0].lower() == "user":
+        raise InvalidRequest(reason=f"{subject!r}: the name of a principal takes no prefix")
+    return Rule(subject, operation, kind, name)
+
+
 async def change_rules(
     connection: Connection, deadline: Deadline, *, added: Iterable[Rule] = (), removed: Iterable[Rule] = ()
 ) -> None:
