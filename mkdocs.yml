@@ -65,6 +65,7 @@ nav:
       - operate/kubernetes.md
       - operate/security.md
       - operate/rights.md
+      - operate/definitions.md
       - operate/console.md
       - operate/monitoring.md
       - operate/runbook.md

@@ -20,6 +20,7 @@ CONTEXT = multiprocessing.get_context("forkserver")
 CONTEXT.set_forkserver_preload(
     [
         *(f"millpond.{name}" for name in ("cli.app", "client", "sync", "admin", "serde", "converter")),
+        *(f"millpond._definitions.{name}" for name in ("planning", "exporting")),
         *(f"millpond.cli.commands.{name}" for name, command in COMMANDS.items() if command.extra == "cli"),
         __name__,
     ]

@@ -1,61 +1,129 @@
-"""The page "Security": its commands run as they stand there, one after the other, in one shell."""
+"""The pages "Deploying" and "Security": their commands, from `millpond init` to a task's result.
+
+The machines are addresses on loopback, each with a directory for its root. In place of ssh and systemd, the
+test runs `install.sh` with DESTDIR, and then the commands of the units.
+"""
 
 from __future__ import annotations
 
 import os
 import re
-import signal
+import shlex
+import ssl
 import subprocess
 import sys
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
+
+import pytest
 
 from millpond._local.ports import is_taken
 
-PAGE = Path(__file__).parents[3] / "docs/operate/security.md"
-COMMANDS = re.findall(r"^```sh\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
-PORTS = re.compile(r"127\.0\.0\.1:7(?=\d70|\d71|\d72|\$)")
-"""The first digit of every port of the page."""
-READY = "until [ -s data-1/admin-token ] && grep -q ready broker-*.ready; do sleep 0.1; done\n"
-"""What a reader takes for the next step is longer than brokers take to start."""
-SECONDS_MAX = 300
-"""For some thirty commands that hang; they take half a minute."""
+DOCS = Path(__file__).parents[3] / "docs/operate"
+HOSTS = {f"b{number}": f"127.0.0.{number}" for number in (1, 2, 3, 4)}
+PROGRAMS = Path(sys.executable).parent
+SECONDS_MAX = 120
+SHOP = """\
+from millpond.tasks import App
+app = App("shop")
+@app.task
+def add(a: int, b: int) -> int:
+    return a + b
+"""
 
 
-def free_prefix() -> str:
-    """Digits for the first one of the ports, so that they are free."""
-    for prefix in map(str, range(15, 32)):
-        ports = (f"127.0.0.1:{prefix}{broker}7{last}" for broker in (1, 2, 3) for last in (0, 1, 2))
-        if not any(map(is_taken, ports)):
-            return prefix
-    raise AssertionError("no free ports")
+def block(page: str, words: str) -> str:
+    """The first block of commands on a page that has these words."""
+    blocks = re.findall(r"^```sh\n(.*?)^```$", (DOCS / page).read_text(), re.MULTILINE | re.DOTALL)
+    return next(each for each in blocks if words in each)
 
 
-def test_the_commands_of_the_page_secure_a_cluster(tmp_path: Path) -> None:
-    brokers = next(at for at, block in enumerate(COMMANDS) if "millpond broker" in block)
-    blocks = [*COMMANDS[: brokers + 1], READY, *COMMANDS[brokers + 1 :]]
-    script = PORTS.sub(f"127.0.0.1:{free_prefix()}", "".join(blocks))
-    environment = {name: text for name, text in os.environ.items() if not name.startswith("MILLPOND_")}
-    environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
-    with subprocess.Popen(
-        ["bash", "-e"],
-        cwd=tmp_path,
-        env=environment,
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        process_group=0,
-    ) as shell:
-        try:
-            told, _ = shell.communicate(script, timeout=SECONDS_MAX)
-        finally:
-            os.killpg(shell.pid, signal.SIGKILL)  # the shell, and the brokers that it has started
-    logs = "\n".join(path.read_text()[-2000:] for path in tmp_path.glob("*.log"))
-    assert shell.returncode == 0, told + logs
-    assert "\nhello\n" in told
-    assert "\nan order of acme-shop\n" in told, "the auditor reads it"
-    assert "'auditor' may not write topic:acme.orders" in told
-    assert told.count("not mine") == 0
-    assert "\nas it should be\n" in told
-    assert "\nmpt_" in told, "the token of a program"
-    assert "not_protected" not in logs
+class Site:
+    """The administrator's shell, and the machines."""
+
+    def __init__(self, directory: Path, stack: ExitStack) -> None:
+        self.directory, self._stack = directory, stack
+        self.port = next(
+            port
+            for port in range(17_070, 32_000, 500)
+            if not any(is_taken(f"127.0.0.1:{port + offset}") for offset in range(6))
+        )
+        self._environment = {key: text for key, text in os.environ.items() if "MILLPOND_" not in key}
+        self._environment["PATH"] = f"{PROGRAMS}:{os.environ['PATH']}"
+
+    def start(self, script: str) -> subprocess.Popen[str]:
+        script = re.sub(r"\bb[1-4]\b", lambda found: HOSTS[found[0]], script).replace(
+            ":7070", f":{self.port}"
+        )
+        process = subprocess.Popen(
+            ["bash", "-ec", script],
+            cwd=self.directory,
+            env=self._environment,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        self._stack.enter_context(process)
+        self._stack.callback(process.kill)
+        return process
+
+    def run(self, script: str) -> str:
+        process = self.start(script)
+        told, _ = process.communicate(timeout=SECONDS_MAX)
+        assert process.returncode == 0, told
+        return told
+
+    def start_unit(self, host: str, unit: str) -> subprocess.Popen[str]:
+        root = self.directory / f"root-{host}"
+        self.run(f"DESTDIR={shlex.quote(str(root))} sh cluster/{host}/install.sh")
+
+        def moved(text: str) -> str:
+            return re.sub(r"/(etc|var/lib)/millpond", rf"{root}\g<0>", text).replace("0.0.0.0", host)
+
+        settings = moved((self.directory / "cluster" / host / "broker.toml").read_text())
+        (root / "etc/millpond/broker.toml").write_text(settings)
+        text = (root / f"etc/systemd/system/millpond-{unit}.service").read_text().replace("\\\n", "")
+        command = moved(re.findall(r"^ExecStart=(.*)", text, re.MULTILINE)[0])
+        return self.start(f"MILLPOND_HTTP__LISTEN={host}:{self.port + 2} exec {command}")
+
+
+def wait_until_ready(*processes: subprocess.Popen[str]) -> None:
+    for process in processes:
+        assert process.stdout is not None
+        assert "ready" in process.stdout.readline()
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    with ExitStack() as stack:
+        yield Site(tmp_path, stack)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127.0.0.0/8")
+def test_the_commands_of_the_pages_lead_to_a_tasks_result_in_a_secured_cluster(site: Site) -> None:
+    init = block("deploying.md", "millpond init").strip()
+    site.run(f"{init} --port {site.port} --program {PROGRAMS / 'millpond'}")
+    wait_until_ready(*[site.start_unit(HOSTS[name], "broker") for name in ("b1", "b2", "b3")])
+    gateway = site.start_unit(HOSTS["b1"], "gateway")
+    site.run(block("deploying.md", "cluster status"))
+    site.run(block("security.md", "token create") + "cp cluster/admin/ca.crt .")
+    (site.directory / "shop.py").write_text(SHOP)
+    variables, worker = block("security.md", "tasks run").splitlines()
+    site.start(f"{variables}\nexec {worker}")
+    call = "import shop; print(shop.add.enqueue(1, 2).result(timeout=60))"
+    assert site.run(f"{variables}\npython -c '{call}'") == "3\n"
+
+    wait_until_ready(gateway)
+    context = ssl.create_default_context(cafile=site.directory / "ca.crt")
+    opener = urllib.request.build_opener(
+        urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
+    )
+    with pytest.raises(urllib.error.HTTPError, match="401") as refusal:
+        opener.open(f"https://{HOSTS['b1']}:{site.port + 5}/consume?topic=a", timeout=SECONDS_MAX)
+    refusal.value.close()
+
+    site.run(block("security.md", "--renew") + "millpond init --add b4")
+    wait_until_ready(site.start_unit(HOSTS["b4"], "broker"))
+    assert site.run(". cluster/admin/env; millpond cluster brokers -b b4:7070").count("running") == 4

@@ -2,4 +2,6 @@
 
 It writes their configuration files, finds free ports, and starts and stops the processes. It uses only the
 standard library.
+
+`machines` writes such files for other machines, for `millpond init`.
 """

@@ -23,6 +23,8 @@ USAGE_ERROR: Final = 2
 """The exit status of invalid usage, and of a command whose packages are not installed."""
 INCOMPLETE: Final = 3
 """The exit status of a backup or restore that finished with some data missing."""
+DRIFT: Final = 3
+"""The exit status of `apply --dry-run` if the cluster differs from the file."""
 INTERRUPTED: Final = 130
 """The exit status after Ctrl-C, as a shell reports it."""
 TERMINATED: Final = 143
@@ -48,6 +50,7 @@ COMMANDS: Final[Mapping[str, Command]] = MappingProxyType(
     {
         "broker": Command("run one broker in the foreground", "broker"),
         "up": Command("run a local cluster in the foreground", "broker"),
+        "init": Command("write the files for a secured cluster on your machines", "broker"),
         "cert": Command("make certificates for encrypted connections", "broker"),
         "topic": Command("create, list, describe, alter, trim and delete topics"),
         "produce": Command("send records from standard input or a file"),
@@ -66,6 +69,8 @@ COMMANDS: Final[Mapping[str, Command]] = MappingProxyType(
         "user": Command("create, list and delete users with passwords"),
         "acl": Command("say what principals may do, for clusters that require security"),
         "quota": Command("limit what principals and tenants use"),
+        "export": Command("print topics, queues, rules and quotas as one file"),
+        "apply": Command("make a cluster match such a file"),
         "backup": Command("copy a cluster to a directory or an object store"),
         "restore": Command("restore what was copied"),
         "cluster": Command("show the state of the cluster, manage leaders and voters"),

@@ -61,10 +61,7 @@ def test_the_help_lists_exactly_the_commands_of_this_version() -> None:
         path.removeprefix("millpond ") for path, command in EVERY.items() if not hasattr(command, "commands")
     }
     assert leaves == {
-        "broker",
-        "cert",
-        "work",
-        "up",
+        *("broker", "cert", "init", "export", "apply", "work", "up"),
         "topic create",
         "topic list",
         "topic describe",
@@ -143,7 +140,7 @@ def test_every_command_has_help_with_examples_that_name_it(
 @pytest.mark.parametrize("path", EVERY)
 def test_every_command_but_those_without_a_cluster_takes_the_common_options(path: str) -> None:
     command = EVERY[path]
-    without = ("millpond broker", "millpond cert", "millpond up", "millpond completion", "millpond check")
+    without = [f"millpond {name}" for name in ("broker", "cert", "init", "up", "completion", "check")]
     if not isinstance(command, click.Group) and path not in without:
         words = {word for parameter in command.params for word in parameter.opts}
         assert {"-b", "--bootstrap", "-o", "--output", "--timeout"} <= words

@@ -1,0 +1,60 @@
+"""Tells what apps, gateways and brokers manage themselves. The file neither has nor changes it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator
+from typing import Final
+
+from millpond.tasks.backends.names import app_in, app_of_queue
+from millpond.wire.companions import BUILT_IN_TOPICS
+from millpond_broker.core.access.rules import is_tenant
+from millpond_broker.core.cluster.companions import owner_of
+from millpond_broker.core.metadata.image import MetadataImage
+
+_OF_CELERY: Final = re.compile(r"(.+?)\.(queue-.*|exchange-.*|bindings|results)")
+
+
+def is_managed_setting(key: str) -> bool:
+    """Whether brokers, their tools or the Kafka gateway set this setting of topics."""
+    return key in ("has_grown", "restoring", "catch_up_rate") or key.startswith("note.kafka.")
+
+
+def within_tenant(image: MetadataImage, name: str) -> str:
+    """Return a topic's name as its tenant says it, if it has one."""
+    tenant, _, rest = name.partition(".")
+    return rest if rest and is_tenant(image.access.rights, tenant) else name
+
+
+class Managers:
+    """Who manages which topics. `of_mqtt` has the topics of the queues that were made over MQTT."""
+
+    def __init__(self, image: MetadataImage, of_mqtt: Collection[str]) -> None:
+        self._image = image
+        self._of_mqtt = of_mqtt
+        self._of_celery = {"celery", *_celery_namespaces(image)}
+
+    def of(self, name: str) -> str | None:
+        """Return who manages the topic of this name, whether or not it exists. None: the administrator."""
+        image, own = self._image, within_tenant(self._image, name)
+        if name in image.topic_ids:
+            owner = owner_of(image, image.topics[image.topic_ids[name]]).name
+            if owner != name:
+                return self.of(owner) or f"the topic {owner}"
+            if name in self._of_mqtt:
+                return "the MQTT gateway"
+        if not BUILT_IN_TOPICS.isdisjoint((name, own)):
+            return "gateways and clients"
+        if app := app_in(name) or app_of_queue(name) or app_in(own) or app_of_queue(own):
+            return f"the app {app}"
+        found = _OF_CELERY.fullmatch(name)
+        return "Celery" if found and found[1] in self._of_celery else None
+
+
+def _celery_namespaces(image: MetadataImage) -> Iterator[str]:
+    """A namespace shows by a queue whose group has its name, or by its table of bindings."""
+    for topic in image.topics.values():
+        if found := _OF_CELERY.fullmatch(topic.name):
+            is_queue = found[2].startswith("queue-") and found[1] in topic.queues
+            if is_queue or (found[2] == "bindings" and topic.config.key_index == "true"):
+                yield found[1]

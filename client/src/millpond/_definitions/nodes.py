@@ -1,0 +1,164 @@
+"""Walks a YAML document, and collects mistakes with their places.
+
+Every scalar is taken as the text that stands there, so a topic named `no` or `1.10` keeps its name.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from difflib import get_close_matches
+from typing import Final, NamedTuple
+
+import yaml
+
+from millpond.wire.errors import InvalidConfig, InvalidRequest, MillpondError
+
+VALUES_MAX: Final = 1_000_000
+"""The most values that are visited. With aliases, a small file could stand for billions."""
+_NULL: Final = "tag:yaml.org,2002:null"
+_NO_BREAK_SPACE: Final = re.compile(r"(?:^ *-?|:)\xa0", re.MULTILINE)
+"""Where YAML needs a space. Text that was copied from a web page may have these."""
+_MERGE: Final = "tag:yaml.org,2002:merge"
+
+
+class Place(NamedTuple):
+    """Where something stands in the file: its line, and the keys that lead to it."""
+
+    line: int
+    path: tuple[str, ...] = ()
+
+
+class Mistake(NamedTuple):
+    """What is wrong, and where."""
+
+    place: Place
+    reason: str
+
+
+class Unreadable(ValueError):
+    """The document has a mistake after which nothing more can be read."""
+
+    def __init__(self, line: int, reason: str) -> None:
+        super().__init__(reason)
+        self.mistake: Final = Mistake(Place(line), reason)
+
+
+class Value(NamedTuple):
+    """A node of the document, with the place of its key."""
+
+    place: Place
+    node: yaml.Node
+
+
+def reason_of(error: ValueError | MillpondError, place: Place) -> str:
+    """Return the text of an error, without the key if the place ends with it."""
+    if isinstance(error, InvalidConfig) and place.path[-1:] == (error.key,):
+        return error.reason
+    return error.reason if isinstance(error, InvalidRequest) else str(error)
+
+
+def document_of(text: str) -> Value:
+    """Parse the text. Raises Unreadable."""
+    try:
+        node = yaml.compose(text, yaml.SafeLoader)
+    except yaml.MarkedYAMLError as error:
+        mark = error.problem_mark or error.context_mark
+        reason = ", ".join(filter(None, (error.context, error.problem)))
+        if "alias" in reason:
+            reason += "; put a name that begins with * in quotes"
+        elif "'\\t'" in reason:
+            reason = "a tab; use spaces"
+        line = mark.line + 1 if mark else 1
+        if found := _NO_BREAK_SPACE.search("\n".join(text.split("\n")[:line])):
+            line, reason = text.count("\n", 0, found.end()) + 1, "a no-break space; use an ordinary one"
+        raise Unreadable(line, f"not valid YAML: {reason}") from None
+    except yaml.reader.ReaderError as error:
+        line = text.count("\n", 0, error.position) + 1
+        raise Unreadable(line, f"has the control character {chr(error.character)!a}") from None
+    except RecursionError:
+        raise Unreadable(1, "is nested too deeply") from None
+    if node is None or node.tag == _NULL:
+        raise Unreadable(1, "is empty")
+    return Value(Place(node.start_mark.line + 1), node)
+
+
+class Walker:
+    """Reads the nodes of one document. What is wrong is added to `mistakes`, and left out."""
+
+    def __init__(self) -> None:
+        self.mistakes: list[Mistake] = []
+        self._left = VALUES_MAX
+
+    @contextmanager
+    def at(self, place: Place) -> Iterator[None]:
+        """Record an error of the block as a mistake at this place."""
+        try:
+            yield
+        except Unreadable:
+            raise
+        except (ValueError, MillpondError) as error:
+            self.mistakes.append(Mistake(place, reason_of(error, place)))
+
+    def text(self, value: Value) -> str:
+        """Return a scalar. Raises ValueError."""
+        node = value.node
+        if not isinstance(node, yaml.ScalarNode):
+            raise ValueError("takes a single value, and neither a list nor `name: value`")  # noqa: TRY004 - input
+        if node.tag == _NULL and not node.value:
+            raise ValueError("has no value")
+        if not node.tag.startswith("tag:yaml.org,2002:"):
+            raise ValueError(f"has the tag {node.tag}, which means nothing here")
+        try:  # JSON writes characters beyond U+FFFF as two escapes
+            return str(node.value).encode("utf-16", "surrogatepass").decode("utf-16")
+        except UnicodeError:
+            raise ValueError("is not valid Unicode") from None
+
+    def items(self, value: Value, example: str) -> list[Value]:
+        """Return the items of a list."""
+        if not isinstance(value.node, yaml.SequenceNode):
+            if value.node.tag != _NULL:
+                self.mistakes.append(Mistake(value.place, f"takes a list, such as {example}"))
+            return []
+        self._count(value)
+        return [Value(Place(node.start_mark.line + 1, value.place.path), node) for node in value.node.value]
+
+    def entries(self, value: Value, known: Collection[str] | None = None) -> dict[str, Value]:
+        """Return the entries of a mapping, with those that `<<` merges in. Other keys than the `known` are
+        mistakes.
+        """
+        if not isinstance(value.node, yaml.MappingNode):
+            if value.node.tag != _NULL:
+                self.mistakes.append(Mistake(value.place, "takes lines of the form `name: value`"))
+            return {}
+        self._count(value)
+        found: dict[str, Value] = {}
+        merged: dict[str, Value] = {}
+        for key, node in value.node.value:
+            line = key.start_mark.line + 1
+            if key.tag == _MERGE:
+                for each in node.value if isinstance(node, yaml.SequenceNode) else [node]:
+                    merged = self.entries(Value(Place(line, value.place.path), each), known) | merged
+                continue
+            with self.at(Place(line, value.place.path)):
+                name = self.text(Value(value.place, key))
+                place = Place(line, (*value.place.path, name))
+                if name in found:
+                    self.mistakes.append(Mistake(place, f"is also in line {found[name].place.line}"))
+                elif known is not None and name not in known:
+                    self.refuse_unknown(place, known)
+                else:
+                    found[name] = Value(place, node)
+        return merged | found
+
+    def refuse_unknown(self, place: Place, known: Collection[str]) -> None:
+        """Record that the last key of a place is none of these."""
+        close = get_close_matches(place.path[-1], known, n=1, cutoff=0.7)
+        advice = f"did you mean {close[0]}?" if close else f"use {', '.join(known)}"
+        self.mistakes.append(Mistake(place, f"is not known here; {advice}"))
+
+    def _count(self, value: Value) -> None:
+        self._left -= 1 + len(value.node.value)
+        if self._left < 0:
+            raise Unreadable(value.place.line, f"has more than {VALUES_MAX:,} values, with its aliases")

@@ -1,0 +1,146 @@
+"""Fetches a cluster's set-up at one instant, in the form in which brokers keep it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+from millpond._core.cluster_view import ClusterView
+from millpond._core.queue_settings import QUEUE_SETTINGS
+from millpond._definitions.managed import Managers, is_managed_setting, within_tenant
+from millpond._transport.backup.calls import Stored, read_metadata
+from millpond.client import Client
+from millpond.wire.companions import DEAD_LETTERS
+from millpond.wire.errors import UnsupportedFormat
+from millpond_broker.core.access.changes import parse_rule
+from millpond_broker.core.access.credentials import Token
+from millpond_broker.core.access.rules import Rights
+from millpond_broker.core.metadata.access import AccessImage
+from millpond_broker.core.metadata.commands import FEATURE_LEVEL
+from millpond_broker.core.metadata.image import BrokerImage, MetadataImage, PartitionImage, TopicImage
+from millpond_broker.core.metadata.topic_changes import with_topics
+from millpond_broker.core.metadata.topic_config import NOTE, TopicConfig, texts_of
+from millpond_broker.core.queues.pending_dead_letters import RETENTION_MS
+from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings, changed, to_pairs
+
+DEAD_LETTER_DEFAULTS: Final = {"retention_ms": str(RETENTION_MS), "retention_bytes": "-1"}
+"""The retention with which brokers create a topic of dead letters."""
+_MQTT_QUEUES: Final = "mqtt.queues"
+"""The MQTT gateway's table of its queues. A key is a topic, after a + if it was made on first use."""
+
+
+class State(NamedTuple):
+    """The metadata, without the places of partitions, and who manages which topics."""
+
+    image: MetadataImage
+    managers: Managers
+
+
+async def fetch(client: Client) -> State:
+    """Read the set-up. Raises Forbidden unless the client may administer the cluster, and UnsupportedFormat
+    for brokers that are too old or too new.
+    """
+    connection = client.connection
+    try:
+        stored = await read_metadata(connection, connection.deadline(None))
+    except UnsupportedFormat:
+        raise UnsupportedFormat(what="these brokers are too old for this; upgrade them first") from None
+    if connection.view.feature_level > FEATURE_LEVEL:
+        raise UnsupportedFormat(what="the brokers have settings that this version lacks; upgrade it")
+    image = _image_of(stored, connection.view)
+    of_mqtt: set[str] = set()
+    for name in image.topic_ids:
+        if _MQTT_QUEUES in (name, within_tenant(image, name)):
+            prefix = name.removesuffix(_MQTT_QUEUES)
+            async with client.table(name, key_deserializer=bytes.decode, value_deserializer=bytes) as table:
+                of_mqtt.update(prefix + key.removeprefix("+") for key in table)
+    return State(image, Managers(image, of_mqtt))
+
+
+def topic_named(image: MetadataImage, name: str) -> TopicImage | None:
+    """Return the topic of this name, if there is one."""
+    return image.topics.get(image.topic_ids.get(name, b""))
+
+
+def topic_settings(config: TopicConfig, explicit: Mapping[str, str]) -> dict[str, str]:
+    """Return the settings that differ from the defaults, and the notes, as far as the file may have them."""
+    usual = texts_of(TopicConfig(), FEATURE_LEVEL)
+    texts = {key: text for key, text in texts_of(config, FEATURE_LEVEL).items() if text != usual[key]}
+    texts |= {key: text for key, text in explicit.items() if key.startswith(NOTE)}
+    return {key: texts[key] for key in sorted(texts) if not is_managed_setting(key)}
+
+
+def queue_settings(settings: QueueSettings) -> dict[str, str]:
+    """Return the settings that differ from the defaults. A pause is not a part of the set-up."""
+    return {key: text for key, text in to_pairs(settings) if key in QUEUE_SETTINGS}
+
+
+def dead_letter_settings(state: State, name: str) -> dict[str, str]:
+    """Return the retention of a topic's dead letters, as far as it differs from the usual one."""
+    letters = topic_named(state.image, name + DEAD_LETTERS)
+    if letters is None or state.managers.of(letters.name) is None:  # it is a topic like any other
+        return {}
+    texts = texts_of(letters.config, FEATURE_LEVEL)
+    return {key: texts[key] for key, usual in DEAD_LETTER_DEFAULTS.items() if texts[key] != usual}
+
+
+def _image_of(stored: Stored, view: ClusterView) -> MetadataImage:
+    holders = {each for topic in view.topics.values() for its in topic.partitions for each in its.replicas}
+    brokers = {
+        key: BrokerImage(key, 0, b"", "", broker.address, "", broker.rack, broker.version)
+        for key, broker in view.brokers.items()
+        if not broker.leaving and (broker.state == "running" or broker.voter or key in holders)
+    }
+    requests = stored.requests
+    image = MetadataImage(
+        feature_level=view.feature_level,
+        brokers=brokers,
+        queue_defaults={
+            each["pattern"]: _parsed(each.get("settings", {})) for each in requests.get("queue_defaults", ())
+        },
+        access=_access_of(requests),
+    )
+    queues: dict[str, dict[str, QueueSettings]] = {}
+    for each in requests.get("queues", ()):
+        queues.setdefault(each["topic"], {})[each["group"]] = _parsed(each.get("set", {}))
+    first = min(brokers, default=1)
+    anywhere = PartitionImage(
+        leader=first, leader_epoch=0, partition_epoch=0, replicas=(first,), isr=(first,)
+    )
+    topics = (
+        TopicImage(
+            topic_id=topic_id,
+            name=name,
+            replicas=request["replicas"],
+            min_insync=request["min_insync"],
+            config=TopicConfig.parse(request.get("config", {})),
+            config_set=tuple(sorted(request.get("config", {}).items())),
+            partitions=(anywhere,) * request["partitions"],
+            queues=queues.get(name, {}),
+        )
+        for name, (topic_id, request) in stored.topics.items()
+    )
+    return with_topics(image, topics)
+
+
+def _parsed(texts: Mapping[str, str]) -> QueueSettings:
+    return changed(DEFAULTS, tuple(texts.items()))
+
+
+def _access_of(requests: Mapping[str, Any]) -> AccessImage:
+    rules = (
+        parse_rule(each["subject"], each["operation"], each["kind"], each.get("name", ""))
+        for each in requests.get("rules", ())
+    )
+    rights = Rights(
+        rules=tuple(sorted(rules)),
+        members={each["party"]: tuple(each["added"]) for each in requests.get("members", ())},
+        quotas={
+            each["subject"]: {limit: int(number) for limit, number in each["set"].items()}
+            for each in requests.get("quotas", ())
+        },
+    )
+    # Of credentials it only matters who has one.
+    names = [each["request"]["name"] for each in requests.get("tokens", ())]
+    names += [each["name"] for each in requests.get("users", ())]
+    return AccessImage(tokens={name: Token(name, b"") for name in names}, rights=rights)

@@ -1,0 +1,185 @@
+"""The directory that `millpond init` writes: a folder for each machine, and one for the administrator.
+
+admin/machines.json         the machines, their ids and the voters
+admin/certs/                the authority, and the certificates that it has signed
+admin/secret, first-token   what every machine gets a copy of
+admin/ca.crt, token, env    what the administrator's commands need
+HOST/                       see `machine_files`
+
+A machine's folder can be written again from `admin/`. No file is ever replaced but a certificate, and the
+list of machines.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+import shlex
+import shutil
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from millpond import _system
+from millpond._local.atomic_file import sync_directory, write_whole
+from millpond._local.certificates import Authority, Issued
+from millpond._local.machine_files import CERTIFICATE, Layout, Machine, files_of
+from millpond.wire.credentials import SECRET_BYTES, make_token
+from millpond.wire.errors import InvalidConfig
+from millpond.wire.text_files import read_text
+
+ADMIN: Final = "admin"
+RECORD: Final = "machines.json"
+PRIVATE_FILE: Final = 0o600
+PRIVATE_FOLDER: Final = 0o700
+_UNREACHABLE: Final = ("0.0.0.0", "::")  # noqa: S104 - refused, not bound
+
+
+class Written(NamedTuple):
+    """A machine whose folder was written, and its certificate."""
+
+    machine: Machine
+    certificate: Issued
+
+
+def create(
+    directory: Path, hosts: Sequence[str], *, port: int, program: str, days: int
+) -> tuple[Layout, list[Written]]:
+    """Write the directory of a new cluster, whole or not at all. Each host is NAME[,NAME…]. Raises
+    InvalidConfig and OSError.
+    """
+    if directory.exists() or directory.is_symlink():
+        reason = "exists already; use --add or --renew for that cluster, or choose another --directory"
+        raise InvalidConfig(key=str(directory), reason=reason)
+    voters = max(count for count in (1, 3, 5) if count <= len(hosts))
+    layout = _with_machines(Layout(machines=(), voters=voters, port=port, program=program), hosts)
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    draft = Path(tempfile.mkdtemp(prefix=f".{directory.name}-", dir=directory.parent))
+    try:
+        write_whole(draft / ".gitignore", "# These files are secret.\n*\n", PRIVATE_FILE)
+        admin = draft / ADMIN
+        for folder in (admin, admin / "certs"):
+            folder.mkdir(PRIVATE_FOLDER)
+        authority = Authority(admin / "certs")
+        token = f"{make_token('first', secrets.token_bytes(SECRET_BYTES))}\n"
+        for name, text in (
+            ("secret", f"{secrets.token_hex()}\n"),
+            ("first-token", token),
+            ("token", token),
+            ("ca.crt", read_text(authority.certificate)),
+            ("env", _environment(layout, directory.absolute() / ADMIN)),
+        ):
+            write_whole(admin / name, text, PRIVATE_FILE)
+        written = _write_machines(draft, layout, layout.machines, days)
+        draft.rename(directory)
+    except BaseException:  # of any kind; re-raised
+        shutil.rmtree(draft, ignore_errors=True)
+        raise
+    sync_directory(directory.parent)
+    return layout, written
+
+
+def add(directory: Path, hosts: Sequence[str], *, days: int) -> tuple[Layout, list[Written]]:
+    """Write the folders of further machines, which do not vote. Raises InvalidConfig and OSError."""
+    with _opened(directory) as before:
+        layout = _with_machines(before, hosts)
+        added = layout.machines[len(before.machines) :]
+        for machine in added:
+            if (directory / machine.folder).exists():
+                raise InvalidConfig(key=str(directory / machine.folder), reason="exists already")
+        return layout, _write_machines(directory, layout, added, days)
+
+
+def renew(directory: Path, hosts: Sequence[str], *, days: int) -> tuple[Layout, list[Written]]:
+    """Renew the certificates of these machines, or of all, and write what their folders lack. Further names
+    of a host are added to its certificate. Raises InvalidConfig and OSError.
+    """
+    with _opened(directory) as before:
+        known = {machine.host: machine for machine in before.machines}
+        given = [_names_of(host) for host in hosts]
+        for host, *others in given:
+            if host not in known:
+                raise InvalidConfig(key=host, reason=f"is none of the machines, {', '.join(known)}")
+            known[host] = replace(known[host], names=tuple(dict.fromkeys((*known[host].names, *others))))
+        layout = replace(before, machines=tuple(known.values()))
+        chosen = [known[host] for host in dict.fromkeys(names[0] for names in given) or known]
+        return layout, _write_machines(directory, layout, chosen, days)
+
+
+def _names_of(host: str) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(name.strip().lower() for name in host.split(",")))
+
+
+def _with_machines(layout: Layout, hosts: Sequence[str]) -> Layout:
+    machines = list(layout.machines)
+    for names in map(_names_of, hosts):
+        machine = Machine(id=max((each.id for each in machines), default=0) + 1, names=names)
+        host, is_alone = machine.host, len(layout.machines) + len(hosts) == 1
+        if host in _UNREACHABLE or host.startswith("*") or (host == "localhost" and not is_alone):
+            raise InvalidConfig(key=host, reason="is not a name by which other machines can reach one")
+        if machine.folder == ADMIN:
+            reason = "is the name of the administrator's folder; give the machine's full name or address"
+            raise InvalidConfig(key=host, reason=reason)
+        if any(host == each.host for each in machines):
+            raise InvalidConfig(key=host, reason="is in the cluster already")
+        machines.append(machine)
+    return replace(layout, machines=tuple(machines))
+
+
+@contextmanager
+def _opened(directory: Path) -> Iterator[Layout]:
+    """Read the list of machines, and keep other commands out of the directory during the block."""
+    admin = directory / ADMIN
+    for name in (RECORD, "secret", "first-token", "certs/ca.crt", "certs/ca.key"):
+        if not (admin / name).is_file():  # a new authority would not be trusted by the running brokers
+            reason = "is missing; with --directory, name the directory that `millpond init` has written"
+            raise InvalidConfig(key=str(admin / name), reason=reason)
+    with (admin / "secret").open("rb") as locked:
+        try:
+            _system.lock(locked.fileno())
+        except BlockingIOError:
+            raise InvalidConfig(key=str(directory), reason="another `millpond init` is changing it") from None
+        try:
+            stored = json.loads(read_text(admin / RECORD))
+            machines = tuple(Machine(int(it["id"]), tuple(it["names"])) for it in stored["machines"])
+            layout = Layout(machines, int(stored["voters"]), int(stored["port"]), str(stored["program"]))
+        except (ValueError, KeyError, TypeError) as error:
+            raise InvalidConfig(key=str(admin / RECORD), reason=f"is damaged: {error}") from None
+        yield layout
+
+
+def _write_machines(directory: Path, layout: Layout, machines: Sequence[Machine], days: int) -> list[Written]:
+    """The list is stored before the folders, so that no id is given twice, and `renew` can finish them."""
+    admin = directory / ADMIN
+    authority = Authority(admin / "certs")
+    written = [Written(machine, authority.broker(machine.names, days)) for machine in machines]
+    write_whole(admin / RECORD, json.dumps(asdict(layout), indent=2) + "\n", PRIVATE_FILE)
+    for machine, issued in written:
+        folder = directory / machine.folder
+        folder.mkdir(PRIVATE_FOLDER, exist_ok=True)
+        copies = {
+            "secret": admin / "secret",
+            "first-token": admin / "first-token",
+            "ca.crt": authority.certificate,
+            "broker.key": issued.key,
+            CERTIFICATE: issued.certificate,
+        }
+        files = files_of(layout, machine) | {name: read_text(path) for name, path in copies.items()}
+        for name, text in files.items():
+            if name == CERTIFICATE or not (folder / name).exists():
+                write_whole(folder / name, text, PRIVATE_FILE)
+    sync_directory(directory)
+    return written
+
+
+def _environment(layout: Layout, admin: Path) -> str:
+    return f"""\
+# Makes the commands in this shell act as the cluster's administrator. Read it with: . {ADMIN}/env
+export MILLPOND_BOOTSTRAP={shlex.quote(layout.bootstrap)}
+export MILLPOND_CA={shlex.quote(str(admin / "ca.crt"))}
+export MILLPOND_TOKEN_FILE={shlex.quote(str(admin / "token"))}
+unset MILLPOND_TOKEN
+"""

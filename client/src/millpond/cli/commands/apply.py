@@ -1,0 +1,141 @@
+"""`millpond apply` makes a cluster match a file that `millpond export` or a person has written."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, BinaryIO, Final, NoReturn
+
+import click
+
+from millpond.cli import DRIFT
+from millpond.cli.app import Command
+from millpond.cli.hints import described
+from millpond.cli.output import counted, printable, say
+from millpond.cli.session import PATIENT_SECONDS, CommonOptions, patient, with_client
+from millpond.wire.credentials import without_secrets
+from millpond.wire.errors import MillpondError
+from millpond.wire.text_files import NotText, text_of
+
+if TYPE_CHECKING:
+    from millpond._definitions.nodes import Mistake, Place
+    from millpond._definitions.plan import Change, Plan
+    from millpond.client import Client
+
+FILE_BYTES_MAX: Final = 16 << 20
+"""Several times what the most topics and rules of a cluster take."""
+MISTAKES_SHOWN_MAX: Final = 50
+KEPT_SHOWN_MAX: Final = 20
+
+
+@click.command("apply", cls=Command)
+@click.argument("file", type=click.File("rb"))
+@click.option("--dry-run", is_flag=True, help=f"Only show the plan. Exit with {DRIFT} if it has changes.")
+@click.option(
+    "--prune",
+    is_flag=True,
+    help="Also remove the rules, members, quotas and queue defaults that FILE lacks; reset such settings.",
+)
+@click.option(
+    "--delete", is_flag=True, help="Also delete the topics and queues that FILE lacks, with their data."
+)
+@click.option("--lower-retention", is_flag=True, help="Allow changes by which data are removed sooner.")
+@patient
+def command(
+    common: CommonOptions, file: BinaryIO, *, dry_run: bool, prune: bool, delete: bool, lower_retention: bool
+) -> int:
+    """Make the topics, queues, members, rules and quotas match FILE, which `millpond export` prints.
+
+    It checks all of FILE, shows its plan, and carries it out. With a mistake, nothing is changed. What FILE
+    lacks is kept, unless an option says otherwise, and so is every section that FILE lacks as a whole. What
+    apps and gateways manage is always left alone. FILE may be - for standard input.
+
+    Examples:
+      millpond apply cluster.yaml
+      millpond apply cluster.yaml --prune --dry-run
+    """
+    from millpond._definitions import planning, reading  # noqa: PLC0415 - help needs none of it
+    from millpond._definitions.plan import Allowed  # noqa: PLC0415 - likewise
+
+    name = file.name if isinstance(file.name, str) else "<stdin>"
+    definitions, mistakes = reading.read(_text_in(file, name), os.environ)
+    if mistakes:
+        _refuse(name, mistakes)
+
+    async def work(client: Client) -> int:
+        plan = await planning.make_plan(client, definitions, Allowed(prune=prune, delete=delete))
+        if plan.mistakes:
+            _refuse(name, plan.mistakes)
+        changes = [change for step in plan.steps for change in step.changes]
+        _print_plan(common, changes, plan.kept)
+        if not lower_retention:
+            _check_retention(name, plan, dry_run=dry_run)
+        if not dry_run:
+            await _carry_out(client, name, plan)
+        if not common.as_objects:
+            done = f"{counted(len(changes), 'change')} {'to make' if dry_run else 'made'}"
+            print(done if changes else "nothing to change")
+        return DRIFT if dry_run and changes else 0
+
+    return with_client(common, work, patience=PATIENT_SECONDS)
+
+
+def _text_in(file: BinaryIO, name: str) -> str:
+    data = file.read(FILE_BYTES_MAX + 1)
+    if len(data) > FILE_BYTES_MAX:
+        raise click.ClickException(f"{name} has more than {FILE_BYTES_MAX >> 20} MiB")
+    try:
+        return text_of(data)
+    except NotText as error:
+        raise click.ClickException(f"{name}: {error}") from None
+
+
+def _where(name: str, place: Place) -> str:
+    return f"{name}:{place.line}: {' > '.join(place.path)}".removesuffix(": ")
+
+
+def _refuse(name: str, mistakes: Sequence[Mistake]) -> NoReturn:
+    for place, reason in sorted(set(mistakes))[:MISTAKES_SHOWN_MAX]:
+        say(printable(without_secrets(f"{_where(name, place)}: {reason}")))
+    raise click.ClickException(f"{name} has {counted(len(set(mistakes)), 'mistake')}; nothing was changed")
+
+
+def _print_plan(common: CommonOptions, changes: Sequence[Change], kept: Sequence[Change]) -> None:
+    if common.as_objects:
+        for change in (*changes, *kept):
+            common.print_object(change._asdict())
+    else:
+        for change in changes:
+            print(printable(f"{change.action} {change.kind} {change.name}"))
+            for detail in change.details:
+                print(printable(f"  {detail}"))
+        for each in kept[:KEPT_SHOWN_MAX]:
+            print(printable(f"keep {each.kind} {each.name}: not in the file; {each.details[0]} removes it"))
+        if len(kept) > KEPT_SHOWN_MAX:
+            print(f"keep {len(kept) - KEPT_SHOWN_MAX:,} more, which -o json lists")
+    sys.stdout.flush()
+
+
+def _check_retention(name: str, plan: Plan, *, dry_run: bool) -> None:
+    """Name each change that removes data sooner. A dry run goes on, since it is drift all the same."""
+    lowering = [(step.place, key) for step in plan.steps for each in step.changes for key in each.lowers]
+    for place, key in lowering:
+        say(
+            printable(f"{_where(name, place)}: {key} would remove data sooner, which needs --lower-retention")
+        )
+    if lowering and not dry_run:
+        raise click.ClickException("nothing was changed")
+
+
+async def _carry_out(client: Client, name: str, plan: Plan) -> None:
+    done = 0
+    for step in plan.steps:
+        try:
+            await step.send(client)
+        except MillpondError as error:
+            say(printable(f"{_where(name, step.place)}: {described(error)}"))
+            raise click.ClickException(
+                f"stopped after {counted(done, 'change')}; apply the file again to make the others"
+            ) from None
+        done += len(step.changes)

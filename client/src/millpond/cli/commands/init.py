@@ -1,0 +1,156 @@
+"""`millpond init` writes the files for a secured cluster: a folder for each machine."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+from click.core import ParameterSource
+
+from millpond._local.machine_files import GATEWAY, Layout
+from millpond.cli.app import Command
+from millpond.cli.output import FORMATS, FORMATS_HELP, object_text, print_table
+from millpond.cli.texts import PORT_MAX
+
+if TYPE_CHECKING:
+    from millpond._local.machines import Written
+
+_PLAIN_PATH: Final = re.compile(r"/[A-Za-z0-9_./+-]+")
+"""What systemd and the shell both take as it stands."""
+
+
+def _checked_program(_context: click.Context, _parameter: click.Parameter, path: str) -> str:
+    if not _PLAIN_PATH.fullmatch(path):
+        raise click.BadParameter(f"{path!r} is not an absolute path of the characters a-z A-Z 0-9 _ . + -")
+    return path
+
+
+@click.command("init", cls=Command)
+@click.argument("hosts", nargs=-1, metavar="HOST...")
+@click.option("--add", is_flag=True, help="Add the machines to the cluster in the directory.")
+@click.option("--renew", is_flag=True, help="Renew the certificates of the machines, by default of all.")
+@click.option(
+    "--directory",
+    metavar="DIR",
+    type=click.Path(path_type=Path, file_okay=False),
+    default="cluster",
+    show_default=True,
+    help="Where the folders are written.",
+)
+@click.option(
+    "--port",
+    type=click.IntRange(1024, PORT_MAX - GATEWAY),
+    default=7070,
+    show_default=True,
+    help="The port for clients. The next five are used too.",
+)
+@click.option(
+    "--program",
+    metavar="PATH",
+    default="/opt/millpond/bin/millpond",
+    show_default=True,
+    callback=_checked_program,
+    help="Where this command is installed on the machines.",
+)
+@click.option(
+    "--days",
+    type=click.IntRange(1, 3650),
+    default=365,
+    show_default=True,
+    help="How long the certificates are valid.",
+)
+@click.option(
+    "-o", "--output", type=click.Choice(FORMATS), default="table", show_default=True, help=FORMATS_HELP
+)
+def command(
+    hosts: tuple[str, ...],
+    *,
+    add: bool,
+    renew: bool,
+    directory: Path,
+    port: int,
+    program: str,
+    days: int,
+    output: str,
+) -> None:
+    """Write all that a cluster with TLS and tokens needs, as a folder for each HOST.
+
+    A folder has the broker's settings, its certificate and secrets, systemd units for broker and gateway,
+    and install.sh, which installs and starts them. The folder `admin` stays with you: it has your token, and
+    the key that signs certificates. Nothing is overwritten, except certificates by --renew.
+
+    HOST is the name or address by which clients and brokers reach a machine. Further names for its
+    certificate may follow after commas.
+
+    Examples:
+      millpond init b1 b2 b3
+      millpond init b1.example.com,10.0.0.1 b2.example.com,10.0.0.2 b3.example.com,10.0.0.3
+      millpond init --add b4
+      millpond init --renew
+    """
+    _check_usage(hosts, add=add, renew=renew)
+    from millpond._local import machines  # noqa: PLC0415 - help needs none of it
+
+    if add or renew:
+        layout, written = (machines.add if add else machines.renew)(directory, hosts, days=days)
+    else:
+        layout, written = machines.create(directory, hosts, port=port, program=program, days=days)
+    _print_machines(directory, layout, written, output)
+    if output == "table":
+        _print_next_steps(directory, layout, written, add=add, renew=renew)
+
+
+def _check_usage(hosts: Sequence[str], *, add: bool, renew: bool) -> None:
+    if add and renew:
+        raise click.UsageError("use either --add or --renew")
+    if not hosts and not renew:
+        raise click.UsageError("name the machines, as in: millpond init b1 b2 b3")
+    if any(not name.strip() for host in hosts for name in host.split(",")):
+        raise click.UsageError("a name is empty: separate machines with spaces, and their names with commas")
+    for name in ("port", "program") if add or renew else ():
+        if click.get_current_context().get_parameter_source(name) is not ParameterSource.DEFAULT:
+            raise click.UsageError(f"--{name} is only for a new cluster")
+
+
+def _print_machines(directory: Path, layout: Layout, written: Sequence[Written], output: str) -> None:
+    rows = [
+        {
+            "folder": str(directory / machine.folder),
+            "id": machine.id,
+            "voter": machine in layout.machines[: layout.voters],
+            "names": list(machine.names),
+            "expires": f"{certificate.expires:%Y-%m-%d}",
+        }
+        for machine, certificate in written
+    ]
+    if output == "table":
+        print_table([name.upper() for name in rows[0]], [[*row.values()] for row in rows])
+    else:
+        print("".join(object_text(row, output) for row in rows), end="")
+
+
+def _print_next_steps(
+    directory: Path, layout: Layout, written: Sequence[Written], *, add: bool, renew: bool
+) -> None:
+    print("\nCopy each folder to its machine, and install it:")
+    for machine, _ in written:
+        source, folder = shlex.quote(str(directory / machine.folder)), machine.folder
+        target = machine.address(0).removesuffix("0")
+        install = f"sudo sh {folder}/install.sh && rm -r {folder}"
+        print(f"  scp -r {source} {target} && ssh -t {machine.host} '{install}'")
+    if renew:
+        print("\nBrokers and gateways then use their new certificates, without a restart.")
+        return
+    print("\nThen, as the administrator:")
+    print(f"  . {shlex.quote(str(directory / 'admin' / 'env'))}")
+    print(f"  millpond cluster {'rebalance' if add else 'status'}")
+    if add:
+        return
+    print(f"\nThe console will be at https://{layout.machines[0].address(layout.port + GATEWAY)}")
+    print(f"Keep {directory / 'admin'} safe, and off the brokers: it has the authority's key.")
+    if layout.voters == 1:
+        print("With fewer than three machines, the cluster stops whenever the first one does.")
