@@ -13,7 +13,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from millpond.cli.commands import gateway
+from millpond.cli.commands import apply, gateway
 
 CHART = Path(__file__).parents[2] / "deploy" / "helm" / "millpond"
 VERSIONS = ("1.28", "1.33")
@@ -41,7 +41,8 @@ EVERYTHING: dict[str, Any] = {
     "tls": {"secretName": "certificates", "issuerRef": {"name": "ours"}, "extraNames": ["mqtt.example"]},
     "mqtt": {"enabled": True, "tokenSecret": "devices", "service": {"type": "LoadBalancer"}},
     "kafka": {"enabled": True, "tokenSecret": "token"},
-    "security": {"required": True, "administrators": ["ann", "bob"]},
+    "security": {"required": True, "administrators": ["ann", "bob"], "firstTokenSecret": "first"},
+    "definitions": {"file": "topics:\n  orders: {}\n", "prune": True, "envSecret": "webhooks"},
     "monitoring": {"serviceMonitor": True, "rules": True, "dashboard": True, "labels": {"release": "p"}},
 }
 
@@ -88,6 +89,29 @@ def test_brokers_know_each_other_by_names_that_need_no_readiness(tmp_path: Path)
     assert told["MILLPOND_LIMITS__PRODUCE_BYTES_MAX"] == "268435456"
     assert told["MILLPOND_QUEUES__WEBHOOK_NETWORKS"] == "10.0.0.0/8"
     assert told["MILLPOND_SECURITY__ADMINISTRATORS"] == "ann,bob"
+
+
+@pytest.mark.parametrize("text", ["topics:\n  a: {}\n", "\ufeff# Müller {{ x }}\r\nrules:\r\n  '*': []"])
+def test_a_job_applies_the_file_and_a_new_file_restarts_nothing(tmp_path: Path, text: str) -> None:
+    before = rendered(tmp_path, EVERYTHING)
+    options = {"file": text, "prune": True, "delete": True, "lowerRetention": True}
+    found = rendered(tmp_path, EVERYTHING | {"definitions": options})
+    assert found["ConfigMap", "log-millpond-definitions"]["data"] == {"cluster.yaml": text}
+    assert found["StatefulSet", "log-millpond"] == before["StatefulSet", "log-millpond"]
+    pod = found["Job", "log-millpond-definitions"]["spec"]["template"]["spec"]
+    name, _, *flags = pod["containers"][0]["args"]
+    with apply.command.make_context(name, [__file__, *flags]) as context:
+        assert [context.params[key] for key in ("prune", "delete", "lower_retention")] == [True] * 3
+    secrets = {each["name"]: each["secret"] for each in pod["volumes"] if "secret" in each}
+    assert secrets["token"]["secretName"] == "first"
+    assert [each["key"] for each in secrets["tls"]["items"]] == ["ca.crt"]
+    assert "MILLPOND_SECURITY__FIRST_TOKEN_FILE" in environment(found["StatefulSet", "log-millpond"])
+
+
+def test_a_file_for_a_secured_cluster_needs_a_token(tmp_path: Path) -> None:
+    values = {**SECRET, "security": {"required": True}, "definitions": {"file": "topics: {}"}}
+    assert "needs an administrator's token" in helm(tmp_path, values).stderr
+    assert ("Job", "log-millpond-definitions") not in rendered(tmp_path, SECRET)
 
 
 def test_alerts_are_about_the_brokers_of_this_release(tmp_path: Path) -> None:

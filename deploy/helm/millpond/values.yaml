@@ -56,6 +56,20 @@ tls:
 security:
   required: false
   administrators: [admin]
+  # A Secret whose key `token` a new cluster accepts for its first administrator:
+  #   kubectl create secret generic millpond-admin --from-literal=token="mpt_first_$(openssl rand -hex 24)"
+  firstTokenSecret: ""
+
+# Topics, queues, rules and quotas, which a Job applies after each install and upgrade: docs/operate/definitions.md.
+definitions:
+  file: "" # the text of the file: --set-file definitions.file=cluster.yaml
+  # The options of `millpond apply`.
+  prune: false
+  delete: false
+  lowerRetention: false
+  # With security.required: a Secret with an administrator's token under the key `token`.
+  tokenSecret: "" # by default security.firstTokenSecret
+  envSecret: "" # a Secret with the variables that the file names, for webhooks
 
 # HTTP for programs without a client. Callers show their own tokens.
 gateway:

@@ -113,6 +113,13 @@ spec:
         - name: MILLPOND_SECURITY__ADMINISTRATORS
           value: {{ join "," .Values.security.administrators | quote }}
         {{- end }}
+        {{- if .Values.security.firstTokenSecret }}
+        {{- if not .Values.security.required }}
+        {{- fail "security.firstTokenSecret needs security.required" }}
+        {{- end }}
+        - name: MILLPOND_SECURITY__FIRST_TOKEN_FILE
+          value: /run/millpond/first-token/token
+        {{- end }}
         {{- range $section, $settings := .Values.broker.config }}
         {{- range $key, $value := $settings }}
         - name: {{ printf "MILLPOND_%s__%s" $section $key | upper }}
@@ -144,6 +151,9 @@ spec:
       volumeMounts:
         - {name: data, mountPath: /var/lib/millpond}
         - {name: cluster, mountPath: /run/millpond/cluster, readOnly: true}
+        {{- if .Values.security.firstTokenSecret }}
+        - {name: first-token, mountPath: /run/millpond/first-token, readOnly: true}
+        {{- end }}
         {{- if .Values.tls.secretName }}
         - {name: tls, mountPath: /run/millpond/tls, readOnly: true}
         {{- end }}
@@ -164,6 +174,10 @@ spec:
         secretName: {{ required "clusterSecret is missing: see values.yaml" .Values.clusterSecret | quote }}
         defaultMode: 0400
         items: [{key: secret, path: secret}]
+    {{- with .Values.security.firstTokenSecret }}
+    - name: first-token
+      secret: {secretName: {{ quote . }}, defaultMode: 0400, items: [{key: token, path: token}]}
+    {{- end }}
     {{- with .Values.tls.secretName }}
     - name: tls
       secret: {secretName: {{ quote . }}, defaultMode: 0400}
