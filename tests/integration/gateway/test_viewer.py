@@ -241,3 +241,22 @@ def running_for(world, has_token):
         return
     with running(world.cluster.bootstrap, "--mqtt", "127.0.0.1:0") as gateway:
         yield gateway.ready["mqtt"]
+
+
+def test_over_mqtt_it_neither_takes_nor_blocks_a_client_id(world):
+    address, user = world.gateway.ready["mqtt"], ("any", world.gateway.token.encode())
+    device = ("any", world.admin.create_token("device").encode())
+    world.admin.add_rule("device", "read", "mqtt:alerts")
+    lasting = {"clean": False, "session_expiry_s": 60}
+    try:
+        with MqttClient(address, "panel") as panel, MqttClient(address, "panel", user=user) as viewer:
+            assert panel.subscribe("alerts") == viewer.subscribe("alerts") == (2,)
+            panel.publish("alerts", b"fire")
+            assert viewer.payloads(1) == [b"fire"]
+        for is_resumed in False, True:
+            with MqttClient(address, "pump", user=user, **lasting) as viewer:
+                assert viewer.connack.session_present == is_resumed
+        with MqttClient(address, "pump", user=device) as pump:
+            assert pump.subscribe("alerts") == (2,)
+    finally:
+        world.admin.remove_rule("device", "read", "mqtt:alerts")

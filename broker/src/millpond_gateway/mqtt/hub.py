@@ -38,7 +38,7 @@ from millpond_gateway.mqtt.packets import (
 from millpond_gateway.mqtt.packets.fields import Malformed
 from millpond_gateway.mqtt.peers import BEAT_SECONDS, BEATS_MAX, Peers, encode_heartbeat
 from millpond_gateway.mqtt.queue_port import Answer, Delivery, Gone, Queues, Unavailable
-from millpond_gateway.mqtt.rights import UNRESTRICTED, may, may_publish, may_subscribe
+from millpond_gateway.mqtt.rights import UNRESTRICTED, may, may_publish, may_subscribe, session_name
 from millpond_gateway.mqtt.routing.catching_up import CatchingUp
 from millpond_gateway.mqtt.routing.filters import SHARE, is_filter, parse_shared_filter
 from millpond_gateway.mqtt.routing.live import LIVE, LiveForwarder
@@ -476,7 +476,7 @@ class Hub:
             if will.retain and not self._may("write", RETAINED):
                 raise self._may_not_retain()
         owner = "" if login.is_unrestricted else login.principal
-        return await self.sessions.open(client, client_id, connect, owner)
+        return await self.sessions.open(client, session_name(client.login, client_id), connect, owner)
 
     def on_client_joined(self, client: Connection) -> None:
         """Restore the subscriptions and unsent retained messages of a client that has just got its

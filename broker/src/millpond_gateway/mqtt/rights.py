@@ -26,6 +26,16 @@ def may_connect(login: Login) -> bool:
     return has_rules or may(login, "view", MESSAGES) or may(login, "write", MESSAGES)
 
 
+def session_name(login: Login, client_id: str) -> str:
+    """Return the name of a client's session. A viewer's are apart from all others, which it could otherwise
+    take over, or block by coming first. No client id has U+0000 [MQTT-1.5.4-2].
+    """
+    acts = (
+        login.publishes or login.subscribes or may(login, "read", MESSAGES) or may(login, "write", MESSAGES)
+    )
+    return client_id if acts else f"{login.principal}\0{client_id}"
+
+
 def may_publish(login: Login, topic: str) -> bool:
     """Whether a login allows publishing to a topic. Whoever may take jobs may also settle them."""
     if login.is_unrestricted:
