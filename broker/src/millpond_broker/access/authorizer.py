@@ -155,6 +155,10 @@ class Caller:
             self._decisions[key] = found
         return found
 
+    def changes_something(self) -> bool:
+        """Whether the principal may do more than look, anywhere."""
+        return self._permissions is None or self._permissions.changes_something()
+
     def own_rights(self) -> list[tuple[Operation, Resource]] | None:
         """Return what the principal may do, in the names that it uses. None: everything."""
         return None if self._permissions is None else self._permissions.in_own_names()

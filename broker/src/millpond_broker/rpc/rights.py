@@ -175,7 +175,9 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
             ),
             note="those of all subjects, and mode IMPORT: administer the cluster",
         ),
-        "TransactionService/Take": MethodRights(note="an id belongs to the first principal that uses it"),
+        "TransactionService/Take": MethodRights(
+            note="any right beyond `view`; an id belongs to the first principal that uses it"
+        ),
         "TransactionService/End": _END_TRANSACTION,
         "TransactionService/EndEach": _END_TRANSACTION,
         "TransactionService/Delegate": MethodRights(note="as `Take`"),

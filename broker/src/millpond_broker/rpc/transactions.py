@@ -8,7 +8,7 @@ from typing import Any
 import grpc
 
 from millpond.v1 import transactions_pb2 as pb
-from millpond.wire.errors import BrokerNotReady, InvalidRequest, UnknownTopic
+from millpond.wire.errors import BrokerNotReady, Forbidden, InvalidRequest, UnknownTopic
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.principal import ANONYMOUS
@@ -17,7 +17,7 @@ from millpond_broker.core.transactions import requests as r
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.core.transactions.state import Part
 from millpond_broker.rpc.calls import Context, Exchange, bidi, unary
-from millpond_broker.rpc.gate import sees_cluster, sees_topic, topics_admitted
+from millpond_broker.rpc.gate import gate, sees_cluster, sees_topic, topics_admitted
 from millpond_broker.schedules.coordinator import check_can_stage
 from millpond_broker.transactions.coordinator import Transactions
 from millpond_broker.transactions.open_transactions import OpenTransaction
@@ -64,7 +64,7 @@ class TransactionService:
                 request.timeout_ms,
                 transactions.new_producer_id(name),
                 request.is_again,
-                _owner_name(),
+                _new_owner(name),
                 current().client_id,
                 current().address,
             )
@@ -129,7 +129,7 @@ class TransactionService:
                 request.timeout_ms,
                 transactions.new_producer_id(name),
                 _transaction_of(request.before) if request.HasField("before") else None,
-                _owner_name(),
+                _new_owner(name),
                 current().client_id,
                 current().address,
             )
@@ -200,6 +200,16 @@ def _owner_name() -> str:
     """Return the principal that owns the caller's transactional ids; empty without security."""
     principal = current().principal
     return "" if principal is ANONYMOUS else principal.name
+
+
+def _new_owner(transactional_id: str) -> str:
+    """Return the owner of an id that the caller takes. Raises Forbidden if it has no right that a transaction
+    could use: it would only keep the id from the program that it is meant for.
+    """
+    if (its := gate()) is not None and not its.caller.changes_something():
+        resource = f"transactional id {transactional_id[:200]!r}"
+        raise Forbidden(principal=_owner_name(), operation="use", resource=resource)
+    return _owner_name()
 
 
 def _transaction_of(name: pb.TransactionName) -> Transaction:

@@ -205,6 +205,14 @@ class Permissions:
                 return Decision(allowed=True, rule=rule)
         return Decision(allowed=False, reason=f"no rule allows {self._name} to {operation} {resource}")
 
+    def changes_something(self) -> bool:
+        """Whether any rule allows more than looking."""
+        return any(
+            rule.operation is Operation.ADMINISTER
+            or (rule.operation is not Operation.VIEW and rule.kind is not Kind.CLUSTER)
+            for rule in self._rules
+        )
+
     def in_own_names(self) -> list[tuple[Operation, Resource]]:
         """Return what the rules allow. In a tenant, that is what lies within it, without the prefix."""
         prefix, found = prefix_of(self.tenant), set[tuple[Operation, Resource]]()
