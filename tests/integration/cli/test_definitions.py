@@ -115,6 +115,17 @@ def test_no_retention_is_lowered_unless_asked_for(it: Setup) -> None:
     it.apply(text, "--prune", "--dry-run")
 
 
+def test_nor_is_that_of_a_priority_which_keeps_more_than_its_topic(it: Setup) -> None:
+    it.client.admin.create_topic("mail", partitions=1)
+    with it.client.producer() as producer:
+        producer.send("mail", b"later", priority="low")
+    it.client.admin.alter_topic("mail.low", config={"retention_ms": -1})
+    text = "topics: {mail: {config: {retention_ms: 30d}}}"
+    assert "retention_ms of mail.low would remove data sooner" in it.apply(text, status=1)
+    assert it.client.admin.describe_topic("mail.low").config["retention_ms"] == "-1"
+    it.apply(text, "--lower-retention")
+
+
 def test_all_that_brokers_would_refuse_is_named_before_anything_changes(it: Setup) -> None:
     it.apply(EXAMPLE)
     before = it.export()

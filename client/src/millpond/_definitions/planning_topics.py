@@ -21,7 +21,7 @@ from millpond.client import Client
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import InvalidConfig, InvalidRequest
 from millpond_broker.core.cluster.admin_requests import new_partitions, new_topic
-from millpond_broker.core.cluster.companions import new_companion
+from millpond_broker.core.cluster.companions import companions_of, new_companion, passed_on
 from millpond_broker.core.metadata import topics
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, ID_BYTES, SetTopicConfig
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
@@ -105,9 +105,14 @@ def _change(plan: Plan, there: TopicImage, topic: Topic, min_insync: int | None)
         details += (f"min_insync: {there.min_insync} -> {min_insync}",)
     if details:
         command = SetTopicConfig(there.topic_id, tuple(put.items()), unset, min_insync)
+        lowers = _lowered(there.config, config)
+        for companion in companions_of(plan.image, there):  # they inherit the change, and may keep more now
+            after = topics.set_topic_config(plan.image, 0, passed_on(companion, command))[0]
+            keys = _lowered(companion.config, after.topics[companion.topic_id].config)
+            lowers += tuple(f"{key} of {companion.name}" for key in keys if key not in lowers)
         plan.add(
             topic.place,
-            [Change("change", "topic", name, details, _lowered(there.config, config))],
+            [Change("change", "topic", name, details, lowers)],
             topics.set_topic_config(plan.image, 0, command),
             lambda it: it.admin.alter_topic(name, config=put, unset=unset, min_insync=min_insync),
         )
