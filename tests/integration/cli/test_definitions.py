@@ -159,6 +159,7 @@ def test_a_step_that_a_broker_refuses_is_named_and_the_rest_follows_later(it: Se
 def test_what_apps_and_gateways_manage_is_neither_exported_nor_deleted(it: Setup) -> None:
     admin, empty = it.client.admin, it.export()
     names = ["jobs", "kafka.groups", "site.queue-mail", "site.results", "tasks.shop.queue-default"]
+    names += ["gone.tasks.shop.state", "gone.celery.results", "gone.mqtt.retained"]  # of a former tenant
     for name in names:
         admin.create_topic(name, partitions=1)
     admin.alter_queue("site.queue-mail", "site")

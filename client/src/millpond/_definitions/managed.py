@@ -8,7 +8,6 @@ from typing import Final
 
 from millpond.tasks.backends.names import app_in, app_of_queue
 from millpond.wire.companions import BUILT_IN_TOPICS
-from millpond_broker.core.access.rules import is_tenant
 from millpond_broker.core.cluster.companions import owner_of
 from millpond_broker.core.metadata.image import MetadataImage
 
@@ -20,10 +19,11 @@ def is_managed_setting(key: str) -> bool:
     return key in ("has_grown", "restoring", "catch_up_rate") or key.startswith("note.kafka.")
 
 
-def within_tenant(image: MetadataImage, name: str) -> str:
-    """Return a topic's name as its tenant says it, if it has one."""
-    tenant, _, rest = name.partition(".")
-    return rest if rest and is_tenant(image.access.rights, tenant) else name
+def within_tenant(name: str) -> str:
+    """Return a topic's name as a tenant would say it. There need not be one now: its topics stay when its
+    last member leaves.
+    """
+    return name.partition(".")[2] or name
 
 
 class Managers:
@@ -32,11 +32,11 @@ class Managers:
     def __init__(self, image: MetadataImage, of_mqtt: Collection[str]) -> None:
         self._image = image
         self._of_mqtt = of_mqtt
-        self._of_celery = {"celery", *_celery_namespaces(image)}
+        self._of_celery = {*_celery_namespaces(image)}
 
     def of(self, name: str) -> str | None:
         """Return who manages the topic of this name, whether or not it exists. None: the administrator."""
-        image, own = self._image, within_tenant(self._image, name)
+        image, own = self._image, within_tenant(name)
         if name in image.topic_ids:
             owner = owner_of(image, image.topics[image.topic_ids[name]]).name
             if owner != name:
@@ -48,7 +48,8 @@ class Managers:
         if app := app_in(name) or app_of_queue(name) or app_in(own) or app_of_queue(own):
             return f"the app {app}"
         found = _OF_CELERY.fullmatch(name)
-        return "Celery" if found and found[1] in self._of_celery else None
+        is_of_celery = found and (found[1] in self._of_celery or within_tenant(found[1]) == "celery")
+        return "Celery" if is_of_celery else None
 
 
 def _celery_namespaces(image: MetadataImage) -> Iterator[str]:

@@ -50,7 +50,7 @@ async def fetch(client: Client) -> State:
     image = _image_of(stored, connection.view)
     of_mqtt: set[str] = set()
     for name in image.topic_ids:
-        if _MQTT_QUEUES in (name, within_tenant(image, name)):
+        if _MQTT_QUEUES in (name, within_tenant(name)):
             prefix = name.removesuffix(_MQTT_QUEUES)
             async with client.table(name, key_deserializer=bytes.decode, value_deserializer=bytes) as table:
                 of_mqtt.update(prefix + key.removeprefix("+") for key in table)
