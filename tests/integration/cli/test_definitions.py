@@ -205,6 +205,15 @@ def test_a_principal_moves_to_another_tenant_with_the_rules_of_the_file(it: Setu
     assert it.apply(text % "two", "--prune") == "nothing to change\n"
 
 
+def test_a_principal_that_leaves_its_tenant_does_not_gain_everyones_topics(it: Setup) -> None:
+    rest = "  role:ops: [anna]\nrules:\n  anna:\n  - read topic:*\n  - write topic:one.orders"
+    it.apply(f"members:\n  tenant:one: [anna]\n{rest}")
+    before = it.export()
+    told = it.apply(f"members:\n{rest}", "--prune", status=1)
+    assert re.findall(r":(\d): .*anna leaves tenant:one", told) == ["2", "5"]
+    assert it.export() == before
+
+
 def test_it_takes_an_administrator_who_cannot_lock_itself_out(
     it: Setup, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,12 +11,12 @@ from dataclasses import replace
 from typing import Final, TypeVar
 
 from millpond._definitions import units
-from millpond._definitions.nodes import Place
+from millpond._definitions.nodes import Mistake, Place
 from millpond._definitions.plan import Change, Plan, details_of, difference
 from millpond._definitions.reading import Definitions, Settings
 from millpond._transport.admin import rights as calls
 from millpond.client import Client
-from millpond_broker.core.access.rules import ROLE, TENANT, Rule
+from millpond_broker.core.access.rules import ROLE, TENANT, Rule, prefix_of
 from millpond_broker.core.metadata import rights
 from millpond_broker.core.metadata.commands import ChangeMembers, ChangeQuota, ChangeRules
 
@@ -29,6 +29,7 @@ TOGETHER_MAX: Final = 200
 def plan_grants(plan: Plan, file: Definitions) -> None:
     """Add members and rules, and set quotas. Principals leave their tenants first, to be able to move."""
     _remove_members(plan, file, TENANT)
+    _check_leavers(plan, file)
     for party, names in sorted(file.members.items(), key=lambda item: not item[0].startswith(TENANT)):
         there = {*plan.image.access.rights.members.get(party, ())}
         for part in _parts([name for name in names if name not in there]):
@@ -58,6 +59,41 @@ def plan_withdrawals(plan: Plan, file: Definitions) -> None:
         others = (rule for rule in plan.image.access.rights.rules if rule not in file.rules)
         for rules in _parts([rule for rule in others if plan.removes("rule", str(rule))]):
             _change_rules(plan, place, removed=rules)
+
+
+def _check_leavers(plan: Plan, file: Definitions) -> None:
+    """Refuse to give back what brokers take from a principal that leaves its tenant and joins none. The line
+    that meant the tenant's topics would mean everyone's.
+    """
+    before, now = plan.before.image.access.rights, plan.image.access.rights
+    confined = {
+        name
+        for members in (now.members, file.members)
+        for party, names in members.items()
+        if party.startswith(TENANT)
+        for name in names
+    }
+    left = {
+        name: party
+        for party, names in before.members.items()
+        if party.startswith(TENANT)
+        for name in names
+        if name not in confined
+    }
+    kept = [
+        (rule.subject, file.rules[rule])
+        for rule in before.rules
+        if rule.subject in left
+        and rule in file.rules
+        and not rule.name.startswith(prefix_of(left[rule.subject].removeprefix(TENANT)))
+    ]
+    for party, places in file.members.items():
+        kept += [
+            (name, places[name]) for name in before.members.get(party, ()) if name in left and name in places
+        ]
+    for name, place in kept:
+        reason = f"{name} leaves {left[name]}, so this would reach beyond it; apply the file without it first"
+        plan.mistakes.append(Mistake(place, reason))
 
 
 def _parts(items: Sequence[T]) -> Iterator[tuple[T, ...]]:
