@@ -106,6 +106,10 @@ def renew(directory: Path, hosts: Sequence[str], *, days: int) -> tuple[Layout, 
             known[host] = replace(known[host], names=tuple(dict.fromkeys((*known[host].names, *others))))
         layout = replace(before, machines=tuple(known.values()))
         chosen = [known[host] for host in dict.fromkeys(names[0] for names in given) or known]
+        for machine in chosen:
+            if not (key := directory / ADMIN / "certs" / f"{machine.folder}.key").is_file():
+                reason = f"is missing, and a new key would not fit; copy broker.key of {machine.host} there"
+                raise InvalidConfig(key=str(key), reason=reason)
         return layout, _write_machines(directory, layout, chosen, days)
 
 

@@ -121,6 +121,19 @@ def test_a_lost_authority_is_not_replaced_by_one_that_nobody_trusts() -> None:
     assert not (CLUSTER / "admin/certs").exists()
 
 
+def test_no_certificate_is_renewed_for_another_key_than_the_machine_has(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    assert init("b1 b2") == 0
+    (CLUSTER / "admin/certs/b2.key").unlink()
+    before = files()
+    assert init("--renew") == 1
+    assert "copy broker.key of b2 there" in capsys.readouterr().err
+    assert files() == before
+    shutil.copy(CLUSTER / "b2/broker.key", CLUSTER / "admin/certs/b2.key")
+    assert init("--renew") == 0
+
+
 def test_installing_again_replaces_only_the_certificate_and_never_with_another_machines() -> None:
     assert init("b1 b2") == 0
     assert install("cluster/b1").returncode == 0
