@@ -347,9 +347,28 @@ class _FallbackLogHandler(logging.Handler):
         )
 
 
+class _HarmlessFormatter(logging.Formatter):
+    """Keeps a program's format and colours, and escapes what the client's records quote of jobs."""
+
+    def __init__(self, own: logging.Formatter | None) -> None:
+        super().__init__()
+        self._own = own or logging.Formatter()
+
+    def format(self, record: logging.LogRecord) -> str:
+        if record.name.partition(".")[0] == "millpond":
+            trace = record.exc_info and harmless(self.formatException(record.exc_info))
+            text = {"msg": harmless(record.getMessage()), "args": None, "exc_info": None, "exc_text": trace}
+            record = logging.makeLogRecord(vars(record) | text)  # other handlers get the original
+        return self._own.format(record)
+
+
 def log_beside_program(level: str | None, *, logs_jobs: bool) -> None:
     """Set up the client's logging after the user's program was imported, keeping the program's setup."""
     logger = logging.getLogger("millpond")
+    for each in (*logger.handlers, *logging.getLogger().handlers):
+        is_terminal = getattr(getattr(each, "stream", None), "isatty", None)
+        if is_terminal is not None and is_terminal():
+            each.setFormatter(_HarmlessFormatter(each.formatter))
     if not any(not isinstance(handler, logging.NullHandler) for handler in logger.handlers):
         logger.addHandler(_FallbackLogHandler())
     if level is not None:

@@ -1,10 +1,12 @@
 """Whatever a command prints, others' text does not steer a terminal."""
 
 import io
+import logging
 import sys
 
 import pytest
 
+from millpond.cli.session import log_beside_program
 from millpond.cli.terminal import guarding, lift_guard
 
 
@@ -19,3 +21,16 @@ def test_only_a_terminal_gets_escapes(monkeypatch, is_terminal, shown):
         lift_guard()
         print("\x1b[1ma program's own", end="")
     assert out.getvalue() == f"{shown}\x1b[1ma program's own"
+
+
+@pytest.mark.parametrize(("is_terminal", "shown"), [(True, "\\x1b[8m"), (False, "\x1b[8m")])
+def test_a_failed_job_does_not_steer_it_through_the_programs_own_logging(monkeypatch, is_terminal, shown):
+    handler = logging.StreamHandler(out := io.StringIO())
+    handler.setFormatter(logging.Formatter("\x1b[31m%(message)s"))
+    monkeypatch.setattr(out, "isatty", lambda: is_terminal)
+    monkeypatch.setattr(logging.getLogger(), "handlers", [handler])
+    monkeypatch.setattr(logging.getLogger("millpond"), "handlers", [])
+    log_beside_program(None, logs_jobs=False)
+    logging.getLogger("millpond.failures").error("job %s", "\x1b[8m", exc_info=ValueError("\x1b[8m"))
+    logging.getLogger("shop").error("\x1b[1mits own")
+    assert out.getvalue() == f"\x1b[31mjob {shown}\nValueError: {shown}\n\x1b[31m\x1b[1mits own\n"
