@@ -226,6 +226,29 @@ groups:
             10,000 of their messages are with workers, or cannot be stored as dead letters.
             `millpond queue describe {{ $labels.topic }}` shows who holds them.
 
+      - alert: MillpondQueueAtDepth
+        expr: >-
+          sum by (job, topic, group) (millpond_queue_ready + millpond_queue_leased + millpond_queue_waiting)
+          >= max by (job, topic, group) (millpond_queue_depth)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: docs/operate/runbook.md#writes-are-refused
+          summary: The queue {{ $labels.group }} on {{ $labels.topic }} is full, and refuses new messages
+          description: It has as many unsettled messages as its depth allows. Add workers, or raise the depth.
+
+      - alert: MillpondWritesRefused
+        # Disks and missing replicas have alerts of their own.
+        expr: >-
+          sum by (job, topic, code)
+          (rate(millpond_topic_refused_total{code!~"STORAGE_.*|NOT_ENOUGH_REPLICAS"}[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: docs/operate/runbook.md#writes-are-refused
+          summary: Writes to {{ $labels.topic }} are refused with {{ $labels.code }}
+          description: "`millpond cluster status` and the console say what that means, and what to do."
+
       - alert: MillpondQueueGrows
         expr: >-
           sum by (job, topic, group) (deriv(millpond_queue_ready[15m])) > 0

@@ -483,7 +483,9 @@ class Broker:
     def key_stream(self) -> AbstractAsyncContextManager[KeySession]:
         """Open a new stream for reads and writes of keys. Raises BrokerNotReady."""
         return self.stream(
-            lambda: KeySession(self._require_running(self._features).keys, self.record_checks())
+            lambda: KeySession(
+                self._require_running(self._features).keys, self.record_checks(), self.count_refusal
+            )
         )
 
     def work_stream(self) -> AbstractAsyncContextManager[WorkSession]:
@@ -571,6 +573,10 @@ class Broker:
     def schemas(self) -> SchemaRegistry:
         """Return the schema registry. Raises BrokerNotReady."""
         return self._require_running(self._features).schemas
+
+    def count_refusal(self, topic_id: bytes, error: MillpondError) -> None:
+        """Note that a write to a topic was refused."""
+        self.metrics.refusals.add(topic_id, error.code, self._clock.monotonic())
 
     def record_checks(self) -> RecordChecks:
         """Return the service that validates records against schemas. Raises BrokerNotReady."""

@@ -15,11 +15,12 @@ import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
-from millpond.errors import MillpondError
+from millpond.errors import MillpondError, QueueFull
 from millpond.testing import LocalCluster
 from millpond_broker.core.cluster.internal_topics import GROUPS, QUEUES, SCHEDULED, TRANSACTIONS
 from tests.architecture.headings import anchors
 from tests.support.awake import awake
+from tests.support.waiting import block_until
 
 ROOT = Path(__file__).parents[3]
 DASHBOARD = ROOT / "deploy" / "monitoring" / "dashboard.json"
@@ -42,8 +43,8 @@ Scrape = dict[str, set[str]]
 
 @pytest.fixture(scope="module")
 def scraped() -> Iterator[list[str]]:
-    """/metrics of three brokers as text, with a topic, a group, a work queue, scheduled messages, and a
-    transaction that is open.
+    """/metrics of three brokers as text, with a topic, a group, a work queue, scheduled messages, a full
+    queue, and a transaction that is open.
     """
     with LocalCluster(brokers=3) as cluster:
         with cluster.sync_client() as client:
@@ -57,6 +58,7 @@ def scraped() -> Iterator[list[str]]:
                 next(consumer)
             with client.worker("orders", group="shipping") as worker:
                 worker.poll(timeout=10.0)
+            _fill_a_queue(client)
         with cluster.sync_client() as client, client.producer(transactional_id="billing") as producer:
             client.admin.create_topic("invoices", partitions=1)
             with producer.transaction():
@@ -70,10 +72,19 @@ def scraped() -> Iterator[list[str]]:
                         and sum(_values(texts, "millpond_scheduled_pending", topic="orders")) == 1
                         and sum(_values(texts, "millpond_scheduled_posted_total", topic="orders")) == 1
                         and len(_values(texts, "millpond_group_lag_records")) == 3
+                        and _values(texts, "millpond_queue_depth", topic="bounded") == [1]
+                        and _values(texts, "millpond_topic_refused_total", topic="bounded", code="QUEUE_FULL")
                         and _values(texts, "millpond_transaction_open_seconds", topic="invoices")
                     ),
                 )
         yield found
+
+
+def _fill_a_queue(client) -> None:
+    client.admin.create_topic("bounded", partitions=1)
+    client.admin.alter_queue("bounded", "slow", depth=1)
+    with client.producer() as producer, pytest.raises(QueueFull):
+        block_until(lambda: producer.send("bounded", b"") is None)
 
 
 def _scrape(cluster: LocalCluster, broker: int) -> str:
@@ -183,7 +194,7 @@ def test_states_of_brokers_are_those_that_alerts_name(scraped: list[str]) -> Non
 
 def test_a_whole_cluster_says_so(scraped: list[str]) -> None:
     assert sum(_values(scraped, "millpond_is_controller")) == 1
-    assert sum(_values(scraped, "millpond_partitions_led")) == 7 + sum(
+    assert sum(_values(scraped, "millpond_partitions_led")) == 8 + sum(
         topic.partitions for topic in (GROUPS, QUEUES, SCHEDULED, TRANSACTIONS)
     )
     for name in ("without_leader", "under_min_insync", "under_replicated"):

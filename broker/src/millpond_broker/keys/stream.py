@@ -48,7 +48,10 @@ class Calls(NamedTuple):
 class KeySession:
     """The state of one stream. Implements `Client` and `Session`."""
 
-    def __init__(self, keys: Keys, checks: RecordChecks) -> None:
+    def __init__(
+        self, keys: Keys, checks: RecordChecks, count_refusal: Callable[[bytes, MillpondError], None]
+    ) -> None:
+        self.count_refusal = count_refusal
         self.wake: Callable[[], None] = lambda: None
         self._keys = keys
         self._checks = checks
@@ -87,21 +90,24 @@ class KeySession:
             self._write(calls, its, writes)
 
     def _write(self, calls: Calls, its: Round, writes: Sequence[KeyWrite]) -> None:
-        self._serve(calls, lambda keys: keys.write(self, calls.first_id, its, writes))
+        if error := self._serve(calls, lambda keys: keys.write(self, calls.first_id, its, writes)):
+            self.count_refusal(calls.topic_id, error)
 
     def resolve(self, calls: Calls, its: Round) -> None:
         """Report the results of a round once more."""
         self._serve(calls, lambda keys: keys.resolve(self, calls.first_id, its, calls.size))
 
-    def _serve(self, calls: Calls, serve: Callable[[PartitionKeys], None]) -> None:
+    def _serve(self, calls: Calls, serve: Callable[[PartitionKeys], None]) -> MillpondError | None:
+        """Serve calls, or refuse them and return why."""
         if self._error is not None:
-            return  # the end of the stream tells the client
+            return None  # the end of the stream tells the client
         try:
             serve(self._keys.find(calls.topic_id, calls.partition))
         except MillpondError as error:
             self.refuse(calls, error)
-        else:
-            self._unanswered += calls.size
+            return error
+        self._unanswered += calls.size
+        return None
 
     def refuse(self, calls: Calls, error: MillpondError) -> None:
         """Answer reads or writes with an error. One that names records leaves the others to be sent again."""
@@ -163,6 +169,7 @@ class KeySession:
                 await self._checks.check(calls.topic_id, bytes(batch_of(writes, 0).data))
             except MillpondError as error:
                 self.refuse(calls, error)
+                self.count_refusal(calls.topic_id, error)
             else:
                 self._write(calls, its, writes)
             self._unchecked.popleft()

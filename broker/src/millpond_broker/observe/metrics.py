@@ -23,6 +23,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
 from millpond_broker.observe.recent_batches import RecentBatches
+from millpond_broker.observe.refusals import Refusals
 
 PREFIX: Final = "millpond_"
 
@@ -67,6 +68,8 @@ class Histogram:
         return list(zip(ends, map(float, accumulate(self._counts)), strict=True))
 
 
+WRITES_MS: Final = (1, 3, 10, 30, 100, 300, 1000, 10_000)
+"""The upper bounds of the buckets for a topic's writes. Each one in use takes a series of the history."""
 TOPICS_MAX: Final = 1000
 """How many topics have metrics of their own. Further topics are counted together."""
 OTHER_TOPICS: Final = "(others)"
@@ -75,10 +78,10 @@ OTHER_TOPICS: Final = "(others)"
 
 class Traffic:
     """Counts the records and bytes produced to a topic, the bytes fetched from it, and the batches that were
-    acknowledged, with the sum of their latencies.
+    acknowledged, with the sum and the buckets of their latencies.
     """
 
-    __slots__ = ("bytes_in", "bytes_out", "records_in", "write_seconds", "writes")
+    __slots__ = ("bytes_in", "bytes_out", "records_in", "write_buckets", "write_seconds", "writes")
 
     def __init__(self) -> None:
         self.records_in = 0
@@ -86,6 +89,7 @@ class Traffic:
         self.bytes_out = 0
         self.writes = 0
         self.write_seconds = 0.0
+        self.write_buckets = [0] * (len(WRITES_MS) + 1)
 
 
 def _no_gauges() -> Iterable[Gauge]:
@@ -113,6 +117,7 @@ class BrokerMetrics:
         "reassignment_seconds",
         "recent",
         "records_in",
+        "refusals",
         "refused",
         "sync_failures",
         "sync_seconds",
@@ -128,6 +133,7 @@ class BrokerMetrics:
         self.bytes_out = 0
         self.duplicates = 0
         self.refused: dict[str, int] = {}
+        self.refusals: Final = Refusals()
         self.produce_streams = 0
         self.fetch_streams = 0
         self.direct_streams = 0
@@ -158,6 +164,7 @@ class BrokerMetrics:
         traffic = self.topics.get(topic) or self._add_topic_traffic(topic)
         traffic.writes += 1
         traffic.write_seconds += seconds
+        traffic.write_buckets[bisect_left(WRITES_MS, 1000 * seconds)] += 1
 
     def fetched(self, topic: str, batches: int, size_bytes: int) -> None:
         """Count batches that were read for a consumer."""
@@ -233,6 +240,7 @@ _LOOKED_UP: Final = {
     "topic_records_in_total": "Records that producers sent to a topic, at the leaders of its partitions",
     "topic_bytes_in_total": "Bytes that producers sent to a topic, as received",
     "topic_bytes_out_total": "Bytes of a topic that were sent to consumers",
+    "topic_refused_total": "Writes to a topic that were refused, by cause; a repeated one counts again",
     "log_start_offset": "First offset of a partition",
     "log_end_offset": "Offset of the next record of a partition",
     "high_watermark_offset": "Offset after the last record that consumers can read",
@@ -253,6 +261,7 @@ _LOOKED_UP: Final = {
     "queue_leased": "Messages of a work queue that workers have, in partitions led by this broker",
     "queue_waiting": "Messages that wait for another attempt, in partitions led by this broker",
     "queue_full": "Partitions that lease nothing new because too many messages are with workers",
+    "queue_depth": "Unsettled messages at which a work queue refuses more, if it has that setting",
     "queue_workers": "Workers that take messages from this broker",
     "queue_oldest_seconds": "Age of the oldest message that is not settled, in partitions led by this broker",
     "queue_unattended_days": "Days since a queue last had workers",

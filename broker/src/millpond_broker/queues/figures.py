@@ -8,12 +8,14 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from millpond.wire.activity import bucket_names
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import MillpondError
 from millpond_broker.core.activity.history import Series
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.queues.administration import Description, describe
 from millpond_broker.core.queues.settings import is_dead_letter_topic, queue_topic
+from millpond_broker.queues.counters import WAITS_MS
 from millpond_broker.queues.dispatcher import Dispatchers
 from millpond_broker.queues.metrics import Name, record_time_ms
 from millpond_broker.replication.lag import hidden_offset_counter, warm_for_lag
@@ -23,6 +25,8 @@ from millpond_broker.system import Clock
 
 READ_SECONDS: Final = 1.0
 """How long a coordinator may take to tell a queue's state. After that, this pass asks no other."""
+
+_WAIT_BUCKETS: Final = bucket_names("wait_ms", WAITS_MS)
 
 
 @dataclass(slots=True)
@@ -37,6 +41,7 @@ class QueueFigures:
     """A bound for `dead`, which still includes the letters that were deleted."""
     has_deleted_letters: bool = False
     workers: int = 0
+    processes: set[str] = field(default_factory=set)
     oldest_ms: int = 0
     full: int = 0
     reasons: Counter[str] = field(default_factory=Counter)
@@ -128,6 +133,7 @@ class QueueCensus:
         figures.dead_max += its.dead_here - redriven
         figures.has_deleted_letters |= has_letters and its.is_trimmed
         figures.workers = max(figures.workers, len(its.workers))
+        figures.processes.update(each.terms.process for each in its.workers if each.terms.process)
         figures.full += its.is_full
         figures.reasons.update(its.reasons)
         if described.oldest_at_ms is not None:
@@ -143,6 +149,9 @@ class QueueCensus:
                 yield Series(main.name, group, "settled"), counted.settled
                 yield Series(main.name, group, "waits"), sum(counted.waits)
                 yield Series(main.name, group, "wait_ms"), counted.waited_ms
+                for name, count in zip(_WAIT_BUCKETS, counted.waits, strict=True):
+                    if count:
+                        yield Series(main.name, group, name), count
 
 
 def _main_topic(image: MetadataImage, topic_id: bytes) -> TopicImage | None:

@@ -63,6 +63,8 @@ class QueueGauges:
             labels = {"topic": topic, "group": group}
             for name in ("ready", "leased", "waiting", "full", "workers"):
                 yield f"queue_{name}", labels, counts[name]
+            if counts["depth"]:
+                yield "queue_depth", labels, counts["depth"]
             yield "queue_oldest_seconds", labels, counts["oldest_ms"] / 1000
             yield "queue_unattended_days", labels, counts["unattended_days"]
             counts.update(counters.get((topic, group), {}))
@@ -98,6 +100,7 @@ class QueueGauges:
                 )
                 yield "queue_partition_settled_total", labels, 0 if counters is None else counters.settled
                 counts["full"] += described.is_full
+                counts["depth"] = settings.depth or 0
                 counts["workers"] = max(counts["workers"], len(described.workers))
                 counts["unattended_days"] = day_of(now_ms) - settings.seen_day
                 if (offset := described.oldest_offset) is not None:

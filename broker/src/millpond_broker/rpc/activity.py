@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from typing import Any, Final
@@ -58,6 +59,7 @@ class ActivityService:
                     dead_max=its.dead_max,
                     has_deleted_letters=its.has_deleted_letters,
                     workers=its.workers,
+                    processes=sorted(its.processes),
                     oldest_ms=its.oldest_ms,
                     full=its.full,
                 )
@@ -68,7 +70,8 @@ class ActivityService:
     def _topics(self) -> Iterator[pb.TopicFigures]:
         activity = self._broker.activity()
         recent = activity.history.steps(activity.now_ms(), RECENT_STEPS)
-        for topic, counts in activity.topics().items():
+        refused = activity.refusals()
+        for topic, counts in ({name: Counter[str]() for name in refused} | activity.topics()).items():
             if _is_shown(topic):
                 yield pb.TopicFigures(
                     topic=topic,
@@ -78,6 +81,7 @@ class ActivityService:
                     scheduled=counts["pending"],
                     set_aside=counts["set_aside"],
                     late_ms=counts["late_ms"],
+                    refused=refused.get(topic),
                 )
 
     def _groups(self) -> Iterator[pb.GroupFigures]:

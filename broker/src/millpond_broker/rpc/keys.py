@@ -113,6 +113,8 @@ def _admit(session: KeySession, its_gate: Gate, calls: Calls, size_bytes: int, *
             meter.take(rates[0], size_bytes + CALL_BYTES * calls.size)
     except MillpondError as error:
         session.refuse(calls, error)
+        if needs[0] is Operation.WRITE:
+            session.count_refusal(calls.topic_id, error)
         return False
     return True
 

@@ -10,7 +10,7 @@ import grpc
 from millpond._streams.outlet import Messages, pause
 from millpond.v1 import produce_pb2
 from millpond.wire.batch import MESSAGE_BATCHES_MAX
-from millpond.wire.errors import BrokerNotReady, InvalidRequest
+from millpond.wire.errors import InvalidRequest
 from millpond_broker.access.quotas import Meter
 from millpond_broker.broker import Broker
 from millpond_broker.core.replication.leader import Acks
@@ -65,7 +65,7 @@ class ProduceService:
                 if its is not None:
                     if is_answered and its.wait_seconds(WRITE_RATE) > DELAY_SECONDS_MAX:
                         for item in request.batches:
-                            session.refuse(item.id, BrokerNotReady(reason=its.why_held_back(WRITE_RATE)))
+                            session.hold_back(item.id, item.topic_id, its.why_held_back(WRITE_RATE))
                         return None
                     its.take(WRITE_RATE, sum(len(item.batch) for item in request.batches))
                 for position, item in enumerate(request.batches):

@@ -91,6 +91,9 @@ GATED_WAIT_SECONDS_MAX: Final = 2.0
 """The same limit for callers whose rights may be revoked meanwhile. Clients call again."""
 LEASE_SECONDS_MAX: Final = 7 * 24 * 3600.0
 
+PROCESS_CHARACTERS_MAX: Final = 100
+"""The length to which the name of a worker's process is shortened, since overviews list all of them."""
+
 
 class QueueService:
     """Serves the workers and the administrators of work queues."""
@@ -180,6 +183,7 @@ class QueueService:
             message=_encode_listed(located.listed),
             batches=bytes(batch.data),
             begun=located.has_begun,
+            parked=located.is_parked,
             cancelled=located.is_cancelled,
             has_letters=queues.has_letters(request.topic_id),
         )
@@ -278,6 +282,7 @@ def _encode_worker(worker: str, leased: int, terms: Terms) -> pb.ConnectedWorker
         retries=None if delays is None else pb.RetryDelays(delays_ms=delays),
         rate=terms.rate,
         fair=terms.fair,
+        process=terms.process,
     )
 
 
@@ -301,7 +306,10 @@ def _handle_work_request(session: WorkSession, request: pb.WorkRequest, client_i
             raise InvalidRequest(reason="fair must be key or header:NAME, and cannot go with an order")
         terms = Terms(max(1, worker.concurrency), retries_s, client_id, address, order, worker.rate)
         terms = terms._replace(
-            follows_order=worker.follows_order, is_keyless_free=worker.keyless_free, fair=worker.fair
+            follows_order=worker.follows_order,
+            is_keyless_free=worker.keyless_free,
+            fair=worker.fair,
+            process=worker.process[:PROCESS_CHARACTERS_MAX],
         )
         session.begin(WorkerOptions(worker.group, worker.worker_id, terms, worker.weight))
     for start in request.start:

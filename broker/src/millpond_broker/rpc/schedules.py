@@ -59,8 +59,8 @@ class ScheduleService:
                 await asyncio.sleep(seconds)
             its.take(WRITE_RATE, request.ByteSize())
         producer = Producer(request.producer_id, request.producer_epoch if is_staged else 0, request.sequence)
-        if (without_right := _refusal_if_forbidden(request)) is not None:
-            return without_right
+        if (without_right := _first_forbidden(request)) is not None:
+            return self._refusal(request, *without_right)
         messages = [_new_message(message, is_staged=is_staged) for message in request.messages]
         checks = self._broker.record_checks()
         for position, message in enumerate(request.messages):
@@ -70,7 +70,7 @@ class ScheduleService:
                     batch = encode_batch([message.value], 0).data
                     await checks.check(message.topic_id, bytes(batch))
                 except InvalidRecord as error:
-                    return pb.ScheduleResponse(refused=position, error=error_detail(error))
+                    return self._refusal(request, position, error)
         schedules = self._broker.schedules()
         try:
             if is_staged:
@@ -78,8 +78,15 @@ class ScheduleService:
             else:
                 found = await schedules.schedule(request.partition, producer, messages, _ownership_guard())
         except RefusedMessage as refused:
-            return pb.ScheduleResponse(refused=refused.position, error=error_detail(refused.error))
+            return self._refusal(request, refused.position, refused.error)
         return pb.ScheduleResponse(scheduled=[pb.ScheduledId(**each._asdict()) for each in found])
+
+    def _refusal(
+        self, request: pb.ScheduleRequest, position: int, error: MillpondError
+    ) -> pb.ScheduleResponse:
+        """Refuse one message. The client then omits it."""
+        self._broker.count_refusal(request.messages[position].topic_id, error)
+        return pb.ScheduleResponse(refused=position, error=error_detail(error))
 
     def _is_restored(self, topic_id: bytes) -> bool:
         """Whether a message comes from a backup. It was accepted once, maybe under an earlier schema."""
@@ -133,17 +140,15 @@ class ScheduleService:
         return pb.FindScheduledResponse(message=found and _scheduled_message(found, has_value=True))
 
 
-def _refusal_if_forbidden(request: pb.ScheduleRequest) -> pb.ScheduleResponse | None:
-    """Return a refusal if the caller may not write to a message's topic, else None. The client then omits
-    that message.
-    """
+def _first_forbidden(request: pb.ScheduleRequest) -> tuple[int, MillpondError] | None:
+    """Return the position of the first message to whose topic the caller may not write, and the error."""
     if (admit := topics_admitted()) is None:
         return None
     for position, message in enumerate(request.messages):
         try:
             admit(message.topic_id)
         except MillpondError as error:
-            return pb.ScheduleResponse(refused=position, error=error_detail(error))
+            return position, error
     return None
 
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final
 
-from millpond.wire.activity import STEP_MS
+from millpond.wire.activity import STEP_MS, bucket_names
 from millpond_broker.core.activity.history import History, Series
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.groups.lag import LagMonitor
-from millpond_broker.observe.metrics import BrokerMetrics
+from millpond_broker.observe.metrics import WRITES_MS, BrokerMetrics
 from millpond_broker.queues.figures import QueueCensus
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.schedules.coordinator import Schedules
@@ -23,6 +23,8 @@ LEAD_MS: Final = 1500
 """How long before the end of each step it is sampled."""
 RECENT_STEPS: Final = 3
 """The steps over which a current rate is taken."""
+
+_WRITE_BUCKETS: Final = bucket_names("write_ms", WRITES_MS)
 
 
 class Activity:
@@ -78,6 +80,9 @@ class Activity:
                 for counter in ("records_in", "bytes_in", "bytes_out", "writes"):
                     sample[Series(topic, "", counter)] = getattr(traffic, counter)
                 sample[Series(topic, "", "write_ms")] = 1000 * traffic.write_seconds
+                for bucket, count in zip(_WRITE_BUCKETS, traffic.write_buckets, strict=True):
+                    if count:
+                        sample[Series(topic, "", bucket)] = count
             self.history.record(self._clock.now_ms(), sample)
             self._sampled_at = self._clock.monotonic()
 
@@ -93,6 +98,11 @@ class Activity:
                 counts["messages"] += max(0, partition.high_watermark - log.log_start)
                 counts["size_bytes"] += log.size_bytes
         return found
+
+    def refusals(self) -> dict[str, Mapping[str, int]]:
+        """Return the refusals of writes that go on, by topic and cause."""
+        topics, recent = self._image().topics, self._metrics.refusals.recent(self._clock.monotonic())
+        return {topics[key].name: counts for key, counts in recent.items() if key in topics}
 
     def size_bytes(self) -> int:
         """Return the size of all replicas on this broker."""

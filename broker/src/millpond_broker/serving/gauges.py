@@ -73,6 +73,9 @@ def of_partitions(partitions: Iterable[Partition], image: MetadataImage, now_ms:
 def of_traffic(metrics: BrokerMetrics, image: MetadataImage, files: WatchedFiles) -> Iterator[Gauge]:
     """Yield each topic's traffic on this broker, and the free disk space."""
     yield from metrics.traffic(image.topic_ids)
+    for topic_id, code, count in metrics.refusals.totals():
+        if (topic := image.topics.get(topic_id)) is not None:
+            yield "topic_refused_total", {"topic": topic.name, "code": code.value}, count
     if files.free is not None:
         yield "disk_free_bytes", {}, files.free
 

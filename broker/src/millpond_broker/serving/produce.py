@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from millpond.wire.batch import parse_batch
-from millpond.wire.errors import MillpondError, OutOfOrderSequence
+from millpond.wire.errors import BrokerNotReady, ErrorCode, MillpondError, OutOfOrderSequence
 from millpond_broker.core.cluster.internal_topics import check_not_internal
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.observe.metrics import BrokerMetrics
@@ -257,8 +257,7 @@ class ProduceSession:
             self._check_room(partition, batch.data, batch.first_epoch)
             appended = partition.produce(batch.data, acks, waiting, batch.first_epoch)
         except MillpondError as error:
-            refused = self._metrics.refused
-            refused[error.code] = refused.get(error.code, 0) + 1
+            self._count_refusal(batch.topic_id, error.code, error.code)
             if acks is not Acks.NONE:
                 self._add_result(Result(batch.id, 0, error))
             return
@@ -277,10 +276,15 @@ class ProduceSession:
         self._unanswered_bytes += size_bytes
         self._backlog.add(size_bytes)
 
-    def refuse(self, batch_id: int, error: MillpondError) -> None:
-        """Answer a batch with an error; nothing is written."""
-        self._metrics.refused[error.code] = self._metrics.refused.get(error.code, 0) + 1
+    def hold_back(self, batch_id: int, topic_id: bytes, reason: str) -> None:
+        """Refuse a batch that exceeds its sender's rate, with an error after which it is sent again."""
+        error = BrokerNotReady(reason=reason)
+        self._count_refusal(topic_id, error.code, ErrorCode.QUOTA_EXCEEDED)
         self._add_result(Result(batch_id, 0, error))
+
+    def _count_refusal(self, topic_id: bytes, code: ErrorCode, cause: ErrorCode) -> None:
+        self._metrics.refused[code] = self._metrics.refused.get(code, 0) + 1
+        self._metrics.refusals.add(topic_id, cause, self._clock.monotonic())
 
     def _partition_of(self, batch: Batch) -> Partition:
         if self.admit is not None:

@@ -33,7 +33,14 @@ class MeasureResponse(_message.Message):
     def __init__(self, of_topics: _Optional[_Iterable[_Union[TopicFigures, _Mapping]]] = ..., of_queues: _Optional[_Iterable[_Union[QueueFigures, _Mapping]]] = ..., of_groups: _Optional[_Iterable[_Union[GroupFigures, _Mapping]]] = ..., incomplete: bool = ..., size_bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ...) -> None: ...
 
 class TopicFigures(_message.Message):
-    __slots__ = ("topic", "messages", "size_bytes", "records_in", "scheduled", "set_aside", "late_ms")
+    __slots__ = ("topic", "messages", "size_bytes", "records_in", "scheduled", "set_aside", "late_ms", "refused")
+    class RefusedEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -41,6 +48,7 @@ class TopicFigures(_message.Message):
     SCHEDULED_FIELD_NUMBER: _ClassVar[int]
     SET_ASIDE_FIELD_NUMBER: _ClassVar[int]
     LATE_MS_FIELD_NUMBER: _ClassVar[int]
+    REFUSED_FIELD_NUMBER: _ClassVar[int]
     topic: str
     messages: int
     size_bytes: int
@@ -48,10 +56,11 @@ class TopicFigures(_message.Message):
     scheduled: int
     set_aside: int
     late_ms: int
-    def __init__(self, topic: _Optional[str] = ..., messages: _Optional[int] = ..., size_bytes: _Optional[int] = ..., records_in: _Optional[float] = ..., scheduled: _Optional[int] = ..., set_aside: _Optional[int] = ..., late_ms: _Optional[int] = ...) -> None: ...
+    refused: _containers.ScalarMap[str, int]
+    def __init__(self, topic: _Optional[str] = ..., messages: _Optional[int] = ..., size_bytes: _Optional[int] = ..., records_in: _Optional[float] = ..., scheduled: _Optional[int] = ..., set_aside: _Optional[int] = ..., late_ms: _Optional[int] = ..., refused: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class QueueFigures(_message.Message):
-    __slots__ = ("topic", "group", "ready", "leased", "waiting", "dead", "workers", "oldest_ms", "full", "reasons", "dead_max", "has_deleted_letters")
+    __slots__ = ("topic", "group", "ready", "leased", "waiting", "dead", "workers", "oldest_ms", "full", "reasons", "dead_max", "has_deleted_letters", "processes")
     class ReasonsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -71,6 +80,7 @@ class QueueFigures(_message.Message):
     REASONS_FIELD_NUMBER: _ClassVar[int]
     DEAD_MAX_FIELD_NUMBER: _ClassVar[int]
     HAS_DELETED_LETTERS_FIELD_NUMBER: _ClassVar[int]
+    PROCESSES_FIELD_NUMBER: _ClassVar[int]
     topic: str
     group: str
     ready: int
@@ -83,7 +93,8 @@ class QueueFigures(_message.Message):
     reasons: _containers.ScalarMap[str, int]
     dead_max: int
     has_deleted_letters: bool
-    def __init__(self, topic: _Optional[str] = ..., group: _Optional[str] = ..., ready: _Optional[int] = ..., leased: _Optional[int] = ..., waiting: _Optional[int] = ..., dead: _Optional[int] = ..., workers: _Optional[int] = ..., oldest_ms: _Optional[int] = ..., full: _Optional[int] = ..., reasons: _Optional[_Mapping[str, int]] = ..., dead_max: _Optional[int] = ..., has_deleted_letters: bool = ...) -> None: ...
+    processes: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, topic: _Optional[str] = ..., group: _Optional[str] = ..., ready: _Optional[int] = ..., leased: _Optional[int] = ..., waiting: _Optional[int] = ..., dead: _Optional[int] = ..., workers: _Optional[int] = ..., oldest_ms: _Optional[int] = ..., full: _Optional[int] = ..., reasons: _Optional[_Mapping[str, int]] = ..., dead_max: _Optional[int] = ..., has_deleted_letters: bool = ..., processes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class GroupFigures(_message.Message):
     __slots__ = ("group", "topics", "stuck", "lag_records", "lag_ms")

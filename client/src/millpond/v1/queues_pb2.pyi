@@ -70,7 +70,7 @@ class WorkRequest(_message.Message):
     def __init__(self, worker: _Optional[_Union[Worker, _Mapping]] = ..., start: _Optional[_Iterable[_Union[WorkStart, _Mapping]]] = ..., credit: _Optional[int] = ..., settlements: _Optional[_Iterable[_Union[Settlement, _Mapping]]] = ..., ping: _Optional[int] = ..., done: bool = ..., revoke: bool = ..., awaited: bool = ..., credit_bytes: _Optional[int] = ...) -> None: ...
 
 class Worker(_message.Message):
-    __slots__ = ("group", "worker_id", "concurrency", "retries", "order", "rate", "follows_order", "keyless_free", "fair", "weight")
+    __slots__ = ("group", "worker_id", "concurrency", "retries", "order", "rate", "follows_order", "keyless_free", "fair", "weight", "process")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
@@ -81,6 +81,7 @@ class Worker(_message.Message):
     KEYLESS_FREE_FIELD_NUMBER: _ClassVar[int]
     FAIR_FIELD_NUMBER: _ClassVar[int]
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
+    PROCESS_FIELD_NUMBER: _ClassVar[int]
     group: str
     worker_id: str
     concurrency: int
@@ -91,7 +92,8 @@ class Worker(_message.Message):
     keyless_free: bool
     fair: str
     weight: float
-    def __init__(self, group: _Optional[str] = ..., worker_id: _Optional[str] = ..., concurrency: _Optional[int] = ..., retries: _Optional[_Union[RetryDelays, _Mapping]] = ..., order: _Optional[_Union[Order, str]] = ..., rate: _Optional[float] = ..., follows_order: bool = ..., keyless_free: bool = ..., fair: _Optional[str] = ..., weight: _Optional[float] = ...) -> None: ...
+    process: str
+    def __init__(self, group: _Optional[str] = ..., worker_id: _Optional[str] = ..., concurrency: _Optional[int] = ..., retries: _Optional[_Union[RetryDelays, _Mapping]] = ..., order: _Optional[_Union[Order, str]] = ..., rate: _Optional[float] = ..., follows_order: bool = ..., keyless_free: bool = ..., fair: _Optional[str] = ..., weight: _Optional[float] = ..., process: _Optional[str] = ...) -> None: ...
 
 class RetryDelays(_message.Message):
     __slots__ = ("delays_ms",)
@@ -310,7 +312,7 @@ class DescribeWorkResponse(_message.Message):
     def __init__(self, ready: _Optional[int] = ..., leased: _Optional[int] = ..., waiting: _Optional[int] = ..., dead: _Optional[int] = ..., expired: _Optional[int] = ..., oldest_offset: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[ConnectedWorker, _Mapping]]] = ..., reasons: _Optional[_Mapping[str, int]] = ..., settled: _Optional[int] = ..., full: bool = ..., begun: bool = ..., dead_here: _Optional[int] = ..., trimmed: bool = ...) -> None: ...
 
 class ConnectedWorker(_message.Message):
-    __slots__ = ("worker_id", "leased", "concurrency", "client_id", "address", "order", "retries", "rate", "fair")
+    __slots__ = ("worker_id", "leased", "concurrency", "client_id", "address", "order", "retries", "rate", "fair", "process")
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     LEASED_FIELD_NUMBER: _ClassVar[int]
     CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
@@ -320,6 +322,7 @@ class ConnectedWorker(_message.Message):
     RETRIES_FIELD_NUMBER: _ClassVar[int]
     RATE_FIELD_NUMBER: _ClassVar[int]
     FAIR_FIELD_NUMBER: _ClassVar[int]
+    PROCESS_FIELD_NUMBER: _ClassVar[int]
     worker_id: str
     leased: int
     concurrency: int
@@ -329,7 +332,8 @@ class ConnectedWorker(_message.Message):
     retries: RetryDelays
     rate: float
     fair: str
-    def __init__(self, worker_id: _Optional[str] = ..., leased: _Optional[int] = ..., concurrency: _Optional[int] = ..., client_id: _Optional[str] = ..., address: _Optional[str] = ..., order: _Optional[_Union[Order, str]] = ..., retries: _Optional[_Union[RetryDelays, _Mapping]] = ..., rate: _Optional[float] = ..., fair: _Optional[str] = ...) -> None: ...
+    process: str
+    def __init__(self, worker_id: _Optional[str] = ..., leased: _Optional[int] = ..., concurrency: _Optional[int] = ..., client_id: _Optional[str] = ..., address: _Optional[str] = ..., order: _Optional[_Union[Order, str]] = ..., retries: _Optional[_Union[RetryDelays, _Mapping]] = ..., rate: _Optional[float] = ..., fair: _Optional[str] = ..., process: _Optional[str] = ...) -> None: ...
 
 class ListWorkRequest(_message.Message):
     __slots__ = ("group", "topic_id", "partition", "state", "after", "limit", "reason")
@@ -382,20 +386,22 @@ class FindWorkRequest(_message.Message):
     def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., key: _Optional[bytes] = ...) -> None: ...
 
 class FindWorkResponse(_message.Message):
-    __slots__ = ("state", "message", "batches", "begun", "has_letters", "cancelled")
+    __slots__ = ("state", "message", "batches", "begun", "has_letters", "cancelled", "parked")
     STATE_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
     BEGUN_FIELD_NUMBER: _ClassVar[int]
     HAS_LETTERS_FIELD_NUMBER: _ClassVar[int]
     CANCELLED_FIELD_NUMBER: _ClassVar[int]
+    PARKED_FIELD_NUMBER: _ClassVar[int]
     state: WorkState
     message: ListedWork
     batches: bytes
     begun: bool
     has_letters: bool
     cancelled: bool
-    def __init__(self, state: _Optional[_Union[WorkState, str]] = ..., message: _Optional[_Union[ListedWork, _Mapping]] = ..., batches: _Optional[bytes] = ..., begun: bool = ..., has_letters: bool = ..., cancelled: bool = ...) -> None: ...
+    parked: bool
+    def __init__(self, state: _Optional[_Union[WorkState, str]] = ..., message: _Optional[_Union[ListedWork, _Mapping]] = ..., batches: _Optional[bytes] = ..., begun: bool = ..., has_letters: bool = ..., cancelled: bool = ..., parked: bool = ...) -> None: ...
 
 class CancelWorkRequest(_message.Message):
     __slots__ = ("group", "topic_id", "partition", "offset", "wait_ms", "offsets", "keys")

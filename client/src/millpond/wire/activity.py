@@ -1,6 +1,27 @@
 """The steps in which brokers keep their last hour, and clients add it up."""
 
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
 from typing import Final
 
 STEP_MS: Final = 15_000
 STEPS: Final = 240
+
+
+def bucket_names(name: str, bounds: Sequence[int]) -> list[str]:
+    """Name the series of a histogram by the bounds of their buckets. The last has what exceeds all bounds."""
+    return [f"{name}:{low}:{high}" for low, high in pairwise((0, *bounds, bounds[-1]))]
+
+
+def percentile(name: str, counts: Mapping[str, float], share: float) -> float | None:
+    """Estimate the value below which this share of a histogram lies, or return None if it is empty."""
+    parts = [(key.split(":"), count) for key, count in counts.items() if key.startswith(f"{name}:") and count]
+    buckets = sorted((int(low), int(high), count) for (_, low, high), count in parts)
+    left = share * sum(count for *_, count in buckets)
+    for low, high, count in buckets:
+        if left <= count:
+            return low + (high - low) * left / count
+        left -= count
+    return None

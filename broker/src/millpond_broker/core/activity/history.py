@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 
 from millpond.wire.activity import STEP_MS, STEPS
 
-SERIES_MAX: Final = 20_000
-"""Each takes a kilobyte. A busy topic has five, and a busy queue six."""
+SERIES_MAX: Final = 40_000
+"""Each takes a kilobyte. A busy topic has about ten, and a busy queue twelve."""
 LEVELS: Final = ("backlog", "dead", "lag")
 """The names of the series that are levels. All others are rates, and are recorded as growing totals."""
 

@@ -20,6 +20,7 @@ from millpond_broker.core.queues.progress import (
     Progress,
     Redelivery,
 )
+from millpond_broker.core.queues.shelf.keys import KIND, SLOT
 from millpond_broker.core.queues.shelf.page import OTHER_REASONS, REASON_CHARACTERS_MAX, REASONS_MAX
 
 LISTED_MAX: Final = 10_000
@@ -94,6 +95,8 @@ class Located(NamedTuple):
     listed: Listed
     has_begun: bool = False
     is_cancelled: bool = False
+    is_parked: bool = False
+    """Whether it waits for a slot (rule Q16)."""
 
 
 def _no_hidden_offsets(_start: int, _end: int) -> int:
@@ -187,7 +190,11 @@ def locate(table: LeaseTable, offset: int, now_ms: int) -> Located:
     """Return the state of one record, including changes that are not stored yet."""
     if (ended := _ended_state(table, offset)) is not None:
         return Located(ended, Listed(offset))
-    return _locate_open(table, offset, now_ms)._replace(is_cancelled=offset in table.changes.cancelled)
+    shelved = table.changes.progress.shelf.rows(offset, offset + 1)
+    return _locate_open(table, offset, now_ms)._replace(
+        is_cancelled=offset in table.changes.cancelled,
+        is_parked=offset in table.parked or any(row.key & KIND == SLOT for row in shelved),
+    )
 
 
 def _locate_open(table: LeaseTable, offset: int, now_ms: int) -> Located:

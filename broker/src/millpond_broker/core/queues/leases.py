@@ -140,6 +140,8 @@ class Terms(NamedTuple):
     """Whether the worker has the right to make dead letters. The broker sets this, not the worker."""
     fair: str = ""
     """As in a queue's settings. It applies if the queue has neither that setting nor an order."""
+    process: str = ""
+    """The same for workers that are one to their users."""
 
     def order_with(self, of_queue: str) -> str:
         """Return the ordering that applies to this worker in a queue whose `order` setting is `of_queue`."""

@@ -1,0 +1,67 @@
+"""Counts the writes that this broker refuses, by topic and cause."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from millpond.wire.errors import ErrorCode
+
+CAUSES: Final = frozenset(
+    (
+        ErrorCode.QUEUE_FULL,
+        ErrorCode.STORAGE_FULL,
+        ErrorCode.STORAGE_FAILED,
+        ErrorCode.NOT_ENOUGH_REPLICAS,
+        ErrorCode.QUOTA_EXCEEDED,
+        ErrorCode.TOO_MANY_KEYS,
+        ErrorCode.FORBIDDEN,
+        ErrorCode.INVALID_RECORD,
+        ErrorCode.RECORD_TOO_LARGE,
+        ErrorCode.CORRUPT_BATCH,
+    )
+)
+"""What somebody has to act on. Clients deal with the other errors by themselves, such as a new leader."""
+QUIET_SECONDS: Final = 60.0
+"""A topic counts as refusing until it has refused nothing for this long."""
+COUNTS_MAX: Final = 2000
+"""Callers can name any topic id. Beyond this many pairs of topic and cause, the stalest is forgotten."""
+
+
+@dataclass(slots=True)
+class _Count:
+    total: int = 0
+    recent: int = 0
+    last_at: float = 0.0
+
+
+class Refusals:
+    """The refusals since the broker's start. Times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        self._counts: dict[tuple[bytes, ErrorCode], _Count] = {}
+
+    def add(self, topic_id: bytes, code: ErrorCode, now: float) -> None:
+        """Count a refusal, if its code is one of CAUSES."""
+        if code not in CAUSES:
+            return
+        key = topic_id[:32], code
+        count = self._counts.pop(key, None) or _Count()
+        if len(self._counts) >= COUNTS_MAX:
+            del self._counts[next(iter(self._counts))]
+        count.recent = 1 + (count.recent if now - count.last_at < QUIET_SECONDS else 0)
+        count.total, count.last_at = count.total + 1, now
+        self._counts[key] = count
+
+    def totals(self) -> Iterator[tuple[bytes, ErrorCode, int]]:
+        """Yield topic id, cause and count."""
+        return ((*key, count.total) for key, count in self._counts.items())
+
+    def recent(self, now: float) -> Mapping[bytes, Mapping[str, int]]:
+        """Return the refusals that go on, by topic id and cause, counted since the last quiet time."""
+        found: dict[bytes, dict[str, int]] = {}
+        for (topic_id, code), count in self._counts.items():
+            if now - count.last_at < QUIET_SECONDS:
+                found.setdefault(topic_id, {})[code.value] = count.recent
+        return found
